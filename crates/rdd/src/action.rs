@@ -82,7 +82,7 @@ impl<T: Data> Rdd<T> {
         Ok(self.take(1)?.is_empty())
     }
 
-    /// Joins all elements with `f`, which must be associative and commutative. Returns `None` if
+    /// Combines all elements with `f`, which must be associative and commutative. Returns `None` if
     /// there are none.
     ///
     /// # Errors
@@ -351,7 +351,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             .collect()
     }
 
-    /// Joins the values of each key with `f`, and returns a map.
+    /// Combines the values of each key with `f`, and returns a map.
     ///
     /// # Errors
     ///

@@ -68,10 +68,10 @@ impl std::fmt::Debug for Block {
 /// Why a block cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
-    /// It is shorter than its header, or than the length given there.
+    /// The block is shorter than its header, or than the length given there.
     #[error("a block of {length} bytes ends early")]
     Truncated {
-        /// Number of bytes.
+        /// The actual length in bytes.
         length: usize,
     },
     /// The bytes are not a block.

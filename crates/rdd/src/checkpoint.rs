@@ -32,14 +32,14 @@ pub trait Storage: Send + Sync {
     ///
     /// # Errors
     ///
-    /// If it cannot be read; [`io::ErrorKind::NotFound`] if it does not exist.
+    /// If the data cannot be read; [`io::ErrorKind::NotFound`] if it does not exist.
     fn read(&self, name: &str) -> io::Result<Vec<u8>>;
 
     /// Removes the data of that name.
     ///
     /// # Errors
     ///
-    /// If it cannot be removed.
+    /// If the data cannot be removed.
     fn remove(&self, name: &str) -> io::Result<()>;
 }
 
@@ -129,7 +129,7 @@ impl Context {
     ///
     /// # Errors
     ///
-    /// [`JobError::Checkpoint`] if it does not exist, or has another element type.
+    /// [`JobError::Checkpoint`] if the checkpoint does not exist, or has another element type.
     pub fn restore<T: Data>(
         &self,
         storage: Arc<dyn Storage>,
@@ -150,9 +150,9 @@ impl Context {
 ///
 /// # Errors
 ///
-/// [`JobError::Checkpoint`] if it does not exist or cannot be removed.
+/// [`JobError::Checkpoint`] if the checkpoint does not exist or cannot be removed.
 pub fn remove_checkpoint(storage: &dyn Storage, name: &str) -> Result<(), JobError> {
-    // The driver has removed it already, and may have reused the name since.
+    // The driver has removed the checkpoint already, and may have reused the name since.
     #[cfg(all(unix, feature = "cluster"))]
     if crate::Cluster::is_worker() {
         return Ok(());

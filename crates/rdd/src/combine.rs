@@ -171,7 +171,7 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
         self.spill()?;
         self.table = FxHashMap::default();
         let runs = self.runs.as_mut().expect("a run was just written");
-        // Keys with the same hash meet, and are then compared.
+        // Keys with the same hash are adjacent in the merge, and are then compared.
         let (mut same, mut same_hash) = (Vec::<(K, C)>::new(), 0);
         let mut out = Batcher::new(BATCH, sink);
         runs.merge::<(K, C)>(

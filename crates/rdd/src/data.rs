@@ -26,10 +26,10 @@ pub(crate) fn key_hash<K: Hash>(key: &K) -> u64 {
     (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Number of a dataset within its context, by order of construction.
+/// ID of a dataset within its context, by order of construction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RddId(pub u64);
 
-/// Number of a shuffle within its context, by order of construction.
+/// ID of a shuffle within its context, by order of construction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ShuffleId(pub u64);

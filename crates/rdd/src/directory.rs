@@ -1,4 +1,4 @@
-//! Checkpoints in a folder.
+//! Checkpoints in a directory.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -6,16 +6,16 @@ use std::path::PathBuf;
 
 use crate::checkpoint::Storage;
 
-/// A folder for checkpoints, for example on a network file system.
+/// A directory for checkpoints, for example on a network file system.
 #[derive(Clone, Debug)]
 pub struct Directory(PathBuf);
 
 impl Directory {
-    /// Opens the folder at `path`, and creates it if necessary.
+    /// Opens the directory at `path`, and creates it if necessary.
     ///
     /// # Errors
     ///
-    /// If it cannot be created.
+    /// If the directory cannot be created.
     pub fn new(path: impl Into<PathBuf>) -> io::Result<Self> {
         let path = path.into();
         fs::create_dir_all(&path)?;

@@ -92,7 +92,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     ///
     /// # Errors
     ///
-    /// [`JobError`] of that job.
+    /// [`JobError`] of the job that finds the heavy keys.
     ///
     /// # Panics
     ///

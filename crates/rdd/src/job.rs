@@ -52,7 +52,7 @@ pub enum JobError {
     Task {
         /// The stage's number in the job.
         stage: usize,
-        /// The name of its last operator.
+        /// The name of the stage's last operator.
         name: String,
         /// The task's partition.
         partition: usize,
@@ -68,9 +68,9 @@ pub enum JobError {
     Indeterminate {
         /// The stage's number in the job.
         stage: usize,
-        /// The name of its last operator.
+        /// The name of the stage's last operator.
         name: String,
-        /// The partition.
+        /// The partition whose block differs.
         partition: usize,
     },
     /// All workers are lost.
@@ -81,9 +81,9 @@ pub enum JobError {
     FetchFailures {
         /// The stage's number in the job.
         stage: usize,
-        /// The name of its last operator.
+        /// The name of the stage's last operator.
         name: String,
-        /// Number of times.
+        /// How often the stage's inputs were lost.
         times: u32,
     },
     /// A checkpoint cannot be written or read.
@@ -91,13 +91,13 @@ pub enum JobError {
     Checkpoint {
         /// The checkpoint's name.
         name: String,
-        /// The cause.
+        /// Why the checkpoint failed.
         message: String,
     },
     /// The executor itself failed.
     #[error("the executor failed: {message}")]
     Executor {
-        /// The cause.
+        /// The executor's error message.
         message: String,
     },
 }

@@ -255,7 +255,7 @@ impl Shuffle {
         self.parent.partitions
     }
 
-    /// The number of partitions that it produces.
+    /// The number of partitions that the shuffle produces.
     pub fn reduces(&self) -> usize {
         self.reduces
     }

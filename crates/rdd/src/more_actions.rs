@@ -29,7 +29,7 @@ impl<T: Data> Rdd<T> {
             .collect())
     }
 
-    /// Like [`Self::reduce`], with up to `depth` rounds of tasks that join partial results before
+    /// Like [`Self::reduce`], with up to `depth` rounds of tasks that merge partial results before
     /// the program does.
     ///
     /// # Errors
@@ -51,7 +51,7 @@ impl<T: Data> Rdd<T> {
         Ok(parts.joined(depth, join)?.flatten())
     }
 
-    /// Like [`Self::aggregate`], with up to `depth` rounds of tasks that join partial results
+    /// Like [`Self::aggregate`], with up to `depth` rounds of tasks that merge partial results
     /// before the program does.
     ///
     /// # Errors
@@ -75,7 +75,7 @@ impl<T: Data> Rdd<T> {
         Ok(parts.joined(depth, join)?.unwrap_or(none))
     }
 
-    /// Joins the elements of a dataset so that each partition has one.
+    /// Reduces each partition of a dataset to one element.
     fn joined(
         &self,
         depth: u32,
@@ -141,7 +141,7 @@ impl<T: Data> Rdd<T> {
 }
 
 impl<K: Key, V: Data> Rdd<(K, V)> {
-    /// Joins the values of each key, starting with `zero` in each task.
+    /// Folds the values of each key, starting with `zero` in each task.
     pub fn fold_by_key(
         &self,
         zero: V,

@@ -211,7 +211,7 @@ impl<T: Data> Rdd<T> {
             .collect()
     }
 
-    /// Joins adjacent partitions until `partitions` are left, without a shuffle. Never increases
+    /// Merges adjacent partitions until `partitions` are left, without a shuffle. Never increases
     /// their number.
     ///
     /// # Panics

@@ -44,7 +44,7 @@ impl Objects {
     ///
     /// # Errors
     ///
-    /// If it is not a URL, or the scheme is not available.
+    /// If `url` is not a URL, or the scheme is not available.
     pub fn at(url: &str) -> io::Result<Self> {
         let url = Url::parse(url).map_err(io::Error::other)?;
         let variables = std::env::vars_os()

@@ -35,7 +35,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     }
 
     /// Combines the values of each key: `create` turns the first value into a state, `add` adds a
-    /// value to it, `merge` joins the states of two tasks.
+    /// value to it, `merge` merges the states of two tasks.
     ///
     /// The result must not depend on the order of the values.
     pub fn combine_by_key<C: Data>(
@@ -48,7 +48,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         self.combine("combineByKey", &parts.into(), create, add, merge)
     }
 
-    /// Joins the values of each key with `f`, which must be associative and commutative.
+    /// Combines the values of each key with `f`, which must be associative and commutative.
     ///
     /// Values are cloned for each call of `f`; for values that own memory, [`Self::combine_by_key`]
     /// can update in place.
@@ -69,7 +69,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         )
     }
 
-    /// Folds the values of each key into a copy of `zero` with `add`, and joins the results of two
+    /// Folds the values of each key into a copy of `zero` with `add`, and merges the results of two
     /// tasks with `merge`.
     pub fn aggregate_by_key<C: Data>(
         &self,

@@ -3,7 +3,7 @@
 //! sent.
 //!
 //! Frames on the pipes: a 32-bit little-endian length, then a postcard value. Shuffle blocks are
-//! files in their worker's folder, so that readers do not need that worker.
+//! files in their worker's directory, so that readers do not need that worker.
 
 mod copies;
 mod map_file;
@@ -30,7 +30,7 @@ pub use worker::serve_if_worker;
 pub struct ProcessOptions {
     /// Number of processes; each runs one task at a time.
     pub workers: u32,
-    /// When the job fails, and when backups start.
+    /// Retry limits, and thresholds for speculative tasks.
     pub limits: Limits,
     /// Memory budget of each worker for persisted partitions and the buffers of tasks, in bytes.
     pub memory_bytes: usize,
@@ -70,11 +70,11 @@ pub struct Processes {
 }
 
 impl Processes {
-    /// Creates an executor and its folder for blocks.
+    /// Creates an executor and its directory for blocks.
     ///
     /// # Errors
     ///
-    /// If the folder cannot be created.
+    /// If the directory cannot be created.
     pub fn new(options: ProcessOptions) -> io::Result<Self> {
         let folder = tempfile::Builder::new().prefix("rdd-").tempdir()?;
         Ok(Self {
@@ -192,7 +192,7 @@ impl Driver<'_> {
                     return;
                 }
             }
-            // After the job, nobody receives this.
+            // The receiver is gone once the job has ended.
             let _ = reports.send((worker, None));
         });
         self.workers.insert(worker, child);

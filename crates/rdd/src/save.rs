@@ -33,12 +33,12 @@ pub(crate) trait Part: Write + Send {
 pub(crate) type PartError<'a> = &'a dyn Fn(io::Error) -> TaskError;
 
 impl<T: Data + Display> Rdd<T> {
-    /// Writes each partition to a file `part-00000` and so on in a new folder, one line per
-    /// element. An empty file `_SUCCESS` marks a complete folder.
+    /// Writes each partition to a file `part-00000` and so on in a new directory, one line per
+    /// element. An empty file `_SUCCESS` marks a complete directory.
     ///
     /// # Errors
     ///
-    /// [`JobError`] if the job fails or the folder exists.
+    /// [`JobError`] if the job fails or the directory exists.
     pub fn save_as_text_file(&self, folder: impl AsRef<Path>) -> Result<(), JobError> {
         self.save_text(Arc::new(self.context.path_of_driver(folder.as_ref())))
     }

@@ -42,7 +42,8 @@ impl<T: Data> Rdd<T> {
     ///
     /// # Errors
     ///
-    /// The same; also if there are objects below `name` already.
+    /// If the job fails, the columns do not fit the schema, or there are objects below `name`
+    /// already.
     #[cfg(feature = "object-store")]
     pub fn save_as_parquet_objects(
         &self,

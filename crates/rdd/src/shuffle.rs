@@ -16,7 +16,7 @@ use crate::task::{FetchError, Halt, TaskContext, TaskError};
 
 /// Collects the values of several blocks, and appends them to a file whenever memory is full.
 pub(crate) struct BlockWriter<T> {
-    /// One for each piece of each block.
+    /// One buffer for each piece of each block.
     buckets: Vec<Vec<T>>,
     pieces: usize,
     assemble: Assemble<T>,

@@ -21,7 +21,7 @@ impl<T: Data> Rdd<T> {
     ///
     /// # Errors
     ///
-    /// [`JobError`] of that job.
+    /// [`JobError`] of the sampling job.
     pub fn sort_by<K: Key + Ord>(
         &self,
         partitions: usize,
@@ -199,7 +199,7 @@ impl<'a, T: Data> Sorter<'a, T> {
         Self {
             buffer: Vec::new(),
             bytes: 0,
-            // The rest is for scratch space or cached keys.
+            // The remaining third of the limit is for scratch space or cached keys.
             limit: limit / 3 * 2,
             runs: Runs::new(limit, directory),
             sort,

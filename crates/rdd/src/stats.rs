@@ -13,7 +13,7 @@ use crate::rdd::Rdd;
 pub struct Stats {
     /// The number of values.
     pub count: u64,
-    /// Their mean; 0 if there are none.
+    /// The mean of the values; 0 if there are none.
     pub mean: f64,
     /// The sum of squared distances from the mean.
     pub squares: f64,
@@ -59,7 +59,7 @@ impl Stats {
         self.max = self.max.max(other.max);
     }
 
-    /// The sum.
+    /// The sum of the values.
     pub fn sum(&self) -> f64 {
         self.mean * self.count as f64
     }

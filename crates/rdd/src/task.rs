@@ -51,7 +51,7 @@ pub trait TaskEnv {
         usize::MAX
     }
 
-    /// The folder for runs when a table is full.
+    /// The directory for runs when a table is full.
     fn spill_folder(&self) -> Option<PathBuf> {
         None
     }
@@ -60,7 +60,7 @@ pub trait TaskEnv {
 /// How a persisted dataset is kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StorageLevel {
-    /// Not kept.
+    /// Not persisted.
     #[default]
     None,
     /// As values in memory. The least recently used are dropped when the memory budget is used up.
@@ -132,9 +132,9 @@ impl<'a> TaskContext<'a> {
 pub struct FetchError {
     /// The shuffle of the block.
     pub shuffle: ShuffleId,
-    /// The map task that produced it.
+    /// The map task that produced the block.
     pub map: usize,
-    /// The partition that it was produced for.
+    /// The partition that the block was produced for.
     pub reduce: usize,
     /// Set if the block is damaged, `None` if it is missing.
     pub source: Option<BlockError>,
@@ -152,15 +152,15 @@ pub enum TaskError {
     /// A source cannot be read.
     #[error("cannot read {}", path.display())]
     Source {
-        /// The file.
+        /// The source file that cannot be read.
         path: PathBuf,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A line is not UTF-8.
     #[error("{} is not UTF-8 in the line at byte {offset}", path.display())]
     NotUtf8 {
-        /// The file.
+        /// The file with the invalid line.
         path: PathBuf,
         /// Offset of the line in the file.
         offset: u64,
@@ -171,20 +171,20 @@ pub enum TaskError {
     /// A block, or a part of a checkpoint or saved dataset, cannot be written or read.
     #[error("cannot write or read {name}")]
     Storage {
-        /// The part.
+        /// The name of the block or part.
         name: String,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A table exceeded its budget and could not be written to disk.
     #[error("cannot spill to {}", path.display())]
     Spill {
-        /// The folder or file.
+        /// The spill directory or file.
         path: PathBuf,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A table exceeded its budget, and there is no folder for its data.
+    /// A table exceeded its budget, and there is no directory for its data.
     #[error("a table needs more than {budget} bytes and there is no folder to spill to")]
     Budget {
         /// The budget in bytes.

@@ -34,12 +34,12 @@ pub struct ThreadOptions {
     /// Size limit in bytes of each table, sort buffer and shuffle buffer of a task. A third of the
     /// worker's share of `memory_bytes` applies if that is less.
     pub table_bytes: usize,
-    /// Folder for temporary files; by default the system's.
+    /// Directory for temporary files; by default the system's.
     pub folder: Option<PathBuf>,
     /// Whether recomputed outputs are compared with the first ones. This requires encoding all
     /// outputs.
     pub check_determinism: bool,
-    /// When the job fails, and when backups start.
+    /// Retry limits, and thresholds for speculative tasks.
     pub limits: Limits,
     /// Seed for the choice between equally suitable workers.
     pub seed: u64,
@@ -67,7 +67,7 @@ impl Default for ThreadOptions {
 #[derive(Debug)]
 pub struct Threads {
     options: ThreadOptions,
-    // Declared before the folder, so that its files are deleted first.
+    // Declared before the directory, so that its files are deleted first.
     shared: Shared,
     stats: ExecutorStats,
     last_worker: AtomicU64,
@@ -94,7 +94,7 @@ impl Context {
     ///
     /// # Errors
     ///
-    /// If the folder for temporary files cannot be created.
+    /// If the directory for temporary files cannot be created.
     pub fn local(workers: u32) -> io::Result<Self> {
         let threads = Threads::new(ThreadOptions {
             workers,
@@ -105,11 +105,11 @@ impl Context {
 }
 
 impl Threads {
-    /// Creates an executor and its folder for temporary files. Threads start with each job.
+    /// Creates an executor and its directory for temporary files. Threads start with each job.
     ///
     /// # Errors
     ///
-    /// If the folder cannot be created.
+    /// If the directory cannot be created.
     ///
     /// # Panics
     ///
@@ -173,7 +173,7 @@ impl Threads {
         self.shared.store.used()
     }
 
-    /// The folder for temporary files.
+    /// The directory for temporary files.
     pub fn folder(&self) -> &std::path::Path {
         self.folder.path()
     }

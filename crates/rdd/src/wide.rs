@@ -28,7 +28,7 @@ impl<T: Data> Rdd<T> {
     ///
     /// # Errors
     ///
-    /// [`JobError`] of that job.
+    /// [`JobError`] of the counting job.
     pub fn zip_with_index(&self) -> Result<Rdd<(T, u64)>, JobError> {
         let counts = self.folded(0u64, |count, batch| *count += batch.len() as u64)?;
         let starts: Vec<u64> = counts

@@ -26,7 +26,7 @@ fn spilling_changes_no_result() {
     let results = |bytes| {
         let pairs = with_budget(bytes).parallelize((0..1_500u64).map(|n| (n * 31 % 701, n)), 12);
         let pairs = pairs.persist(StorageLevel::MemoryAndDisk);
-        // Depends on the order of the values.
+        // This hash depends on the order of the values.
         let hash = |values: &[u64]| values.iter().fold(0, |all, n| all * 3 + n);
         let unordered = [
             pairs.reduce_by_key(1, |a, b| a + b),

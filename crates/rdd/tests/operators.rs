@@ -531,7 +531,7 @@ fn lines_are_saved_once_and_read_again() {
     assert_eq!(second, "3\n4\n5\n");
     let error = numbers.save_as_text_file(&into).expect_err("exists");
     assert!(error.to_string().contains("exists"), "{error}");
-    // The folder is read as one text, regardless of the number of splits.
+    // The directory is read as one text, regardless of the number of splits.
     let expected: Vec<String> = (0..10).map(|n| n.to_string()).collect();
     for splits in 1..30 {
         let lines = context().text_file(&into, splits).collect();

@@ -179,7 +179,7 @@ fn sums(context: &Context, signs: PathBuf) -> (Rdd<(u64, u64)>, Accumulator<i64>
     (sums, mapped)
 }
 
-/// The folder where a driver leaves instructions for its workers.
+/// The directory where a driver leaves instructions for its workers.
 fn signs(driver: u32) -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("rdd-processes-{driver}"))
 }

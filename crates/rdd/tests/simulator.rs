@@ -282,7 +282,7 @@ impl<'a> Run<'a> {
                 let held = self.stored.len();
                 self.stored.retain(|_, (at, _)| *at != worker);
                 self.outcome.excuses += (held - self.stored.len()) as u64;
-                // The attempt is running there, or done but not yet reported.
+                // The attempt is running on the lost worker, or done but not yet reported.
                 self.outcome.excuses += 1;
                 self.handle(Event::WorkerLost { worker }, None);
                 self.join();
@@ -591,7 +591,7 @@ fn lost_partition_recomputes_only_its_lineage() {
     }
 }
 
-/// `RDD_LINEAGES` sets the number; 100,000 for a manual run.
+/// `RDD_LINEAGES` sets the number of lineages; 100,000 for a manual run.
 #[test]
 fn random_lineages_with_random_faults_give_the_eager_result() {
     let count = std::env::var("RDD_LINEAGES")

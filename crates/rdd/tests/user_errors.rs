@@ -188,7 +188,7 @@ fn replicated_partition_survives_worker_loss() {
     assert_eq!(computed_again(2), 0);
 }
 
-/// Returns how many of eight partitions, each kept by so many workers, are recomputed after one of
+/// Returns how many of eight partitions, each kept by `copies` workers, are recomputed after one of
 /// two workers was lost.
 fn computed_again(copies: u8) -> u64 {
     let faults = Faults {
@@ -302,7 +302,7 @@ fn nondeterministic_operator_is_reported_and_consumers_rerun() {
     );
 }
 
-/// A file system of 64 KiB that is removed with its folder; `None` without root.
+/// A file system of 64 KiB that is removed with its directory; `None` without root.
 struct TinyDisk(tempfile::TempDir);
 
 impl TinyDisk {

@@ -56,7 +56,7 @@ pub struct Status {
 pub enum Blob {
     /// The driver's executable.
     Program,
-    /// Its [`Invocation`].
+    /// The driver's [`Invocation`].
     Invocation,
     /// A recorded step of the driver.
     Step(u64),

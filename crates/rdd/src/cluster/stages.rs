@@ -167,7 +167,8 @@ impl Run<'_> {
                 return Ok(());
             }
             Ok(Report::InputLost { executor, cause }) => {
-                // Its other map outputs are probably lost too; finding each would cost an attempt.
+                // The executor's other map outputs are probably lost too; finding each would cost
+                // an attempt.
                 self.files.retain(|(stored, _), file| {
                     matches!(stored, Stored::Persisted(_)) || file.location.executor != executor
                 });

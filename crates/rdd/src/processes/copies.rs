@@ -1,5 +1,5 @@
-//! Copies of persisted partitions on further workers, each as a file in the worker's folder. They
-//! are lost with the worker, as memory would be.
+//! Copies of persisted partitions on further workers, each as a file in the worker's directory.
+//! They are lost with the worker, as memory would be.
 
 use std::fs;
 use std::io;
@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use crate::data::RddId;
 
-/// Writes `block` to the folders of the next `copies` workers, or of all others if there are fewer.
+/// Writes `block` to the directories of the next `copies` workers, or of all others if there are
+/// fewer.
 pub(super) fn write(
     own: &Path,
     (rdd, partition): (RddId, usize),
@@ -44,7 +45,7 @@ fn path(folder: &Path, rdd: RddId, partition: usize) -> PathBuf {
     folder.join(format!("kept-{}-{partition}", rdd.0))
 }
 
-/// The folders of the other workers, in order.
+/// The directories of the other workers, in order.
 fn peer_dirs(own: &Path) -> io::Result<Vec<PathBuf>> {
     let all = own.parent().ok_or(io::ErrorKind::NotFound)?;
     let mut folders: Vec<_> = fs::read_dir(all)?
@@ -56,7 +57,7 @@ fn peer_dirs(own: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(folders)
 }
 
-/// The number at the end of a worker's folder name.
+/// The number at the end of a worker's directory name.
 fn number(folder: &Path) -> Option<u32> {
     folder
         .file_name()?

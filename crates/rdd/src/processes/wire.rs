@@ -20,7 +20,7 @@ pub(super) enum ToWorker {
     },
 }
 
-/// The first message.
+/// The driver's first message to a worker.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Settings {
     pub(super) slow: u32,

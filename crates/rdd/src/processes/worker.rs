@@ -152,8 +152,8 @@ fn report(
     }
 }
 
-/// Creates the worker's folder, replacing an existing one. Its parent is private to this user and
-/// is not created again.
+/// Creates the worker's directory, replacing an existing one. Its parent is private to this user
+/// and is not created again.
 fn recreate_dir(folder: &Path) -> io::Result<()> {
     match std::fs::create_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),

@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 pub use pool::{JobId, Pool, Sharing};
 use state::{Attempt, Stage, Worker};
 
-/// Number of a stage within its job.
+/// Index of a stage within its job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StageId(pub usize);
 
-/// Number of a worker.
+/// ID of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct WorkerId(pub u32);
 
-/// Number of an attempt at a task, in launch order from 1.
+/// ID of an attempt at a task, in launch order from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct AttemptId(pub u64);
 
@@ -50,53 +50,53 @@ impl StagePlan {
     }
 }
 
-/// An event.
+/// An input to the scheduler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A worker has joined.
     WorkerJoined {
-        /// Its number, which must be new.
+        /// The worker's ID, which must be new.
         worker: WorkerId,
-        /// Number of tasks that it runs at a time.
+        /// Number of tasks that the worker runs at a time.
         slots: usize,
-        /// The memory that its tasks share.
+        /// The memory that the worker's tasks share.
         memory_bytes: u64,
     },
     /// A worker is lost with all outputs that it held.
     WorkerLost {
-        /// The worker.
+        /// The lost worker.
         worker: WorkerId,
     },
     /// An attempt has made progress.
     Progress {
-        /// The attempt.
+        /// The reporting attempt.
         attempt: AttemptId,
-        /// Number of records read since it started.
+        /// Number of records read since the attempt started.
         records: u64,
     },
     /// An attempt has finished.
     Done {
-        /// The attempt.
+        /// The attempt that finished.
         attempt: AttemptId,
         /// Number of records read.
         records: u64,
-        /// Digest of its outputs, if the executor computes one.
+        /// Digest of the attempt's outputs, if the executor computes one.
         digest: Option<u64>,
     },
     /// An attempt failed, or has stopped after [`Action::Cancel`].
     Failed {
-        /// The attempt.
+        /// The attempt that failed.
         attempt: AttemptId,
-        /// The cause.
+        /// The attempt's error message.
         message: String,
     },
     /// An attempt could not read another stage's output, which is lost or damaged.
     FetchFailed {
-        /// The attempt.
+        /// The attempt whose fetch failed.
         attempt: AttemptId,
         /// The stage that produced the output.
         stage: StageId,
-        /// The task that produced it.
+        /// The task that produced the output.
         partition: usize,
     },
     /// Time has passed.
@@ -110,41 +110,41 @@ pub enum Action {
     Launch {
         /// The attempt's number.
         attempt: AttemptId,
-        /// The stage.
+        /// The task's stage.
         stage: StageId,
-        /// The task.
+        /// The partition that the task computes.
         partition: usize,
-        /// The worker to run it on.
+        /// The worker to run the task on.
         worker: WorkerId,
-        /// Whether this is a backup of a slow attempt.
+        /// Whether this is a speculative copy of a slow attempt.
         backup: bool,
     },
     /// Stop an attempt. Its slot is free after the next [`Event::Failed`] or [`Event::Done`] for
     /// it.
     Cancel {
-        /// The attempt.
+        /// The attempt to cancel.
         attempt: AttemptId,
-        /// Its worker.
+        /// The worker that runs the attempt.
         worker: WorkerId,
     },
     /// Read this attempt's output from now on. A later attempt's output for the same task replaces
     /// it.
     Use {
-        /// The stage.
+        /// The stage of the output.
         stage: StageId,
-        /// The task.
+        /// The partition of the task that produced the output.
         partition: usize,
         /// The attempt that produced the output.
         attempt: AttemptId,
-        /// The worker that holds it.
+        /// The worker that holds the output.
         worker: WorkerId,
     },
     /// A recomputed output differs from the first: the operators of this stage are not
     /// deterministic. Everything derived from the first output is recomputed.
     NotDeterministic {
-        /// The stage.
+        /// The nondeterministic stage.
         stage: StageId,
-        /// The task.
+        /// The partition whose output differs.
         partition: usize,
     },
     /// This attempt has the result of a partition. Issued once per partition, when all are
@@ -152,7 +152,7 @@ pub enum Action {
     Commit {
         /// The partition of the result.
         partition: usize,
-        /// The attempt that produced it.
+        /// The attempt that produced the result.
         attempt: AttemptId,
     },
     /// The job is complete.
@@ -166,9 +166,9 @@ pub enum Action {
 pub enum Failure {
     /// A task reached the maximum number of failures.
     Task {
-        /// The stage.
+        /// The failed task's stage.
         stage: StageId,
-        /// The task.
+        /// The failed task's partition.
         partition: usize,
         /// Number of failures.
         failures: u32,
@@ -177,23 +177,24 @@ pub enum Failure {
     },
     /// A task's inputs were missing too often.
     Fetch {
-        /// The stage.
+        /// The stage that could not fetch its inputs.
         stage: StageId,
-        /// Number of times.
+        /// How often the inputs were missing.
         times: u32,
     },
     /// A stage returned different outputs too often.
     Indeterminate {
-        /// The stage.
+        /// The nondeterministic stage.
         stage: StageId,
-        /// The task.
+        /// The partition whose output differs.
         partition: usize,
     },
     /// There was no worker for longer than [`Limits::no_workers_for`].
     NoWorkers,
 }
 
-/// When a job fails, and when backups are started. Times are in the same unit as `now`.
+/// Retry limits, and thresholds for speculative (backup) tasks. Times are in the same unit as
+/// `now`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Limits {
     /// Maximum number of failures of one task. Lost workers and missing inputs do not count.

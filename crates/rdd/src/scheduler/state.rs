@@ -24,7 +24,7 @@ pub(super) struct Task {
     failures: u32,
     fetch_failures: u32,
     digest: Option<u64>,
-    /// The worker where it failed last.
+    /// The worker where the task failed last.
     pub(super) avoid: Option<WorkerId>,
 }
 

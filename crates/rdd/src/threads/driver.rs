@@ -38,9 +38,9 @@ pub(super) struct Report {
 
 /// A message to a driver.
 pub(super) enum DriverMessage {
-    /// From a worker.
+    /// A worker's report on an attempt.
     Report(Report),
-    /// From the pool that its job shares with others.
+    /// An action from the pool that the job shares with other jobs.
     Act(Action),
 }
 

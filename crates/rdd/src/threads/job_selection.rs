@@ -143,8 +143,8 @@ impl State {
     }
 }
 
-/// A job's place in a pool. It must outlive the job's threads, since dropping it frees their slots
-/// for other jobs.
+/// A job's membership in a pool. It must outlive the job's threads, since dropping it frees their
+/// slots for other jobs.
 pub(super) struct PoolMembership<'a> {
     pool: &'a SharedPool,
     job: JobId,
