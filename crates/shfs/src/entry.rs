@@ -28,20 +28,20 @@ pub(crate) const ENTRY: usize = 256;
 /// The key of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Key<'a> {
-    /// Its name: 1 to [`NAME_MAX`] bytes. `/` has no special meaning.
+    /// The file's name: 1 to [`NAME_MAX`] bytes. `/` has no special meaning.
     Name(&'a str),
-    /// SHA-256 of its content.
+    /// SHA-256 of the file's content.
     Digest(&'a [u8; 32]),
 }
 
 /// The location of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct File {
-    /// Its first block; the others follow.
+    /// The file's first block; the others follow.
     pub start: u64,
     /// Length in bytes.
     pub length: u64,
-    /// SHA-256 of its content.
+    /// SHA-256 of the file's content.
     pub digest: [u8; 32],
 }
 
@@ -102,14 +102,14 @@ impl<'a> Raw<'a> {
         block.as_chunks().0.iter().map(Self)
     }
 
-    /// Returns whether it is a complete entry of this volume, for this block.
+    /// Returns whether this is a complete entry of this volume, for this block.
     pub(crate) fn is_valid(self, seed: &[u8; 16], block: u64) -> bool {
         // The maximum sequence number is not valid, as it has no successor.
         self.sequence() < u64::MAX && self.u64_at(0) == checksum(seed, block, self.0)
     }
 
-    /// Returns whether it has the key `key`. This is faster than a checksum, and most entries have
-    /// another key.
+    /// Returns whether the entry has the key `key`. This is faster than a checksum, and most
+    /// entries have another key.
     pub(crate) fn is_for(self, key: Key<'_>) -> bool {
         match key {
             Key::Name(name) => self.0[64] == BY_NAME && self.name_bytes() == Some(name.as_bytes()),
@@ -117,7 +117,7 @@ impl<'a> Raw<'a> {
         }
     }
 
-    /// Returns its key. `None` if the key is invalid.
+    /// Returns the entry's key. `None` if the key is invalid.
     pub(crate) fn key(self) -> Option<Key<'a>> {
         let key = match self.0[64] {
             BY_NAME => Key::Name(str::from_utf8(self.name_bytes()?).ok()?),

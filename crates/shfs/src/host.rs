@@ -21,7 +21,7 @@ impl HostFile {
     ///
     /// # Errors
     ///
-    /// If its length cannot be determined.
+    /// If the file's length cannot be determined.
     pub fn new(mut file: File) -> io::Result<Self> {
         // The length of a block device can only be determined by seeking to its end.
         let sectors = file.seek(SeekFrom::End(0))? / SECTOR as u64;

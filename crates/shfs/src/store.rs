@@ -94,7 +94,7 @@ impl<D: Device> Store<D> {
     ///
     /// # Errors
     ///
-    /// If there is none.
+    /// If the device has no volume.
     pub fn open(mut device: D) -> Result<Self, StoreError<D::Error>> {
         if device.sectors() == 0 {
             return Err(StoreError::Volume(VolumeError::NotAVolume));

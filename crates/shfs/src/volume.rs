@@ -62,9 +62,9 @@ pub struct Corrupt {
 /// A file listed in a table block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed<'a> {
-    /// Its key.
+    /// The file's name or digest.
     pub key: Key<'a>,
-    /// Its location.
+    /// The file's location on the volume.
     pub file: File,
 }
 
@@ -90,7 +90,7 @@ impl Volume {
     ///
     /// # Errors
     ///
-    /// If it is not the header of a volume.
+    /// If the sector is not the header of a volume.
     pub fn open(sector: &[u8; SECTOR]) -> Result<Self, VolumeError> {
         let u64_at = |at: usize| {
             let mut bytes = [0; 8];
@@ -143,7 +143,7 @@ impl Volume {
     ///
     /// # Errors
     ///
-    /// If its entry refers to blocks outside of the volume.
+    /// If the file's entry refers to blocks outside of the volume.
     pub fn find(&self, key: Key<'_>, bucket: &[u8; BLOCK]) -> Result<Option<File>, Corrupt> {
         let block = self.bucket(key);
         let newest = Raw::all(bucket)

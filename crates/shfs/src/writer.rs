@@ -34,7 +34,7 @@ pub struct Space {
 #[must_use = "nothing has changed until its steps are done"]
 pub struct Change {
     steps: Vec<Step>,
-    /// The files that it replaces.
+    /// The files that the change replaces.
     replaced: Vec<File>,
 }
 
@@ -47,7 +47,7 @@ pub enum Step {
     Write {
         /// Number of the 512-byte sector.
         sector: u64,
-        /// Its new content.
+        /// The sector's new content.
         bytes: Box<[u8; SECTOR]>,
     },
 }
@@ -68,7 +68,7 @@ pub enum WriteError {
     /// The table block for the key has no free slot, though others may have some. This is rarer
     /// with a larger table.
     BucketFull {
-        /// The block.
+        /// The full table block.
         bucket: u64,
     },
     /// An entry refers to blocks outside of the volume.
@@ -88,7 +88,7 @@ pub enum WriteError {
 }
 
 impl Space {
-    /// The first of its blocks; the others follow.
+    /// The first allocated block; the others follow.
     #[must_use]
     pub fn start(&self) -> u64 {
         self.start

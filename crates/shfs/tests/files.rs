@@ -55,7 +55,7 @@ fn a_file_is_found_by_its_digest_too() {
     assert!(store.remove(Key::Name("name")).unwrap());
     assert_eq!(store.find(Key::Name("name")).unwrap(), None);
     let found = store.find(Key::Digest(&file.digest)).unwrap().unwrap();
-    // Its blocks are still in use.
+    // The file's blocks are still in use.
     store.put("other", &[1; BLOCK]).unwrap();
     assert_eq!(store.read(&found).unwrap(), b"contents");
 }

@@ -91,7 +91,7 @@ fn names_cannot_escape_directory() {
     }
 }
 
-/// The image is in the folder that the volume is created from, and is created again.
+/// The image is in the directory that the volume is created from, and is created again.
 #[test]
 fn volume_excludes_its_own_file() {
     let folder = tempfile::tempdir().unwrap();

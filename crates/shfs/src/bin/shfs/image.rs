@@ -124,7 +124,7 @@ impl NewImage {
                 .path
                 .parent()
                 .filter(|folder| !folder.as_os_str().is_empty());
-            // Makes the new name durable too, if the folder supports it.
+            // Makes the new name durable too, if the directory supports it.
             match File::open(folder.unwrap_or_else(|| Path::new(".")))
                 .and_then(|folder| folder.sync_all())
             {

@@ -105,7 +105,7 @@ fn buckets(files: &[(PathBuf, String)], blocks: u64, seed: [u8; 16]) -> Result<u
     }
 }
 
-/// Returns the files below a folder with their names, in a fixed order, except the volume's own
+/// Returns the files below a directory with their names, in a fixed order, except the volume's own
 /// image.
 fn files(folder: &Path, image: &Path) -> Result<Vec<(PathBuf, String)>> {
     let image = image.canonicalize().ok();
