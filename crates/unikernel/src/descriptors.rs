@@ -6,7 +6,7 @@ use core::cell::UnsafeCell;
 
 use crate::processor::{TablePointer, load_gates, load_segments};
 
-/// Makes the processor use these tables.
+/// Loads the GDT, the TSS and the IDT.
 pub(crate) fn install() {
     let tables = TABLES.0.get();
     // SAFETY: called once, before there are other references.
@@ -70,7 +70,7 @@ fn set_gate(vector: usize, entry: *const u8, stack: u64) {
         at & 0xffff | (at >> 16 & 0xffff) << 48 | (GATE + (stack << 32)) | CODE_SELECTOR << 16,
         at >> 32,
     ];
-    // SAFETY: only the processor reads it, and not before the caller enables the interrupts.
+    // SAFETY: only the processor reads the IDT, and not before the caller enables the interrupts.
     unsafe { (*TABLES.0.get()).gates[vector] = gate };
 }
 
@@ -81,7 +81,7 @@ struct Tables {
     task: TaskState,
 }
 
-/// SDM volume 3, figure 9-11.
+/// The 64-bit task state segment (TSS). SDM volume 3, figure 9-11.
 #[repr(C)]
 struct TaskState {
     reserved: u32,
@@ -130,14 +130,14 @@ static SECOND_STACK: Shared<Stack> = Shared(UnsafeCell::new(Stack([0; 8192])));
 
 /// Bytes from one entry to the next.
 pub(crate) const ENTRY: usize = 16;
-/// Exceptions, and 16 for devices.
+/// The number of IDT vectors: 32 for exceptions, and 16 for devices.
 const VECTORS: usize = 48;
 const CODE_SELECTOR: u64 = 0x08;
 const TASK_SELECTOR: u16 = 0x18;
 // Descriptors. SDM volume 3, 3.4.5, 7.14.1 and 9.2.3.
 const CODE: u64 = 0x00af_9b00_0000_ffff;
 const DATA: u64 = 0x00cf_9300_0000_ffff;
-/// An available task state of 104 bytes.
+/// The descriptor of an available TSS of 104 bytes.
 const TASK: u64 = 0x0000_8900_0000_0067;
-/// An interrupt gate that uses the first of the task's stacks.
+/// An interrupt gate that uses the first interrupt stack of the TSS.
 const GATE: u64 = 0x0000_8e01_0000_0000;

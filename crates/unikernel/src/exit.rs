@@ -11,9 +11,9 @@ use crate::processor::{halt, out8, out32};
 pub struct ExitCode(u8);
 
 impl ExitCode {
-    /// Success.
+    /// The guest succeeded.
     pub const SUCCESS: Self = Self(0);
-    /// Failure.
+    /// The guest failed.
     pub const FAILURE: Self = Self(1);
     /// The guest panicked; the same code as with `std`.
     pub(crate) const PANIC: Self = Self(101);

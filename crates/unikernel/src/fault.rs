@@ -7,7 +7,7 @@ use crate::descriptors::lead;
 use crate::exit::{ExitCode, exit};
 use crate::processor::fault_address;
 
-/// Enables the reports.
+/// Installs the exception handlers.
 pub(crate) fn install() {
     // SAFETY: the entry points below are consecutive.
     unsafe { lead(0, EXCEPTIONS, &raw const unikernel_exceptions) };

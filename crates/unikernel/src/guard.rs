@@ -40,7 +40,7 @@ impl Drop for Guarded {
     fn drop(&mut self) {
         // The table exists since the page was unmapped; otherwise there is nothing to undo.
         let _ = map(self.guard.addr().get(), true);
-        // SAFETY: it was allocated with this layout, and is mapped again.
+        // SAFETY: the memory was allocated with this layout, and is mapped again.
         unsafe { dealloc(self.guard.as_ptr(), self.layout) };
     }
 }
@@ -76,7 +76,7 @@ fn small_pages(address: usize) -> Option<&'static [AtomicU64; 512]> {
         return None;
     }
     let table = with_exposed_provenance::<[AtomicU64; 512]>(entry as usize & !(PAGE - 1));
-    // SAFETY: `split` has created it, and it is never freed.
+    // SAFETY: `split` has created the table, and it is never freed.
     Some(unsafe { &*table })
 }
 

@@ -74,7 +74,7 @@ unsafe impl Sync for Bump {}
 unsafe impl Sync for Pools {}
 
 impl Bump {
-    /// Uses all free memory.
+    /// Creates an allocator that uses all free memory.
     #[must_use]
     pub const fn new() -> Self {
         Self(UnsafeCell::new(Region::new()))
@@ -82,7 +82,7 @@ impl Bump {
 }
 
 impl Pools {
-    /// Uses all free memory.
+    /// Creates an allocator that uses all free memory.
     #[must_use]
     pub const fn new() -> Self {
         Self(UnsafeCell::new(PoolLists {
@@ -183,7 +183,7 @@ impl PoolLists {
             self.started = true;
             let (start, length) = free_memory();
             if length > 0 {
-                // SAFETY: no other code uses it.
+                // SAFETY: no other code uses this memory.
                 unsafe { self.pages.give(start.as_ptr().expose_provenance(), length) };
             }
         }

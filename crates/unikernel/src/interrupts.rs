@@ -15,7 +15,7 @@ use crate::descriptors::lead;
 use crate::processor::{out8, sleep, write_msr};
 use crate::time::Instant;
 
-/// Enables the local APIC, and disables the old interrupt controllers.
+/// Enables the local APIC, and disables the legacy PICs.
 pub(crate) fn install() {
     // SAFETY: the entry points below are consecutive.
     unsafe { lead(FIRST, COUNT, &raw const unikernel_interrupts) };

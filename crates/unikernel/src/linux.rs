@@ -17,10 +17,10 @@
 //! }
 //! ```
 //!
-//! The program is a file of the machine's initial RAM disk, and the command line selects it: after
-//! the word `--` come its path and its arguments, as Linux passes them to its first program.
-//! Arguments with spaces are in double quotes; in them `\n`, `\"` and `\\` stand for one character.
-//! The options before the word `--` are those of the system itself:
+//! The program is a file of the machine's initramfs, and the command line selects it: after the
+//! word `--` come its path and its arguments, as Linux passes them to its first program. Arguments
+//! with spaces are in double quotes; in them `\n`, `\"` and `\\` stand for one character. The
+//! options before the word `--` are those of the unikernel itself:
 //!
 //! | option | |
 //! |---|---|

@@ -116,7 +116,7 @@ impl<T: ToSocketAddrs + ?Sized> ToSocketAddrs for &T {
 ///
 /// # Errors
 ///
-/// If it has none.
+/// If the machine has no IP address.
 pub fn address() -> Result<Ipv4Addr, Error> {
     with(|stack| Ok(stack.address()))
 }
@@ -148,7 +148,7 @@ impl TcpListener {
         Ok(Self { port })
     }
 
-    /// The address on which it listens.
+    /// The address on which the socket listens.
     ///
     /// # Errors
     ///
@@ -228,7 +228,7 @@ impl TcpStream {
         self.with(tcp::Socket::abort)
     }
 
-    /// Sets whether small pieces are sent immediately, even if earlier ones were not acknowledged
+    /// Sets whether small segments are sent immediately, even if earlier ones were not acknowledged
     /// yet.
     ///
     /// # Errors

@@ -108,7 +108,7 @@ impl Paged {
         core::ptr::with_exposed_provenance_mut(START)
     }
 
-    /// Its size in bytes.
+    /// The size of the paged memory in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.pages * PAGE

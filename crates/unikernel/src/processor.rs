@@ -12,7 +12,7 @@ use core::arch::asm;
 ///
 /// The write must not make a device change memory to which Rust has references.
 pub(crate) unsafe fn out8(port: u16, value: u8) {
-    // SAFETY: the caller guarantees this for the device.
+    // SAFETY: the caller guarantees that the device changes no memory that Rust refers to.
     unsafe {
         asm!("out dx, al", in("dx") port, in("al") value, options(nomem, nostack, preserves_flags));
     }
@@ -37,7 +37,7 @@ pub(crate) unsafe fn out8_all(port: u16, bytes: &[u8]) {
 ///
 /// As for [`out8`].
 pub(crate) unsafe fn out32(port: u16, value: u32) {
-    // SAFETY: the caller guarantees this for the device.
+    // SAFETY: the caller guarantees that the device changes no memory that Rust refers to.
     unsafe {
         asm!("out dx, eax", in("dx") port, in("eax") value, options(nomem, nostack, preserves_flags));
     }
@@ -50,7 +50,7 @@ pub(crate) unsafe fn out32(port: u16, value: u32) {
 /// As for [`out8`]: reads can have effects, too.
 pub(crate) unsafe fn in8(port: u16) -> u8 {
     let value;
-    // SAFETY: the caller guarantees this for the device.
+    // SAFETY: the caller guarantees that the device changes no memory that Rust refers to.
     unsafe {
         asm!("in al, dx", in("dx") port, out("al") value, options(nomem, nostack, preserves_flags));
     }
@@ -81,26 +81,26 @@ pub(crate) struct TablePointer {
     pub(crate) base: u64,
 }
 
-/// Loads a descriptor table of segments, and the task state from it.
+/// Loads the GDT, and the task register from it.
 ///
 /// # Safety
 ///
-/// Table and task state must be valid and never change, with code and data segments at the current
+/// The GDT and the TSS must be valid and never change, with code and data segments at the current
 /// selectors.
 pub(crate) unsafe fn load_segments(table: &TablePointer, task: u16) {
-    // SAFETY: the caller guarantees this for the table.
+    // SAFETY: the caller guarantees that the GDT and the TSS are valid and never change.
     unsafe {
         asm!("lgdt [{}]", "ltr {:x}", in(reg) table, in(reg) task, options(readonly, nostack, preserves_flags));
     }
 }
 
-/// Loads a table of interrupt gates.
+/// Loads the interrupt descriptor table (IDT).
 ///
 /// # Safety
 ///
 /// The table must never change, and its gates must refer to code that can handle interrupts.
 pub(crate) unsafe fn load_gates(table: &TablePointer) {
-    // SAFETY: the caller guarantees this for the table.
+    // SAFETY: the caller guarantees that the IDT is valid and never changes.
     unsafe { asm!("lidt [{}]", in(reg) table, options(readonly, nostack, preserves_flags)) };
 }
 
@@ -112,7 +112,7 @@ pub(crate) unsafe fn load_gates(table: &TablePointer) {
 #[cfg(feature = "interrupts")]
 pub(crate) unsafe fn write_msr(register: u32, value: u64) {
     let (low, high) = (value as u32, (value >> 32) as u32);
-    // SAFETY: the caller guarantees this for the register.
+    // SAFETY: the caller guarantees that Rust code does not depend on the register.
     unsafe { asm!("wrmsr", in("ecx") register, in("eax") low, in("edx") high, options(nostack)) };
 }
 
@@ -146,7 +146,7 @@ pub(crate) fn interrupts_off() -> bool {
 /// Enables interrupts.
 #[cfg(feature = "interrupts")]
 pub(crate) fn interrupts_on() {
-    // SAFETY: each has an entry point, and restores all registers.
+    // SAFETY: each interrupt has an entry point, and restores all registers.
     unsafe { asm!("sti", options(nostack)) };
 }
 
@@ -158,7 +158,7 @@ pub(crate) fn interrupts_on() {
 #[cfg(feature = "virtio")]
 pub(crate) unsafe fn in32(port: u16) -> u32 {
     let value;
-    // SAFETY: the caller guarantees this for the device.
+    // SAFETY: the caller guarantees that the device changes no memory that Rust refers to.
     unsafe {
         asm!("in eax, dx", in("dx") port, out("eax") value, options(nomem, nostack, preserves_flags));
     }

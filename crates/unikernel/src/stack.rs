@@ -9,7 +9,7 @@ use crate::guard::Guarded;
 /// A stack that is not in use, or the place for its pointer while it is.
 #[derive(Debug)]
 pub(crate) struct Stack {
-    /// Exceeding it causes a fault. `None` for the initial stack.
+    /// The stack's memory, with a guard page. `None` for the initial stack.
     _memory: Option<Guarded>,
     pointer: Cell<usize>,
 }

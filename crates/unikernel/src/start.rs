@@ -83,7 +83,7 @@ pub(crate) fn reserved_end() -> usize {
     RESERVED_END.load(Ordering::Relaxed) as usize
 }
 
-/// The machine's initial RAM disk; empty without one.
+/// The machine's initramfs; empty without one.
 #[cfg(feature = "linux")]
 pub(crate) fn first_module() -> &'static [u8] {
     let modules = start_info().map_or(&[][..], |info| {
@@ -139,7 +139,7 @@ fn number(bytes: &[u8]) -> u64 {
 #[cfg(feature = "linux")]
 fn bytes_at(address: u64, length: u64) -> Option<&'static [u8]> {
     let place = mapped(address, length)?;
-    // SAFETY: it is mapped, and according to the machine its tables are there permanently.
+    // SAFETY: the range is mapped, and according to the machine its tables are there permanently.
     Some(unsafe {
         core::slice::from_raw_parts(core::ptr::with_exposed_provenance(place), length as usize)
     })

@@ -24,7 +24,7 @@ pub type Result<T> = core::result::Result<T, Box<dyn Any + Send>>;
 ///
 /// # Panics
 ///
-/// Without memory for its stack.
+/// If there is no memory for the thread's stack.
 pub fn spawn<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     Builder::new().spawn(run)
 }
@@ -75,17 +75,17 @@ impl Builder {
         Self { stack_size }
     }
 
-    /// Sets the size of its stack in bytes.
+    /// Sets the size of the thread's stack in bytes.
     #[must_use]
     pub fn stack_size(self, stack_size: usize) -> Self {
         Self { stack_size }
     }
 
-    /// Starts it.
+    /// Starts the thread.
     ///
     /// # Panics
     ///
-    /// Without memory for its stack.
+    /// If there is no memory for the thread's stack.
     pub fn spawn<T: Send + 'static>(
         self,
         run: impl FnOnce() -> T + Send + 'static,
@@ -94,7 +94,7 @@ impl Builder {
             .expect("memory for a thread's stack, or `try_spawn`")
     }
 
-    /// Starts it if there is memory for its stack; otherwise `run` is dropped.
+    /// Starts the thread if there is memory for its stack; otherwise `run` is dropped.
     pub fn try_spawn<T: Send + 'static>(
         self,
         run: impl FnOnce() -> T + Send + 'static,
@@ -156,7 +156,7 @@ impl<T> JoinHandle<T> {
         }
     }
 
-    /// Whether it has ended.
+    /// Whether the thread has ended.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.result.with(|packet| packet.value.is_some())
@@ -173,7 +173,7 @@ impl<T> fmt::Debug for JoinHandle<T> {
 #[repr(C)]
 pub(crate) struct Thread {
     stack: Stack,
-    /// Whether it is in the queue of ready threads.
+    /// Whether the thread is in the queue of ready threads.
     pub(crate) is_queued: AtomicBool,
     life: Shared<Option<Life>>,
 }

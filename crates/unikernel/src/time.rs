@@ -23,7 +23,7 @@ impl Instant {
         }
     }
 
-    /// The time since then.
+    /// The time elapsed since this instant.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         Self::now() - *self
@@ -35,13 +35,13 @@ impl Instant {
         *self - earlier
     }
 
-    /// Nanoseconds since the counter was zero.
+    /// Nanoseconds since the TSC was zero.
     #[must_use]
     pub fn as_nanos(&self) -> u64 {
         self.ns
     }
 
-    /// The value of the counter at that time.
+    /// The TSC value at this instant.
     #[cfg(feature = "interrupts")]
     pub(crate) fn counter(self) -> u64 {
         let counter = u128::from(self.ns) * u128::from(hz()) / NS;
@@ -82,7 +82,7 @@ fn nanoseconds(counter: u64) -> u64 {
     ((u128::from(counter) * u128::from(factor)) >> 32) as u64
 }
 
-/// The counter's frequency: as reported by the processor or the hypervisor, or else measured.
+/// The TSC's frequency: as reported by the processor or the hypervisor, or else measured.
 fn hz() -> u64 {
     match HZ.load(Ordering::Relaxed) {
         0 => {

@@ -18,7 +18,7 @@ pub struct Buddy(UnsafeCell<Blocks>);
 unsafe impl Sync for Buddy {}
 
 impl Buddy {
-    /// Uses all free memory.
+    /// Creates an allocator that uses all free memory.
     #[must_use]
     pub const fn new() -> Self {
         Self(UnsafeCell::new(Blocks::new()))
@@ -81,7 +81,7 @@ impl Blocks {
         // SAFETY: the caller owns the memory.
         unsafe { self.pairs.write_bytes(0, used) };
         let mut at = start + used;
-        // Splits it into the largest blocks that are aligned to their size.
+        // Splits the memory into the largest blocks that are aligned to their size.
         while at + (1 << SMALLEST) <= end {
             let order = (at.trailing_zeros() as usize).min((end - at).ilog2() as usize);
             self.give(at, order.min(ORDERS - 1));
@@ -138,7 +138,7 @@ impl Blocks {
     }
 
     fn unlink(&mut self, block: *mut Free, order: usize) {
-        // SAFETY: it is in the list.
+        // SAFETY: the block is in a free list.
         let Free { next, before } = unsafe { *block };
         if before.is_null() {
             self.free[order] = next;
@@ -215,10 +215,10 @@ mod tests {
         let layout = Layout::from_size_align(COUNT * UNIT, COUNT * UNIT).unwrap();
         // SAFETY: the layout's size is not zero.
         let memory = unsafe { alloc(layout) };
-        // It need not begin or end at a large block.
+        // The heap need not begin or end at a large block.
         let (start, length) = (memory.expose_provenance() + 3 * UNIT, (COUNT - 8) * UNIT);
         let mut blocks = Blocks::new();
-        // SAFETY: it was allocated for this.
+        // SAFETY: the memory was allocated for this test.
         unsafe { blocks.start(start, length) };
         let count_free = |blocks: &Blocks| {
             let mut counts = [0_usize; ORDERS];

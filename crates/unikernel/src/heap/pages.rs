@@ -133,7 +133,7 @@ mod tests {
         let memory = unsafe { alloc(layout) };
         let start = memory.expose_provenance();
         let mut pages = Pages::new();
-        // SAFETY: it was allocated for this.
+        // SAFETY: the memory was allocated for this test.
         unsafe { pages.give(start, COUNT * PAGE) };
         let mut owners = [0_usize; COUNT];
         let mut taken = Vec::new();
@@ -158,12 +158,12 @@ mod tests {
             } else {
                 let (first, count) = taken.swap_remove(choice / 2 % taken.len());
                 owners[first..first + count].fill(0);
-                // SAFETY: it was taken, and is no longer used.
+                // SAFETY: the range was allocated, and is no longer used.
                 unsafe { pages.give(start + first * PAGE, count * PAGE) };
             }
         }
         for (first, count) in taken {
-            // SAFETY: it was taken, and is no longer used.
+            // SAFETY: the range was allocated, and is no longer used.
             unsafe { pages.give(start + first * PAGE, count * PAGE) };
         }
         assert_eq!(pages.free(), COUNT * PAGE);

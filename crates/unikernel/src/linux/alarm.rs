@@ -1,7 +1,7 @@
 //! Timers that send a signal, in real time: one that each process has, and the
 //! [others](super::timers) that it creates.
 //!
-//! A thread of the system sends the signals. Like all signals, they are handled when a call ends,
+//! A kernel thread sends the signals. Like all signals, they are handled when a system call ends,
 //! and interrupt a call that waits. If the program makes no call, the processor's timer interrupts
 //! it, and makes one.
 
@@ -153,7 +153,7 @@ pub(crate) fn is_timer_of_program(place: usize) -> bool {
         return false;
     }
     if entry::is_system(place) {
-        // The system is about to return to the program: interrupt it there.
+        // The kernel is about to return to the program: interrupt it there.
         set_timer(Instant::now() + SOON);
     } else {
         entry::yield_for_program();

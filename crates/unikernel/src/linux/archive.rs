@@ -1,7 +1,7 @@
-//! RAM disks: archives in cpio's "newc" format, as Linux reads them (its
+//! Initramfs archives, in cpio's "newc" format, as Linux reads them (its
 //! Documentation/driver-api/early-userspace/buffer-format.rst).
 
-/// A file, folder or link of an archive.
+/// A file, directory or link of an archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry<'a> {
     /// The path without the leading separators.

@@ -7,8 +7,8 @@ use linux_raw_sys::general::{CLOCK_MONOTONIC, CLOCK_REALTIME, CLOCK_REALTIME_COA
 use crate::processor::{in8, out8};
 use crate::time::Instant;
 
-/// Nanoseconds from 1970 to the time when the processor's counter was zero. A VMM that resumes a
-/// saved machine finds this variable by its symbol, and updates it.
+/// Nanoseconds from 1970 to the time when the TSC was zero. A VMM that resumes a saved machine
+/// finds this variable by its symbol, and updates it.
 #[used]
 static DAY: AtomicU64 = AtomicU64::new(0);
 

@@ -17,7 +17,7 @@ use crate::{interrupts, scheduler};
 
 /// Runs a thread of the program until it ends.
 fn run(task: &Arc<Task>, registers: &Registers) {
-    // Only one thread at a time may enter the system: programs are not preempted, even if other
+    // Only one thread at a time may enter the kernel: programs are not preempted, even if other
     // threads are.
     let interruptible = interrupts::off();
     entry::enter(registers, task);
@@ -48,7 +48,7 @@ pub(super) fn start(task: &Arc<Task>, registers: &Registers) -> ! {
     }
 }
 
-/// Creates a process that continues at the same place.
+/// Creates a child process that resumes after the same system call.
 pub(super) fn fork(task: &Arc<Task>, registers: &Registers) -> Result {
     start_process(task, registers, 0, 0)
 }
@@ -101,7 +101,7 @@ fn start_process(
     Ok(number as usize)
 }
 
-/// Creates a thread that continues at the same place on its own stack, or another process.
+/// Creates a thread that resumes after the same system call, on its own stack, or another process.
 pub(super) fn clone(parent: &Arc<Task>, registers: &Registers) -> Result {
     let &Registers {
         rdi: flags,
@@ -153,5 +153,5 @@ pub(super) fn clone(parent: &Arc<Task>, registers: &Registers) -> Result {
     Ok(number as usize)
 }
 
-/// The size of the system's stack for each thread.
+/// The size of the kernel's stack for each thread.
 const STACK: usize = 32 << 10;

@@ -1,4 +1,4 @@
-//! The contents of files: pages in memory. Pages that were never written stay in the RAM disk.
+//! The contents of files: pages in memory. Pages that were never written stay in the initramfs.
 #![expect(unsafe_code, reason = "pages that programs may have mapped")]
 
 use alloc::vec::Vec;
@@ -21,7 +21,8 @@ struct Data {
     given: &'static [u8],
     /// The address of each page; 0 if it has its initial contents, or zeros.
     pages: Vec<usize>,
-    /// Whether programs may have mapped its own pages, which are then kept as long as the file.
+    /// Whether programs may have mapped the file's own pages, which are then kept as long as the
+    /// file.
     is_mapped: bool,
     kept: Vec<usize>,
 }

@@ -94,7 +94,7 @@ impl Descriptors {
     pub(super) fn close_on_exec(&self) {
         for number in 0..self.end() {
             if self.closes_on_exec(number) == Ok(true) {
-                // It is dropped outside of the lock, because that may wake threads.
+                // The file is dropped outside of the lock, because that may wake threads.
                 let _ = self.take(number);
             }
         }

@@ -27,7 +27,7 @@ use super::tree::{self, Kind};
 pub(super) struct Loaded {
     /// The address of the program's own first instruction.
     pub(super) entry: usize,
-    /// The address at which execution begins: the same, or in the dynamic linker.
+    /// The address at which execution begins: the program's entry point, or in the dynamic linker.
     pub(super) start: usize,
     /// The address of the dynamic linker; 0 without one.
     pub(super) linker: usize,

@@ -1,4 +1,4 @@
-//! Transitions between the program and the system. Both run in ring 0 and use the same memory, but
+//! Transitions between the program and the kernel. Both run in ring 0 and use the same memory, but
 //! each has its own stack.
 #![expect(unsafe_code, reason = "where the processor enters, and how it leaves")]
 
@@ -32,13 +32,13 @@ pub(super) struct Registers {
     pub(super) rsi: usize,
     pub(super) rdi: usize,
     pub(super) rax: usize,
-    /// The address at which it continues. Calls change RCX and R11, as with Linux.
+    /// The address at which the thread continues. System calls change RCX and R11, as with Linux.
     pub(super) rip: usize,
     pub(super) flags: usize,
     pub(super) rsp: usize,
 }
 
-/// Makes the processor enter the system for SYSCALL, and for faults in the program's memory. `call`
+/// Makes the processor enter the kernel for SYSCALL, and for faults in the program's memory. `call`
 /// handles a system call. `fault` receives an address, and whether the program writes there; it
 /// returns whether the program can continue.
 pub(super) fn install(
@@ -61,7 +61,7 @@ pub(super) fn install(
 
 /// Runs a thread of the program with these registers, until `leave`. System calls receive `task`.
 pub(super) fn enter(registers: &Registers, task: &Arc<Task>) {
-    // SAFETY: the program may do anything; it calls the system, or faults.
+    // SAFETY: the program may do anything; it calls the kernel, or faults.
     unsafe { unikernel_enter(registers, from_ref(task).cast()) };
 }
 
@@ -84,13 +84,13 @@ pub(super) fn yield_for_program() {
     }
 }
 
-/// Whether the address is in the system's code.
+/// Whether the address is in the kernel's code.
 pub(super) fn is_system(place: usize) -> bool {
     const BEGIN: usize = 0x20_0000;
     (BEGIN..(&raw const unikernel_image_end).addr()).contains(&place)
 }
 
-/// The system's stack of the thread that executes the program.
+/// The kernel stack of the thread that executes the program.
 static STACK: AtomicUsize = AtomicUsize::new(0);
 /// Temporary storage for the program's stack pointer.
 static PROGRAM_STACK: AtomicUsize = AtomicUsize::new(0);

@@ -32,7 +32,7 @@ fn is_here(folder: usize) -> bool {
     folder as u32 == AT_FDCWD.cast_unsigned()
 }
 
-/// Resolves a path, relative to the folder with this number.
+/// Resolves a path, relative to the directory with this descriptor.
 fn find(process: &Process, folder: usize, path: &[u8], follows_last: bool) -> Result<Place> {
     let from = if path.starts_with(b"/") {
         Vec::new()
@@ -177,7 +177,7 @@ pub(super) fn readlinkat(
     Ok(count)
 }
 
-/// Creates a file, folder or link at a path that does not exist yet.
+/// Creates a file, directory or link at a path that does not exist yet.
 fn make(process: &Process, folder: usize, path: usize, kind: Kind, mode: u32) -> Result {
     let place = find(process, folder, process.text(path)?, false)?;
     if place.node.is_some() {

@@ -1,4 +1,4 @@
-//! Pages of memory for programs and their files. They are allocated from the heap in larger pieces,
+//! Pages of memory for programs and their files. They are allocated from the heap in larger chunks,
 //! and never returned to it.
 #![expect(
     unsafe_code,
@@ -112,7 +112,7 @@ pub(super) fn free() -> usize {
     })
 }
 
-/// The initial number of bytes for programs and for the system's own use.
+/// The initial number of bytes for programs and for the kernel's own use.
 pub(super) fn total() -> usize {
     FRAMES.with(|frames| frames.total)
 }
@@ -153,5 +153,5 @@ impl Frames {
 const PIECE: usize = 16 * PAGE;
 /// The number of pages in the largest supported memory.
 const PAGES: usize = (1 << 30) / PAGE;
-/// The size that stays in the heap for the system's own use, such as connections.
+/// The size that stays in the heap for the kernel's own use, such as connections.
 const RESERVE: usize = 1 << 20;

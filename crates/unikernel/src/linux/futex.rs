@@ -1,4 +1,4 @@
-//! Futexes: waiting until a number in memory changes, the basis of all kinds of locks.
+//! Futexes: waiting until a word in memory changes, the basis of all kinds of locks.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -110,7 +110,7 @@ fn wait(
             break error;
         }
     };
-    // It may have been moved to another address meanwhile.
+    // The waiter may have been requeued to another address meanwhile.
     WAITERS.with(|all| {
         all.retain(|_, there| {
             there.retain(|other| !Arc::ptr_eq(other, &waiter));

@@ -10,10 +10,10 @@ use core::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::start;
 
-/// Its address; 0 if the machine has none.
+/// The address of the VM generation ID; 0 if the machine has none.
 static PLACE: AtomicUsize = AtomicUsize::new(0);
 
-/// Searches the machine's ACPI tables for it.
+/// Searches the machine's ACPI tables for the VM generation ID.
 pub(super) fn start() {
     let place = start::acpi_tables()
         .filter(|table| matches!(table.first_chunk(), Some(b"DSDT" | b"SSDT")))
@@ -22,12 +22,12 @@ pub(super) fn start() {
     PLACE.store(place.unwrap_or(0), Ordering::Relaxed);
 }
 
-/// The current id.
+/// The current VM generation ID.
 pub(super) fn id() -> [u8; 16] {
     match PLACE.load(Ordering::Relaxed) {
         0 => [0; 16],
-        // SAFETY: according to the machine's tables it exists, and it is mapped. The VMM writes it
-        // only while this processor is stopped.
+        // SAFETY: according to the machine's tables the ID exists, and it is mapped. The VMM writes
+        // it only while this processor is stopped.
         place => unsafe { with_exposed_provenance::<[u8; 16]>(place).read_volatile() },
     }
 }

@@ -10,7 +10,7 @@ use crate::time::Instant;
 /// Sets the base of FS: the address of this thread's data in the program.
 pub(super) fn set_thread_base(base: usize) {
     if LOADED_BASE.swap(base, Ordering::Relaxed) != base {
-        // SAFETY: the system's own code does not use FS.
+        // SAFETY: the kernel's own code does not use FS.
         unsafe { write_msr(FS_BASE, base as u64) };
     }
 }
@@ -41,5 +41,5 @@ pub(super) static INTERRUPTIBLE: AtomicBool = AtomicBool::new(false);
 static INTERRUPT_AT: Shared<Option<Instant>> = Shared::new(None);
 /// The base of FS that the processor has.
 static LOADED_BASE: AtomicUsize = AtomicUsize::new(0);
-/// SDM volume 4, table 2-2.
+/// The MSR with the FS base. SDM volume 4, table 2-2.
 const FS_BASE: u32 = 0xc000_0100;

@@ -56,12 +56,12 @@ pub(super) trait Object: Any + Send + Sync {
         S_IFIFO
     }
 
-    /// The file or folder, and its path.
+    /// The file or directory, and its path.
     fn node(&self) -> Option<(&Arc<Node>, &[u8])> {
         None
     }
 
-    /// Writes the next entries of a folder.
+    /// Writes the next entries of a directory.
     fn list(&self, _: &mut [u8]) -> Result {
         Err(Errno::ENOTDIR)
     }
@@ -79,7 +79,7 @@ pub(super) trait Object: Any + Send + Sync {
 pub(super) struct Open {
     pub(super) object: Box<dyn Object>,
     pub(super) flags: AtomicU32,
-    /// It may have locks, which are released with it.
+    /// The file may have locks, which are released with it.
     pub(super) has_locks: AtomicBool,
 }
 
@@ -106,7 +106,7 @@ impl Open {
         object.downcast_ref()
     }
 
-    /// Whether it is open for writing, or for reading.
+    /// Whether the file is open for writing, or for reading.
     pub(super) fn may_write(&self) -> bool {
         self.may(O_RDONLY).is_ok()
     }

@@ -11,7 +11,7 @@ use crate::tables::{PRESENT, ROOT, WRITABLE};
 
 type Table = [AtomicU64; 512];
 
-/// The number of gibibytes that belong to the system.
+/// The number of gibibytes that belong to the kernel.
 const SYSTEM: usize = 4;
 
 /// The root of the image's own tables, which map no memory of programs.
@@ -69,7 +69,7 @@ pub(super) fn forget(address: usize) {
     unsafe { asm!("invlpg [{}]", in(reg) address, options(nostack, preserves_flags)) };
 }
 
-/// New tables that only contain the system's memory. `None` if there is no memory for them.
+/// New tables that only contain the kernel's memory. `None` if there is no memory for them.
 pub(super) fn new_root() -> Option<usize> {
     let root = frames::take_zeroed()?;
     let Some(gibibytes) = frames::take_zeroed() else {
@@ -77,7 +77,7 @@ pub(super) fn new_root() -> Option<usize> {
         return None;
     };
     let first = table_at(SYSTEM_ROOT)[0].load(Ordering::Relaxed);
-    // The system's tables are those of the image, which are updated in place.
+    // The kernel's tables are those of the image, which are updated in place.
     for (from, to) in behind(first).iter().zip(&table_at(gibibytes)[..SYSTEM]) {
         to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
     }
@@ -85,7 +85,7 @@ pub(super) fn new_root() -> Option<usize> {
     Some(root)
 }
 
-/// Makes the processor use these tables, unless it does. The system's memory is mapped at the same
+/// Makes the processor use these tables, unless it does. The kernel's memory is mapped at the same
 /// addresses in all of them.
 pub(super) fn load(root: usize) {
     if LOADED.swap(root, Ordering::Relaxed) != root {
@@ -96,7 +96,7 @@ pub(super) fn load(root: usize) {
 /// Removes all translations from the processor's TLB.
 pub(super) fn forget_all() {
     let root = &raw const *table_at(LOADED.load(Ordering::Relaxed));
-    // SAFETY: these tables also map the current code, its stack and all data of the system.
+    // SAFETY: these tables also map the current code, its stack and all data of the kernel.
     unsafe { asm!("mov cr3, {}", in(reg) root, options(nostack, preserves_flags)) };
 }
 

@@ -17,20 +17,21 @@ use crate::shared::Shared;
 pub(super) struct Process {
     pub(super) number: u32,
     pub(super) parent: u32,
-    /// After `vfork` that of the parent, until it executes another program or ends.
+    /// The address space. After `vfork` it is the parent's, until the child calls `execve` or
+    /// exits.
     space: Shared<Arc<Space>>,
     pub(super) files: Descriptors,
     pub(super) actions: Actions,
     pub(super) here: Shared<Here>,
-    /// Its children that have ended: their numbers and exit statuses.
+    /// Children that have exited: their PIDs and exit statuses.
     pub(super) ended: Shared<Vec<[u32; 2]>>,
-    /// Threads that wait for its children, or for it to leave their memory.
+    /// Threads that wait for this process's children, or for it to leave their memory.
     pub(super) watchers: Watchers,
     time: AtomicU64,
-    /// The status with which its first thread has ended. The process ends with it, unless something
-    /// else ends all threads.
+    /// The status with which the process's first thread has ended. The process ends with it, unless
+    /// something else ends all threads.
     pub(super) status: AtomicU32,
-    /// It no longer uses its parent's memory.
+    /// The process no longer uses its parent's memory.
     is_apart: AtomicBool,
 }
 
@@ -118,13 +119,13 @@ impl Process {
         self.watchers.wake_all();
     }
 
-    /// Whether it has left its parent's memory; if not yet, `waker` will be called.
+    /// Whether the process has left its parent's memory; if not yet, `waker` will be called.
     pub(super) fn is_apart(&self, waker: &Waker) -> bool {
         self.watchers.add(waker);
         self.is_apart.load(Ordering::Relaxed)
     }
 
-    /// The CPU time of its threads in nanoseconds.
+    /// The CPU time of the process's threads in nanoseconds.
     pub(super) fn time(&self) -> u64 {
         self.time.load(Ordering::Relaxed)
     }
@@ -133,7 +134,8 @@ impl Process {
         self.time.fetch_add(ns, Ordering::Relaxed);
     }
 
-    /// Removes it from the processes that run. Returns whether it was the last one.
+    /// Removes this process from the list of running processes. Returns whether it was the last
+    /// one.
     pub(super) fn remove(&self) -> bool {
         PROCESSES.with(|all| {
             all.retain(|other| other.number != self.number);
@@ -142,7 +144,7 @@ impl Process {
     }
 }
 
-/// The process with this number, if it has not ended.
+/// The process with this PID, if it has not ended.
 pub(super) fn find(number: u32) -> Option<Arc<Process>> {
     first_with(|process| process.number == number)
 }
@@ -152,8 +154,7 @@ pub(super) fn first_with(is_meant: impl Fn(&Process) -> bool) -> Option<Arc<Proc
     PROCESSES.with(|all| all.iter().find(|process| is_meant(process)).cloned())
 }
 
-/// Whether a process with this number exists, including those that have ended and were not waited
-/// for.
+/// Whether a process with this PID exists, including those that have ended and were not waited for.
 pub(super) fn is_there(number: u32) -> bool {
     let has_ended = |process: &Process| {
         let ended = &process.ended;

@@ -1,5 +1,5 @@
-//! Random numbers. They are seeded from the RAM disk, from the processor's random numbers if it has
-//! any, and from the time. After a machine was cloned, each clone is seeded again, from the old
+//! Random numbers. They are seeded from the initramfs, from the processor's random numbers if it
+//! has any, and from the time. After a machine was cloned, each clone is seeded again, from the old
 //! state and its generation id.
 #![expect(unsafe_code, reason = "instructions of the processor")]
 
@@ -17,11 +17,11 @@ static NUMBERS: Shared<Option<Numbers>> = Shared::new(None);
 
 struct Numbers {
     next: ChaCha20Rng,
-    /// The generation id for which it was seeded.
+    /// The generation id for which the RNG was seeded.
     generation: [u8; 16],
 }
 
-/// Starts with the seed from the RAM disk, which may have any length.
+/// Starts with the seed from the initramfs, which may have any length.
 pub(super) fn start(brought: &[u8]) {
     let mut seed = [0; 32];
     for (at, byte) in brought.iter().enumerate() {
@@ -33,7 +33,7 @@ pub(super) fn start(brought: &[u8]) {
 
 impl Numbers {
     fn new(mut seed: [u8; 32], generation: [u8; 16]) -> Self {
-        // SAFETY: every 64-bit processor has the counter.
+        // SAFETY: every 64-bit processor has the TSC.
         let counter = unsafe { _rdtsc() };
         let other = [clock::now(), counter, processor(), processor()];
         let other = other.iter().flat_map(|number| number.to_le_bytes());

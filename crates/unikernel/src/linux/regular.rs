@@ -1,4 +1,4 @@
-//! Open files, folders and devices.
+//! Open files, directories and devices.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -18,13 +18,13 @@ use super::{Result, random};
 use crate::Console;
 use crate::shared::Shared;
 
-/// An open file or folder, with its position.
+/// An open file or directory, with its position.
 pub(super) struct Regular {
     node: Arc<Node>,
     path: Vec<u8>,
     position: AtomicUsize,
     appends: AtomicBool,
-    /// The last name of a folder that was returned.
+    /// The last name of a directory that was returned.
     listed: Shared<Vec<u8>>,
 }
 
@@ -58,7 +58,7 @@ impl Regular {
 }
 
 impl Object for Regular {
-    /// Writes as many entries of a folder as fit. Continues after the last name, even if entries
+    /// Writes as many entries of a directory as fit. Continues after the last name, even if entries
     /// were removed since.
     fn list(&self, into: &mut [u8]) -> Result {
         let Kind::Folder(entries) = &self.node.kind else {

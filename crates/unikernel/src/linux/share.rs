@@ -1,4 +1,4 @@
-//! Folders of the host: a client of 9P2000.L. A fid is the number of a file or folder at the
+//! Directories of the host: a client of 9P2000.L. A fid is the number of a file or directory at the
 //! server; it is released when the value is dropped.
 
 mod message;
@@ -19,7 +19,7 @@ use message::{Fields, Message};
 
 pub(super) use opened::Opened;
 
-/// A file or folder of the host.
+/// A file or directory of the host.
 #[derive(Debug)]
 pub(super) struct Fid {
     server: Arc<Server>,
@@ -29,7 +29,7 @@ pub(super) struct Fid {
 #[derive(Debug)]
 struct Server {
     device: Shared<Share>,
-    /// Released numbers, and the lowest number that was never used.
+    /// Released fids, and the lowest fid that was never used.
     free: Shared<(Vec<u32>, u32)>,
     /// The maximum message size that both sides accept.
     longest: AtomicUsize,
@@ -57,11 +57,11 @@ pub(super) enum Change {
     Modified(Option<u64>),
 }
 
-/// An entry of a folder.
+/// An entry of a directory.
 pub(super) enum Found {
     /// A link with this target.
     Link(Vec<u8>),
-    /// A file or folder, with its number at the host.
+    /// A file or directory, with its number at the host.
     File {
         fid: Fid,
         number: u64,
@@ -69,7 +69,7 @@ pub(super) enum Found {
     },
 }
 
-/// The folder that the machine shares as `tag`.
+/// The directory that the machine shares as `tag`.
 pub(super) fn attach(tag: &[u8]) -> Result<Found> {
     let device = Share::find(tag).map_err(|_| Errno::ENODEV)?;
     let server = Arc::new(Server {
@@ -162,7 +162,7 @@ impl Fid {
         Ok(Self::new(&self.server, walk)?.0)
     }
 
-    /// The entry of a folder with this name.
+    /// The entry of a directory with this name.
     pub(super) fn find(&self, name: &[u8]) -> Result<Option<Found>> {
         let walk = |number| self.message(TWALK).u32(number).u16(1).string(name);
         let (found, reply) = match Self::new(&self.server, walk) {
@@ -185,14 +185,14 @@ impl Fid {
         Ok(Some(Found::Link(Fields(&target).string()?.to_vec())))
     }
 
-    /// Opens the file or folder, with the flags of `open`.
+    /// Opens the file or directory, with the flags of `open`.
     pub(super) fn open(&self, flags: u32) -> Result<Self> {
         let opened = self.again()?;
         self.ask(opened.message(TLOPEN).u32(flags & OPEN_FLAGS))?;
         Ok(opened)
     }
 
-    /// Creates a file in a folder, and opens it.
+    /// Creates a file in a directory, and opens it.
     pub(super) fn create(&self, name: &[u8], flags: u32, mode: u32) -> Result<Self> {
         let made = self.again()?;
         let create = made.message(TLCREATE).string(name);
@@ -210,7 +210,7 @@ impl Fid {
         self.ask(make.u32(0)).map(|_| 0)
     }
 
-    /// Adds a name for a file in this folder.
+    /// Adds a name for a file in this directory.
     pub(super) fn link(&self, file: &Self, name: &[u8]) -> Result {
         self.same_share(file)?;
         let link = self.message(TLINK).u32(file.number).string(name);
@@ -325,7 +325,7 @@ impl Fid {
 
 impl Drop for Fid {
     fn drop(&mut self) {
-        // The number is free after any answer.
+        // The fid is free after any reply.
         let _ = self.ask(self.message(TCLUNK));
         self.server.free.with(|(free, _)| free.push(self.number));
     }
@@ -342,10 +342,10 @@ const HEADER: usize = 7;
 const SMALL: usize = 256;
 const PATH_MAX: usize = 4096;
 const NOBODY: u32 = u32::MAX;
-/// `P9_GETATTR_BASIC`.
+/// The attribute mask `P9_GETATTR_BASIC`.
 const BASIC: u64 = 0x7ff;
 /// The flags of `open` that the server supports: access mode, truncate, append, synchronous writes,
-/// a folder.
+/// a directory.
 const OPEN_FLAGS: u32 = 0o3 | 0o1000 | 0o2000 | 0o10000 | 0o200_000 | 0o4_000_000;
 // The types in a qid.
 const FOLDER: u8 = 0x80;

@@ -1,4 +1,4 @@
-//! System calls for sockets: TCP, by the system's own stack.
+//! System calls for sockets: TCP, by the kernel's own stack.
 
 use alloc::sync::Arc;
 use core::net::{Ipv4Addr, SocketAddr, SocketAddrV4};

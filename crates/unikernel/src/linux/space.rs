@@ -212,7 +212,7 @@ fn pages_of(start: usize, length: usize) -> Result<Range<usize>> {
     Ok(start..end.ok_or(Errno::EINVAL)?)
 }
 
-/// Addresses for programs' memory: between that of the system and the end of the lower half, as on
+/// Addresses for programs' memory: between that of the kernel and the end of the lower half, as on
 /// Linux.
 const PLACES: Range<usize> = 1 << 32..0x7fff_ffff_f000;
 /// The address of programs without a fixed one; their data segments grow from there.

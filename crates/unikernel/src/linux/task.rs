@@ -18,7 +18,7 @@ use crate::time::Instant;
 pub(super) struct Task {
     pub(super) number: u32,
     pub(super) process: Arc<Process>,
-    /// Its process has ended, or executes another program: the thread must end.
+    /// The thread's process has ended, or executes another program: the thread must end.
     pub(super) is_over: AtomicBool,
     /// The base of FS.
     pub(super) base: AtomicUsize,
@@ -30,7 +30,7 @@ pub(super) struct Task {
     /// The stack for signal handlers, if it is a separate one: address and size.
     pub(super) signal_stack: [AtomicUsize; 2],
     waker: Shared<Option<Waker>>,
-    /// Its CPU time in nanoseconds, and the time up to which it is counted.
+    /// The thread's CPU time in nanoseconds, and the time up to which it is counted.
     time: AtomicU64,
     counted: AtomicU64,
 }
@@ -59,12 +59,12 @@ pub(super) fn new_number() -> u32 {
     NUMBERS.fetch_add(1, Ordering::Relaxed)
 }
 
-/// The thread with this number.
+/// The thread with this thread ID.
 pub(super) fn find(number: u32) -> Option<Arc<Task>> {
     TASKS.with(|tasks| tasks.iter().find(|task| task.number == number).cloned())
 }
 
-/// A thread of the process with this number.
+/// A thread of the process with this PID.
 pub(super) fn first_of(process: u32) -> Option<Arc<Task>> {
     TASKS.with(|tasks| {
         let mut tasks = tasks.iter();
@@ -102,7 +102,7 @@ impl Task {
         }
     }
 
-    /// Registers it, so that others can send it signals.
+    /// Registers the thread, so that others can send it signals.
     pub(super) fn register(self) -> Arc<Self> {
         let task = Arc::new(self);
         TASKS.with(|tasks| tasks.push(Arc::clone(&task)));
@@ -114,7 +114,7 @@ impl Task {
         TASKS.with(|tasks| tasks.retain(|other| other.number != self.number));
     }
 
-    /// Begins to run, on the current thread of the system.
+    /// Starts this task on the current kernel thread.
     pub(super) fn begin(self: &Arc<Self>) {
         self.waker.with(|place| *place = Some(waker()));
         self.arrive();
@@ -198,7 +198,7 @@ impl Task {
         [self.time.load(Ordering::Relaxed), self.process.time()]
     }
 
-    /// Makes it check for signals, if it waits.
+    /// Makes the thread check for signals, if it waits.
     pub(super) fn wake(&self) {
         if let Some(waker) = self.waker.with(|waker| waker.clone()) {
             waker.wake();

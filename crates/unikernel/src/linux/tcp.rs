@@ -26,7 +26,7 @@ pub(super) struct Socket {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Role {
-    /// With the address to which it is bound, or zeros.
+    /// A new socket, with the address to which it is bound, or zeros.
     New(SocketAddrV4),
     Listener(SocketAddrV4),
     /// `is_new` until the result of connecting was reported.

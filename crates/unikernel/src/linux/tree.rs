@@ -1,4 +1,4 @@
-//! The tree of folders and files: in memory, and on the host for shared folders.
+//! The tree of directories and files: in memory, and on the host for shared directories.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -14,14 +14,14 @@ use super::share::{self, Fid, Found};
 use super::{Result, clock};
 use crate::shared::Shared;
 
-/// A file, a folder, a link or a device.
+/// A file, a directory, a link or a device.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) number: u64,
     pub(super) kind: Kind,
     /// Permissions, which are not enforced: there is one user.
     pub(super) mode: AtomicU32,
-    /// Seconds since 1970.
+    /// The modification time, in seconds since 1970.
     pub(super) modified: AtomicU64,
     /// The hard link count.
     names: AtomicU64,
@@ -33,7 +33,7 @@ pub(super) enum Kind {
     File(Arc<Contents>),
     Link(Vec<u8>),
     Device(Device),
-    /// A file or folder of the host, which stores its permissions and times.
+    /// A file or directory of the host, which stores its permissions and times.
     Shared {
         fid: Fid,
         is_folder: bool,
@@ -50,9 +50,9 @@ pub(super) enum Device {
 
 /// The result of resolving a path.
 pub(super) struct Place {
-    /// The folder that contains the file.
+    /// The directory that contains the file.
     pub(super) folder: Arc<Node>,
-    /// Its name there; empty for the root.
+    /// The file's name in its directory; empty for the root.
     pub(super) name: Vec<u8>,
     pub(super) node: Option<Arc<Node>>,
     /// The absolute path, without links.
@@ -87,7 +87,7 @@ impl Node {
         Self::new(Kind::Folder(Shared::new(BTreeMap::new())), 0o755)
     }
 
-    /// A file, folder or link of the host.
+    /// A file, directory or link of the host.
     pub(super) fn shared(found: Found) -> Arc<Self> {
         let (fid, number, is_folder) = match found {
             Found::Link(target) => return Self::new(Kind::Link(target), 0o777),
@@ -114,7 +114,7 @@ impl Node {
         is_folder
     }
 
-    /// The fid of a host's file or folder.
+    /// The fid of a host's file or directory.
     pub(super) fn fid(&self) -> Option<&Fid> {
         match &self.kind {
             Kind::Shared { fid, .. } => Some(fid),
@@ -132,7 +132,7 @@ impl Node {
         }
     }
 
-    /// The entry of a folder with this name.
+    /// The entry of a directory with this name.
     fn get(&self, name: &[u8]) -> Result<Option<Arc<Self>>> {
         match &self.kind {
             Kind::Folder(entries) => Ok(entries.with(|entries| entries.get(name).cloned())),
@@ -144,7 +144,7 @@ impl Node {
         }
     }
 
-    /// Adds an entry to a folder, and replaces one with the same name.
+    /// Adds an entry to a directory, and replaces one with the same name.
     pub(super) fn put(&self, name: &[u8], node: Arc<Self>) -> Result {
         let entries = match &self.kind {
             Kind::Folder(entries) => entries,
@@ -192,19 +192,19 @@ fn lose_name(node: Option<Arc<Node>>) {
     }
 }
 
-/// The root folder.
+/// The root directory.
 pub(super) fn root() -> Arc<Node> {
     ROOT.with(|root| Arc::clone(root.get_or_insert_with(Node::folder)))
 }
 
-/// Creates the files of a RAM disk. Their contents stay there.
+/// Creates the files of an initramfs. Their contents are not copied.
 pub(super) fn unpack(archive: &'static [u8]) -> Result {
     for entry in Entries(archive) {
         let kind = match entry.mode & S_IFMT {
             S_IFDIR => Kind::Folder(Shared::default()),
             S_IFREG => Kind::File(Arc::new(Contents::new(entry.data))),
             S_IFLNK => Kind::Link(entry.data.to_vec()),
-            // The devices that exist are created by the system.
+            // The devices that exist are created by the kernel.
             _ => continue,
         };
         let node = Node::new(kind, entry.mode);
@@ -215,7 +215,7 @@ pub(super) fn unpack(archive: &'static [u8]) -> Result {
     Ok(0)
 }
 
-/// Mounts the folder that the machine shares as `tag` at `place`.
+/// Mounts the directory that the machine shares as `tag` at `place`.
 pub(super) fn mount(tag: &[u8], place: &[u8]) -> Result {
     if !place.starts_with(b"/") || place.len() < 2 {
         return Err(Errno::EINVAL);
@@ -223,7 +223,7 @@ pub(super) fn mount(tag: &[u8], place: &[u8]) -> Result {
     add(place, Node::shared(share::attach(tag)?))
 }
 
-/// Adds a node at a path, and creates missing folders.
+/// Adds a node at a path, and creates missing directories.
 pub(super) fn add(path: &[u8], node: Arc<Node>) -> Result {
     let mut folder = root();
     let mut names = path
@@ -257,7 +257,7 @@ fn follow(node: &Arc<Node>) -> Result<Arc<Node>> {
     }
 }
 
-/// Resolves a path, relative to the folder `from` unless it is absolute. The last name need not
+/// Resolves a path, relative to the directory `from` unless it is absolute. The last name need not
 /// exist.
 pub(super) fn find(from: &[u8], path: &[u8], follows_last: bool) -> Result<Place> {
     if path.is_empty() {

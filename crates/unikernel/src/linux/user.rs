@@ -55,7 +55,7 @@ impl Process {
             return Ok(&[]);
         }
         self.check(address, length, false)?;
-        // SAFETY: they belong to the program, which waits for the call.
+        // SAFETY: the bytes belong to the program, which waits for the call.
         Ok(unsafe { core::slice::from_raw_parts(with_exposed_provenance(address), length) })
     }
 
@@ -65,7 +65,7 @@ impl Process {
             return Ok(&mut []);
         }
         self.check(address, length, true)?;
-        // SAFETY: they belong to the program, which waits for the call.
+        // SAFETY: the bytes belong to the program, which waits for the call.
         Ok(
             unsafe {
                 core::slice::from_raw_parts_mut(with_exposed_provenance_mut(address), length)

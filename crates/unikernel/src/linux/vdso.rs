@@ -1,12 +1,12 @@
 //! Time functions without a system call: the C library finds them in a shared object that Linux
-//! maps for every program. Here they are the system's own functions.
+//! maps for every program. Here they are the kernel's own functions.
 #![expect(unsafe_code, reason = "a shared object, and functions that C calls")]
 
 use core::arch::global_asm;
 
 use super::{clock, task, time};
 
-/// The address of the object.
+/// The address of the vDSO.
 pub(super) fn address() -> usize {
     &raw const unikernel_vdso as usize
 }

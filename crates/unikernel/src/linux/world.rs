@@ -8,7 +8,7 @@ use super::contents::Contents;
 use super::tree::{self, Device, Kind, Node};
 use super::{Result, frames, system};
 
-/// Adds devices, and files with information about the system, to the files of the RAM disk, which
+/// Adds devices, and files with information about the system, to the files of the initramfs, which
 /// take precedence.
 pub(super) fn furnish(program: &[u8]) -> Result {
     for (path, device) in [

@@ -325,7 +325,7 @@ impl Stack {
                     let handle = listener.come.remove(index)?;
                     return Some((handle, SocketAddr::new(IpAddr::from(from.addr), from.port)));
                 }
-                // It was closed before it was accepted.
+                // The connection was closed before it was accepted.
                 _ => {
                     let gone = listener.come.remove(index);
                     self.finishing

@@ -32,7 +32,7 @@ impl Disk {
     ///
     /// # Errors
     ///
-    /// If there is none, or the driver does not support it.
+    /// If there is no such disk, or the driver does not support it.
     pub fn find(nth: usize) -> Result<Self, VirtioError> {
         let mut transport = Transport::find(BLOCK, nth)?;
         let features = transport.negotiate(0, FLUSH)?;
@@ -47,7 +47,7 @@ impl Disk {
         })
     }
 
-    /// Its number of sectors of 512 bytes.
+    /// The disk's size in 512-byte sectors.
     #[must_use]
     pub fn sectors(&self) -> u64 {
         self.sectors
@@ -87,7 +87,7 @@ impl Disk {
     ///
     /// If the disk reports an error.
     pub fn flush(&mut self) -> Result<(), VirtioError> {
-        // Without the feature, each completed write is durable.
+        // Without the flush feature, each completed write is durable.
         match self.has_flush {
             true => self.ask(FLUSH_REQUEST, 0, None),
             false => Ok(()),

@@ -7,7 +7,7 @@ use super::transport::{read_at, write_at};
 use crate::command_line;
 use crate::interrupts::{DEVICE_VECTOR, lead_line};
 
-/// A device's registers, and its input of the interrupt controller.
+/// A device's registers, and its IRQ line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mapped {
     registers: usize,
@@ -78,7 +78,7 @@ const TYPE: usize = 8;
 const NOTIFY: usize = 0x50;
 const ACKNOWLEDGE: usize = 0x64;
 const CONFIG: usize = 0x100;
-/// "virt".
+/// The virtio-mmio magic value, "virt".
 const VIRT: u32 = 0x7472_6976;
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ pub(super) struct Queue<const SIZE: usize> {
 /// The register for notifications.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kick {
-    /// A register of 16 bits. The device interrupts by message.
+    /// A register of 16 bits. The device interrupts by MSI-X.
     Half(usize),
     /// A register of 32 bits, and another in which each interrupt must be acknowledged before the
     /// next.
@@ -37,7 +37,7 @@ pub(super) enum Kick {
 pub(super) struct Buffer {
     pub(super) address: u64,
     pub(super) length: u32,
-    /// Whether the device writes to it.
+    /// Whether the device writes to the buffer.
     pub(super) is_written: bool,
 }
 
@@ -193,7 +193,7 @@ fn needs_event(event: u16, new: u16, old: u16) -> bool {
     new.wrapping_sub(event).wrapping_sub(1) < new.wrapping_sub(old)
 }
 
-/// For a used buffer, and for a change of configuration (4.2.2).
+/// The interrupt status bits for a used buffer, and for a change of configuration (4.2.2).
 const ALL_INTERRUPTS: u32 = 3;
 const NEXT: u16 = 1;
 const WRITE: u16 = 2;

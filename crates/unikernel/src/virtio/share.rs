@@ -1,5 +1,5 @@
-//! A shared folder of the host behind a virtio device, which is accessed by 9P messages: one at a
-//! time, while the processor sleeps. Linux: `include/uapi/linux/virtio_9p.h`.
+//! A shared directory of the host behind a virtio device, which is accessed by 9P messages: one at
+//! a time, while the processor sleeps. Linux: `include/uapi/linux/virtio_9p.h`.
 
 use super::VirtioError;
 use super::queue::{Buffer, Queue};
@@ -12,7 +12,7 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// The folder that the machine shares under the name `tag`.
+    /// The directory that the machine shares under the name `tag`.
     pub(crate) fn find(tag: &[u8]) -> Result<Self, VirtioError> {
         let mut nth = 0;
         let mut transport = loop {
@@ -43,8 +43,8 @@ impl Share {
             length: u32::try_from(length).unwrap_or(u32::MAX),
             is_written,
         });
-        // SAFETY: both are in the system's memory, and borrowed by this function, which returns
-        // when the device is done.
+        // SAFETY: both buffers are in the kernel's memory, and borrowed by this function, which
+        // returns when the device is done.
         unsafe { self.queue.add(0, &buffers) };
         self.queue.publish();
         loop {

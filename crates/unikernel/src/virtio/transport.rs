@@ -36,11 +36,11 @@ enum Place {
 pub enum VirtioError {
     /// The machine does not have this many devices of the type.
     NotFound,
-    /// It only has the interface from before VIRTIO 1.0, or no memory window.
+    /// The device only has the interface from before VIRTIO 1.0, or no memory BAR.
     Legacy,
-    /// It does not support a feature that the driver requires.
+    /// The device does not support a feature that the driver requires.
     Features,
-    /// Its queues are too small.
+    /// The device's queues are too small.
     QueueSize,
     /// A request has failed.
     Failed,
@@ -246,7 +246,7 @@ pub(super) fn write_at<T>(address: usize, value: T) {
 #[derive(Clone, Copy)]
 struct Register {
     pci: usize,
-    /// Its width on PCI.
+    /// The register's width on PCI, in bytes.
     bytes: u8,
     memory: usize,
 }

@@ -1,4 +1,4 @@
-//! Open files and folders of the host.
+//! Open files and directories of the host.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -13,7 +13,7 @@ use super::super::tree::Node;
 use super::message::Fields;
 use super::{Fid, TFSYNC, TREADDIR};
 
-/// An open file or folder, with its position.
+/// An open file or directory, with its position.
 pub(in crate::linux) struct Opened {
     node: Arc<Node>,
     path: Vec<u8>,
@@ -113,7 +113,7 @@ impl Object for Opened {
     }
 
     /// Each entry contains the position at which to continue after it, which is the position of a
-    /// folder.
+    /// directory.
     fn list(&self, into: &mut [u8]) -> Result {
         let mut position = self.position.load(Ordering::Relaxed);
         let room = into.len().min(LISTED);

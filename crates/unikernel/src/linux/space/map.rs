@@ -17,7 +17,7 @@ use crate::tables::{PRESENT, WRITABLE};
 /// The source of a range's pages.
 #[derive(Clone, Debug)]
 pub(in crate::linux) enum Backing {
-    /// Zeros.
+    /// Anonymous, zero-filled memory.
     Anonymous,
     /// Memory that is always mapped.
     Fixed,
@@ -55,7 +55,7 @@ impl Stretch for Area {
 /// The contents of an address space.
 pub(super) struct Map {
     pub(super) areas: Areas<Area>,
-    /// The root of its page tables.
+    /// The root of the address space's page tables.
     pub(super) root: usize,
     /// The end of the program's data segment, as set by `brk`.
     pub(super) break_end: usize,
