@@ -76,7 +76,7 @@ pub struct RingSetup {
 /// The effect of a request, to be carried out by the caller.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Effect<F> {
-    /// Nothing.
+    /// The caller has nothing to do.
     None,
     /// Map these regions, and replace all earlier ones. Running rings are in the new memory from
     /// now on: call [`Backend::ring`].
@@ -97,14 +97,14 @@ pub enum Effect<F> {
     },
     /// Use this descriptor to interrupt the driver; without one, never interrupt it.
     Call {
-        /// The ring.
+        /// The vring index.
         ring: usize,
         /// The descriptor to write to.
         call: Option<F>,
     },
     /// Use this descriptor to report a broken ring.
     Error {
-        /// The ring.
+        /// The vring index.
         ring: usize,
         /// The descriptor to write to.
         error: Option<F>,
@@ -112,7 +112,7 @@ pub enum Effect<F> {
     /// Enable or disable a ring. Buffers that the driver sends on a ring that is running but
     /// disabled must still be taken and discarded: otherwise its queue fills up and hangs.
     Enable {
-        /// The ring.
+        /// The vring index.
         ring: usize,
         /// Whether the ring is enabled.
         enabled: bool,
@@ -156,7 +156,7 @@ pub enum SessionError {
     /// The ring does not exist.
     #[error("ring {ring} does not exist")]
     NoRing {
-        /// The ring.
+        /// The invalid vring index.
         ring: u32,
     },
     /// The front end accepted features that were not offered.
@@ -171,7 +171,7 @@ pub enum SessionError {
     /// The ring is not running, so it cannot be stopped.
     #[error("ring {ring} is not running")]
     NotRunning {
-        /// The ring.
+        /// The vring index.
         ring: usize,
     },
     /// The size is 0 or above 32768.
@@ -183,16 +183,16 @@ pub enum SessionError {
     /// The start position is invalid for a ring.
     #[error("ring base {base:#x} does not fit a split ring")]
     Base {
-        /// The position.
+        /// The invalid vring base.
         base: u32,
     },
-    /// The front end requested a log of writes, which was not offered.
+    /// The front end requested dirty logging, which was not offered.
     #[error("dirty logging was requested, but is not offered")]
     Log,
     /// A ring cannot start before its size and its addresses are set.
     #[error("ring {ring} has no size or no addresses")]
     Unconfigured {
-        /// The ring.
+        /// The vring index.
         ring: usize,
     },
     /// An area of a ring is not in any region.

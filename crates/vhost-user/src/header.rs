@@ -31,7 +31,7 @@ pub enum HeaderError {
     /// The flags are unknown.
     #[error("flags {flags:#x} have undefined bits")]
     Flags {
-        /// All flags.
+        /// The header's flags field.
         flags: u32,
     },
     /// The payload exceeds the maximum.

@@ -22,7 +22,7 @@ pub enum Request {
     SetMemoryTable(Vec<Region>),
     /// Set the number of descriptors of a ring.
     SetVringSize {
-        /// The ring.
+        /// The vring index.
         ring: u32,
         /// Number of descriptors.
         size: u32,
@@ -31,7 +31,7 @@ pub enum Request {
     SetVringAddresses(VringAddresses),
     /// Set the start position in a ring.
     SetVringBase {
-        /// The ring.
+        /// The vring index.
         ring: u32,
         /// The position. Split ring: 16 bits. Packed ring: the next descriptor to take and, in the
         /// upper half, the next to write as used, each with its wrap counter in bit 15.
@@ -39,27 +39,27 @@ pub enum Request {
     },
     /// Stop a ring and get its position.
     VringBase {
-        /// The ring.
+        /// The vring index.
         ring: u32,
     },
     /// Set the descriptor for the driver's kicks, which starts the ring. Without a descriptor, the
     /// back end polls.
     SetVringKick {
-        /// The ring.
+        /// The vring index.
         ring: u8,
         /// Whether a descriptor is attached.
         has_fd: bool,
     },
     /// Set the descriptor for interrupts to the driver.
     SetVringCall {
-        /// The ring.
+        /// The vring index.
         ring: u8,
         /// Whether a descriptor is attached.
         has_fd: bool,
     },
     /// Set the descriptor for reporting a broken ring.
     SetVringError {
-        /// The ring.
+        /// The vring index.
         ring: u8,
         /// Whether a descriptor is attached.
         has_fd: bool,
@@ -72,7 +72,7 @@ pub enum Request {
     QueueCount,
     /// Enable or disable a ring.
     SetVringEnable {
-        /// The ring.
+        /// The vring index.
         ring: u32,
         /// Whether the ring is enabled.
         enabled: bool,
@@ -86,7 +86,7 @@ pub enum Request {
 /// User addresses of the areas of a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VringAddresses {
-    /// The ring.
+    /// The vring index.
     pub ring: u32,
     /// Bit 0 requests a log of writes to used buffers.
     pub flags: u32,
@@ -115,7 +115,7 @@ pub enum MessageError {
     /// The payload is too short or too long.
     #[error("request {code}: invalid payload length {size}")]
     Size {
-        /// The request.
+        /// The request code.
         code: u32,
         /// Length of the payload in bytes.
         size: usize,
@@ -123,7 +123,7 @@ pub enum MessageError {
     /// There are too few or too many descriptors.
     #[error("request {code}: {found} descriptors instead of {expected}")]
     Descriptors {
-        /// The request.
+        /// The request code.
         code: u32,
         /// The expected number of descriptors.
         expected: usize,
@@ -133,9 +133,9 @@ pub enum MessageError {
     /// A value is out of range.
     #[error("request {code}: invalid value {value:#x}")]
     Value {
-        /// The request.
+        /// The request code.
         code: u32,
-        /// The value.
+        /// The out-of-range value.
         value: u64,
     },
 }
@@ -385,7 +385,7 @@ pub enum Reply {
     Number(u64),
     /// The position at which a ring stopped.
     VringBase {
-        /// The ring.
+        /// The vring index.
         ring: u32,
         /// The position, as in [`Request::SetVringBase`].
         base: u32,

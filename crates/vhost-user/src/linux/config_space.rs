@@ -16,9 +16,9 @@ pub const CONFIG: u64 = 1 << 9;
 /// and flags, followed by the bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// Its offset.
+    /// The offset in the configuration space.
     pub offset: u32,
-    /// Its contents.
+    /// The configuration bytes at the offset.
     pub bytes: Vec<u8>,
 }
 
@@ -62,7 +62,8 @@ impl Part {
     }
 }
 
-/// Removes the feature from those that the front end enables, because the session does not know it.
+/// Removes the `CONFIG` protocol feature from those that the front end enables, because the session
+/// does not know it.
 pub fn hide(message: &mut Message) {
     if message.header.code == SET_PROTOCOL_FEATURES
         && let Some(word) = message.payload.first_chunk_mut::<8>()
@@ -71,7 +72,7 @@ pub fn hide(message: &mut Message) {
     }
 }
 
-/// Adds the feature to the session's reply, a 64-bit value after the header.
+/// Adds the `CONFIG` protocol feature to the session's reply, a 64-bit value after the header.
 pub fn offer(code: u32, answer: &mut [u8]) {
     if code == PROTOCOL_FEATURES
         && let Some(word) = answer.last_chunk_mut::<8>()

@@ -50,15 +50,15 @@ pub enum ConnectionError {
     /// A ring has no descriptor for the driver's kicks.
     #[error("ring {ring} has no kick descriptor; polling is not supported")]
     NoKick {
-        /// The ring.
+        /// The vring index.
         ring: usize,
     },
     /// A ring cannot start.
     #[error("ring {ring} cannot start")]
     Ring {
-        /// The ring.
+        /// The vring index.
         ring: usize,
-        /// The reason.
+        /// Why the queue cannot be restored.
         source: RestoreError,
     },
     /// The driver made an error in a ring.

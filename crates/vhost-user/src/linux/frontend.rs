@@ -86,6 +86,6 @@ pub fn start_ring(
 /// If the connection fails.
 pub fn enable_ring(socket: &mut Socket, ring: u32, enabled: bool) -> Result<(), ConnectionError> {
     socket.ask(&Request::SetVringEnable { ring, enabled }, &[])?;
-    // That request has no reply, but requests are handled in order.
+    // Enabling a ring has no reply, but requests are handled in order.
     socket.ask(&Request::Features, &[]).map(drop)
 }

@@ -23,9 +23,9 @@ pub struct Served<V, B> {
     socket: Socket,
     session: Backend<OwnedFd>,
     memory: Arc<Memory>,
-    /// The device.
+    /// The virtio device model.
     pub device: V,
-    /// Its back end.
+    /// The device's backend, such as a disk.
     pub behind: B,
     /// The features that the driver has enabled.
     features: Option<u64>,

@@ -14,22 +14,22 @@ pub struct Socket(UnixStream);
 /// A received message.
 #[derive(Debug)]
 pub struct Message {
-    /// Its header.
+    /// The message header.
     pub header: Header,
-    /// Its payload.
+    /// The bytes after the header.
     pub payload: Vec<u8>,
-    /// The file descriptors sent with it.
+    /// The file descriptors sent with the message.
     pub descriptors: Vec<OwnedFd>,
 }
 
 /// A received request.
 #[derive(Debug)]
 pub struct Received {
-    /// The request.
+    /// The decoded request.
     pub request: Request,
     /// Whether a reply is requested in any case.
     pub needs_reply: bool,
-    /// The file descriptors sent with it.
+    /// The file descriptors sent with the request.
     pub descriptors: Vec<OwnedFd>,
 }
 
@@ -123,7 +123,7 @@ impl Message {
     ///
     /// # Errors
     ///
-    /// If it is not a request.
+    /// If the message is not a request.
     pub fn decode(self) -> Result<Received, ConnectionError> {
         let request = Request::decode(&self.header, &self.payload, self.descriptors.len())?;
         Ok(Received {
