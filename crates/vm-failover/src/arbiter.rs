@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
-/// A folder that both hosts must share, as seen by one of them.
+/// A directory that both hosts must share, as seen by one of them.
 #[derive(Debug)]
 pub(crate) struct Arbiter {
     folder: PathBuf,
@@ -39,13 +39,14 @@ impl Arbiter {
         Self { is_ignored, ..self }
     }
 
-    /// Leaves a mark that lets the other host of pair `epoch` check that it uses the same folder.
+    /// Leaves a mark that lets the other host of pair `epoch` check that it uses the same
+    /// directory.
     pub(crate) fn mark(&self, epoch: u64) -> io::Result<()> {
         fs::write(self.folder.join(format!("mark-{epoch}")), &self.own)
     }
 
-    /// Returns whether the other host has marked this folder, and not another folder of the same
-    /// name.
+    /// Returns whether the other host has marked this directory, and not another directory of the
+    /// same name.
     pub(crate) fn is_shared(&self, epoch: u64) -> bool {
         fs::remove_file(self.folder.join(format!("mark-{epoch}"))).is_ok()
     }
@@ -73,7 +74,7 @@ impl Arbiter {
         }
     }
 
-    /// The folder, for messages.
+    /// The directory, for messages.
     pub(crate) fn folder(&self) -> std::path::Display<'_> {
         self.folder.display()
     }
@@ -100,7 +101,7 @@ mod tests {
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
     }
 
-    /// Each host has its own folder of that name, and would win alone.
+    /// Each host has its own directory of that name, and would win alone.
     #[test]
     fn unshared_directory_is_detected() {
         let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

@@ -20,7 +20,7 @@ pub(crate) struct Checkpoint {
     pub(crate) log: Progress,
     /// Output produced up to this event has left the primary.
     pub(crate) left: u64,
-    /// Processors and devices.
+    /// The saved state of the vCPUs and devices.
     pub(crate) state: ByteBuf,
     /// Pages of memory and blocks of the disk that were written.
     pub(crate) pages: Vec<Pages>,
@@ -41,7 +41,8 @@ enum WireOutput {
 pub(crate) struct Checkpoints {
     written: Written,
     every: Duration,
-    /// When the last one was taken, and the guest's position then; `None` if one is due at once.
+    /// When the last checkpoint was taken, and the guest's position then; `None` if one is due at
+    /// once.
     taken: Option<(Instant, Pos)>,
     outputs: Vec<(u64, WireOutput)>,
 }

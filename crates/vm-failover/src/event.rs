@@ -21,7 +21,7 @@ pub enum Event {
     Listens(String),
     /// A backup starts to join.
     Joins,
-    /// The log before the guest's state no longer exists: this host continues from a copy.
+    /// The log that the guest needs was compacted: this host continues from a snapshot.
     Restored,
     /// The backup has a copy of the guest: how long the guest was paused, and how much memory was
     /// sent.
@@ -33,7 +33,7 @@ pub enum Event {
     },
     /// The backup can take over from now on.
     Paired {
-        /// Number of the pair.
+        /// The epoch that identifies this primary-backup pair.
         epoch: u64,
     },
     /// The other host is silent.
@@ -45,7 +45,7 @@ pub enum Event {
     },
     /// This host has replayed the rest of the log, and leads.
     Live {
-        /// Time for the rest of the log, in microseconds.
+        /// Time to replay the rest of the log, in microseconds.
         played_us: u64,
     },
     /// The other host leads.
@@ -58,7 +58,7 @@ pub enum Event {
     Traffic(Traffic),
 }
 
-/// Figures of a leading host.
+/// Statistics of the primary host.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Traffic {
     /// Guest instructions.

@@ -30,11 +30,11 @@ pub(crate) struct Guest {
 /// A guest before its first instruction.
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// Its memory, which contains the kernel.
+    /// The guest's memory, which contains the kernel.
     pub ram: Ram,
-    /// The state of its first processor.
+    /// The initial state of the guest's BSP.
     pub start: StartState,
-    /// Number of processors, which take turns on one thread.
+    /// Number of vCPUs, which are time-sliced on one thread.
     pub processors: u8,
 }
 
@@ -162,7 +162,7 @@ impl Guest {
             .follow(&part.bytes, part.log)
     }
 
-    /// Leads from now on.
+    /// Makes this guest the primary.
     pub(crate) fn take_over(&mut self) -> Result<Progress> {
         self.disk.as_ref().map_or(Ok(()), DiskCopy::lead)?;
         Ok(self.twin.on(&mut self.machine).take_over())

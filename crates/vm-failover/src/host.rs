@@ -54,7 +54,7 @@ pub struct Host {
 pub struct Pair {
     /// The host's name, of letters and digits; must be unique.
     pub name: String,
-    /// A folder that both hosts share, such as the storage of the guest's disks. When they lose
+    /// A directory that both hosts share, such as the storage of the guest's disks. When they lose
     /// contact, the first to create a file there continues.
     pub arbiter: PathBuf,
     /// Address of the host to follow; without it, the guest is booted here.
@@ -85,9 +85,9 @@ pub struct Faults {
 pub struct Cluster {
     /// Addresses of all hosts, in the same order at each.
     pub members: Vec<String>,
-    /// This host's index in that list.
+    /// This host's index in `members`.
     pub member: usize,
-    /// Maximum length of the log in bytes, before it is replaced by a copy of the guest.
+    /// Maximum length of the log in bytes, before it is replaced by a snapshot of the guest.
     pub log_bytes: u64,
 }
 

@@ -15,7 +15,7 @@ use serde_bytes::ByteBuf;
 pub(crate) struct Pages(u64, ByteBuf);
 
 impl Pages {
-    /// Number of bytes.
+    /// The total size of the pages in bytes.
     pub(crate) fn len(&self) -> u64 {
         self.1.len() as u64
     }
@@ -85,7 +85,7 @@ impl Paged for GuestRam {
     }
 }
 
-/// Reads pages, in pieces of limited length.
+/// Reads pages, in chunks of limited length.
 pub(crate) fn read<'a, T: Paged>(
     from: &'a T,
     pages: &PageSet,
@@ -94,7 +94,7 @@ pub(crate) fn read<'a, T: Paged>(
     pieces.map(|piece| read_piece(from, piece))
 }
 
-/// Reads all pages, one piece at a time as requested, for a host whose copy is zeroed: pieces of
+/// Reads all pages, one chunk at a time as requested, for a host whose copy is zeroed: chunks of
 /// zeros are left out.
 pub(crate) fn read_all<T: Paged>(from: &T) -> impl Iterator<Item = Pages> {
     let all = PageSet::full(from.layout().0);
@@ -140,7 +140,7 @@ pub(crate) fn write(to: &impl Paged, pages: &[Pages]) -> Result<()> {
     Ok(())
 }
 
-/// Pages per piece: 256 KiB.
+/// Pages per chunk: 256 KiB.
 const PIECE: u32 = 64;
 
 #[cfg(test)]

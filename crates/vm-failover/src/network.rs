@@ -140,7 +140,7 @@ impl Wire for GuestCable {
 /// A hub on this host. It runs until the program exits.
 #[derive(Clone, Debug)]
 pub struct Hub {
-    /// Its address.
+    /// The hub's UDP address.
     pub address: SocketAddr,
     is_split: Arc<AtomicBool>,
 }

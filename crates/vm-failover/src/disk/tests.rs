@@ -69,7 +69,7 @@ fn host_errors_are_hidden_from_guest() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("disk");
     let mut disk = disk(&file, 80);
-    // The image itself rejects this, on every host.
+    // The image itself rejects this write, on every host.
     assert!(disk.write(0, b"QFI\xfb".repeat(128).as_slice()).is_err());
     disk.check().unwrap();
     let shorter = File::options().write(true).open(&file).unwrap();

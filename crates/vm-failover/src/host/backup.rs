@@ -46,7 +46,7 @@ struct Copying {
 /// A job for the sending thread.
 enum Job {
     Send(Message),
-    /// Read this and send it, while the guest runs; `None` means everything.
+    /// Read and send these pages and blocks, while the guest runs; `None` means everything.
     Copy(Option<Changed>),
 }
 

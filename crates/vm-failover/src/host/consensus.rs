@@ -1,5 +1,5 @@
 //! The logging channel as a Raft log: entries on a majority of the hosts are acknowledged, and the
-//! log's leader leads the guest. Messages and time are the input, orders are the output.
+//! log's leader leads the guest. Messages and time are the input, commands are the output.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub(super) enum Input {
     Tick,
     /// Another host has sent a message.
     Heard(NodeId, PeerMessage),
-    /// The local machine reports something, after so many [`Order::Halt`]s. Late reports from
+    /// The local machine reports something, after this many [`Order::Halt`]s. Late reports from
     /// before a halt are ignored.
     Machine(u64, MachineReport),
 }
@@ -28,17 +28,17 @@ pub(super) enum Input {
 /// A report of the local machine.
 #[derive(Clone, Debug)]
 pub(super) enum MachineReport {
-    /// It follows, and has replayed the log up to here.
+    /// The local VM is a backup, and has replayed the log up to here.
     Ran(Ack),
-    /// It leads, from this position on.
+    /// The local VM is the primary from this log position on.
     Leads(Ack),
-    /// A part of its log, while it leads.
+    /// A log segment that the local VM produced as primary.
     Part(LogPart),
-    /// A copy of the whole machine at this position in the log, to replace the log before it.
+    /// A snapshot of the VM at this position in the log, to replace the log before it.
     Copy(Progress, Arc<[u8]>),
 }
 
-/// An order to carry out.
+/// A command from the consensus state machine to its host.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Order {
     Send(NodeId, PeerMessage),
@@ -46,7 +46,7 @@ pub(super) enum Order {
     Play(LogPart),
     /// Replay everything that any host may have acted on, then lead.
     Lead,
-    /// The machine leads, and a majority has its log up to here.
+    /// The local VM is the primary, and a majority has its log up to here.
     Acknowledge(Ack),
     /// Another host leads the log, or will: release no more output, and start again. The log to
     /// replay follows.
@@ -63,11 +63,11 @@ pub(super) struct Consensus {
     leads_in: Option<Term>,
     /// How much is committed, and how far the fastest other machine has replayed.
     ack: Ack,
-    /// The positions of the parts of the log applied last, and up to where output has been
-    /// released.
+    /// The replay-log and Raft positions of recently applied log segments, and the event up to
+    /// which output has been released.
     positions: VecDeque<(Progress, Position)>,
     left: u64,
-    /// A copy of the machine that is to replace a part of the log.
+    /// A VM snapshot that is to replace a part of the log.
     copy: Option<(Progress, Arc<[u8]>)>,
     kept: u64,
     /// How far the other hosts' machines and the local one have replayed.
@@ -256,9 +256,9 @@ impl Consensus {
         }
     }
 
-    /// Replaces the start of the log by a copy of the machine, once a majority has that part and
-    /// all output before it has been released: a host that starts from the copy does not know of
-    /// that output.
+    /// Replaces the start of the log by a VM snapshot, once a majority has that part and all output
+    /// before it has been released: a host that starts from the snapshot does not know of that
+    /// output.
     fn compact(&mut self, now: u64) -> bool {
         let Some((log, _)) = &self.copy else {
             return false;
@@ -330,7 +330,7 @@ impl Consensus {
     }
 }
 
-/// Number of recorded log positions: more than are added while a machine is copied.
+/// Number of recorded log positions: more than are added while a VM snapshot is taken.
 const POSITIONS_MAX: usize = 4_096;
 
 #[cfg(test)]

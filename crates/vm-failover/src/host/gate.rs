@@ -29,7 +29,7 @@ struct State {
     /// The backup's number, and when it last sent something.
     backup: u64,
     heard: Instant,
-    /// When its machine last made progress.
+    /// When the backup's VM last made progress.
     ran: Instant,
     ack: Ack,
     lost: bool,
@@ -192,7 +192,7 @@ impl OutputGate {
         answer
     }
 
-    /// Figures since the last call.
+    /// Traffic statistics since the last call.
     pub(super) fn traffic(&self) -> Traffic {
         std::mem::take(&mut self.lock().traffic)
     }

@@ -31,11 +31,11 @@ pub(super) struct Member {
     incarnation: u64,
     backup: Backup,
     kept: Outbox<Held>,
-    /// Orders from the log, with their times.
+    /// Commands from the Raft thread, with their timestamps.
     orders: mpsc::Receiver<(Instant, Order)>,
     events: mpsc::Sender<Input>,
-    /// Number of log bytes after which a copy of the machine replaces them, and the bytes since the
-    /// last copy.
+    /// Number of log bytes after which a VM snapshot replaces them, and the bytes since the last
+    /// snapshot.
     copy_after: u64,
     uncopied: u64,
     /// The gate for output once this host leads.
@@ -148,12 +148,12 @@ impl Member {
     }
 
     fn send_report(&self, told: MachineReport) {
-        // Without the log's thread there are no more orders either, and this ends.
+        // If the Raft thread has exited, the command channel closes too, and this thread ends.
         let _ = self.events.send(Input::Machine(self.incarnation, told));
     }
 
     fn replay_part(&mut self, part: &LogPart) -> Result<(), machine::Divergence> {
-        // A majority has it: nothing else needs acknowledgement.
+        // A majority has this log segment: nothing else needs acknowledgement.
         let _ = self.backup.received(part.log);
         let given = self.guest.follow(part)?;
         let now = Instant::now();
@@ -167,7 +167,7 @@ impl Member {
         Ok(())
     }
 
-    /// Copies the machine when the log since the last copy is longer than `copy_after`. The log's
+    /// Snapshots the VM when the log since the last snapshot is longer than `copy_after`. The log's
     /// memory use stays bounded that way.
     fn copy_if_due(&mut self, log: Progress, bytes: usize) -> Result<()> {
         self.uncopied += ENTRY + bytes as u64;
@@ -177,7 +177,7 @@ impl Member {
         self.uncopied = 0;
         let copy = self.guest.copy()?;
         let (events, incarnation) = (self.events.clone(), self.incarnation);
-        // The guest continues while the copy is serialized.
+        // The guest continues while the snapshot is serialized.
         thread::spawn(move || {
             if let Ok(bytes) = copy() {
                 let told = MachineReport::Copy(log, bytes.into());
@@ -187,7 +187,7 @@ impl Member {
         Ok(())
     }
 
-    /// Continues from a copy, as the log before it no longer exists.
+    /// Continues from a snapshot, as the log before it no longer exists.
     fn restore_copy(&mut self, copy: &[u8]) -> Result<()> {
         let became = self.guest.restore_copy(copy);
         let at = became.context("the other hosts' guest")?;
@@ -236,7 +236,7 @@ impl Member {
                 }));
                 self.copy_if_due(log, length)?;
             }
-            // The only order for a leading machine is to halt.
+            // The only command that a primary receives is to halt.
             if self.orders.try_recv().is_ok() {
                 gate.decide(|primary| {
                     let _ = primary.silence();
@@ -290,7 +290,7 @@ impl Log {
 /// Creates the machine that all hosts start with.
 fn first_guest(host: &Host, disk: Option<DiskCopy>) -> Result<Guest> {
     let mut guest = host.boot(disk)?;
-    // Drops the log of its construction, which is the same on each host.
+    // Drops the log of the VM's construction, which is the same on each host.
     guest.part()?;
     guest.twin.stand_by();
     Ok(guest)

@@ -23,7 +23,7 @@ pub(super) enum PeerMessage {
     /// The sender's identity: the first message of a connection.
     Hello(Hello),
     Raft(raft_log::Message),
-    /// How far its machine has replayed the log.
+    /// How far the sender's VM has replayed the log.
     Ran(Ack),
 }
 
@@ -34,7 +34,7 @@ pub(super) struct Hello {
     /// Random for each start: a restarted host has forgotten its votes and its log, which Raft does
     /// not allow.
     pub(super) life: u64,
-    /// A digest of the machine that it started with.
+    /// A digest of the VM that the host started with.
     pub(super) machine: u64,
 }
 

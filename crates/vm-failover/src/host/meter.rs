@@ -1,4 +1,4 @@
-//! Figures of a leading host, reported once a second.
+//! Statistics of the primary host, reported once a second.
 
 use std::time::{Duration, Instant};
 

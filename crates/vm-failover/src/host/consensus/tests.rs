@@ -37,8 +37,8 @@ impl Model for Counter {
 }
 
 const HOSTS: u64 = 3;
-/// Entries that remain in the log before a copy: so few that a host that was cut off needs the
-/// copy.
+/// Entries that remain in the log before a snapshot: so few that a host that was cut off needs the
+/// snapshot.
 const KEPT: u64 = 5;
 /// Length of a run in simulated milliseconds.
 const END: u64 = 4_000;
@@ -71,10 +71,10 @@ struct Host {
     /// Orders that the machine has not processed yet, and when it will: it runs independently.
     unseen: VecDeque<(u64, Order)>,
     incarnation: u64,
-    /// How often it continued from a copy.
+    /// How often the host restored a snapshot.
     restored: u64,
     is_up: bool,
-    /// Its machine hangs.
+    /// The host's VM hangs.
     is_stuck: bool,
 }
 
@@ -195,7 +195,7 @@ impl World {
                         self.network.insert(at, (id, to, word));
                     }
                 }
-                // The gate gets this at once, even if the machine is busy.
+                // The output gate gets acknowledgements at once, even if the machine is busy.
                 Order::Acknowledge(ack) => {
                     if let Some(primary) = &mut host.primary {
                         primary.acknowledged(ack);
@@ -279,7 +279,7 @@ impl World {
         leaders.next().map(|(id, _)| *id)
     }
 
-    /// Copies a machine from time to time.
+    /// Snapshots a VM from time to time.
     fn copy(&mut self, id: NodeId) {
         let host = &self.hosts[&id];
         let (at, copy) = (progress(host.counted), host.counted.to_le_bytes());
