@@ -6,17 +6,17 @@ use crate::primary::Ack;
 /// The role of a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum BackupRole {
-    /// It replays the log. Its machine's output is kept until the corresponding output has left the
-    /// primary.
+    /// The backup replays the log. Its machine's output is kept until the corresponding output has
+    /// left the primary.
     #[default]
     Following,
-    /// It replays the log, and waits for the arbiter's decision.
+    /// The backup replays the log, and waits for the arbiter's decision.
     Asking,
-    /// It is taking over: it first replays the rest of the log.
+    /// The backup is taking over: it first replays the rest of the log.
     Draining,
-    /// It has taken over. It releases its output, starting with what it has kept.
+    /// The backup has taken over. It releases its output, starting with what it has kept.
     Live,
-    /// The primary continues without it.
+    /// The primary continues without this backup.
     Halted,
 }
 

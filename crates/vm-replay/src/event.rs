@@ -14,17 +14,17 @@ pub enum Event<'a> {
     Input {
         /// The port, as numbered by the machine.
         port: u32,
-        /// The bytes.
+        /// The input data.
         bytes: &'a [u8],
     },
-    /// The answer of a network to a query by the machine. Written by
+    /// The result of polling a network backend. Written by
     /// [`Recorder::look`](crate::Recorder::look).
     Look {
         /// The network, as numbered by the machine.
         wire: u32,
-        /// Number of earlier calls, for all networks.
+        /// Number of earlier polls, over all network backends.
         nth: u64,
-        /// When the network wants to be queried again, from now on.
+        /// When the network backend must be polled again, from now on.
         deadline: Deadline,
         /// The received frames.
         frames: Frames<'a>,

@@ -15,9 +15,9 @@ pub(crate) const LENGTH: usize = 80;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Header {
-    /// A hash of its configuration, such as devices and disk images.
+    /// A hash of the VM's configuration, such as devices and disk images.
     pub configuration: [u8; 16],
-    /// Seed of its random numbers.
+    /// Seed of the VM's RNG.
     pub seed: u64,
     /// Time of day at the start, in seconds since 1970.
     pub time_of_day: u64,
@@ -35,10 +35,10 @@ pub struct Header {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// It does not start like a log, or is too short.
+    /// The data does not start like a log, or is too short.
     #[error("this is not a recorded run of a machine")]
     NotALog,
-    /// Its format has a later major version.
+    /// The log's format has a later major version.
     #[error("the log has format version {found}, and this program reads {known}")]
     Version {
         /// The version of the log.
@@ -55,16 +55,16 @@ pub enum OpenError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Difference {
-    /// Devices, memory or images: the replay will diverge.
+    /// Devices, memory or images differ: the replay will diverge.
     Configuration,
-    /// Random numbers: the replay will diverge.
+    /// The RNG seed differs: the replay will diverge.
     Seed,
-    /// The time of day at the start: the replay will diverge.
+    /// The time of day at the start differs: the replay will diverge.
     TimeOfDay,
-    /// The duration of an instruction: the replay will diverge.
+    /// The duration of an instruction differs: the replay will diverge.
     Speed,
-    /// The host's processor: the replay is correct unless the guest uses behaviour that processors
-    /// leave undefined.
+    /// The host's processor differs: the replay is correct unless the guest uses behaviour that
+    /// processors leave undefined.
     Processor,
 }
 

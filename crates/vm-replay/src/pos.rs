@@ -7,10 +7,10 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Pos {
-    /// Number of instructions retired before it.
+    /// Number of instructions retired before this position.
     pub ticks: u64,
-    /// Number of faults since the last of them: a fault changes the machine without retiring an
-    /// instruction.
+    /// Number of faults since the last retired instruction: a fault changes the machine without
+    /// retiring an instruction.
     pub faults: u32,
     /// The machine's time in nanoseconds, which also advances while the guest is idle.
     pub ns: u64,

@@ -6,23 +6,24 @@ use crate::pos::Pos;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Ack {
-    /// Number of events received. They are in its memory, but may not have been replayed yet.
+    /// Number of events received. They are in the backup's memory, but may not have been replayed
+    /// yet.
     pub events: u64,
-    /// The position of its machine.
+    /// The position up to which the backup has replayed.
     pub ran_to: Pos,
 }
 
 /// The role of a primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum PrimaryRole {
-    /// It runs, and releases output that its backup can reproduce.
+    /// The primary runs, and releases output that its backup can reproduce.
     #[default]
     Paired,
-    /// It runs, and waits for the arbiter's decision.
+    /// The primary runs, and waits for the arbiter's decision.
     Asking,
-    /// It runs without a backup.
+    /// The primary runs without a backup.
     Alone,
-    /// The backup has taken over: it must stop, and release no more output.
+    /// The backup has taken over: the primary must stop, and release no more output.
     Halted,
 }
 

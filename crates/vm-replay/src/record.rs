@@ -110,9 +110,9 @@ impl Recorder {
         self.put(event);
     }
 
-    /// Records the answer of a network to a query at `now`: its next deadline, and frames for the
-    /// guest. Answers without changes take no space. Every call counts, including those that only
-    /// send, if the deadline may change.
+    /// Records the result of polling a network backend at `now`: its next deadline, and frames for
+    /// the guest. Results without changes take no space. Every call counts, including those that
+    /// only send, if the deadline may change.
     ///
     /// Returns the deadline that the machine must use: a past one becomes `now`, as it will be in a
     /// replay.
@@ -144,7 +144,7 @@ impl Recorder {
         answer
     }
 
-    /// Takes over the networks' last answers from a replayed log.
+    /// Takes over the network backends' last poll results from a replayed log.
     pub(crate) fn resume_from(&mut self, mark: &Mark) {
         self.mark.calls = mark.calls;
         self.mark.wires.clone_from(&mark.wires);
@@ -164,8 +164,8 @@ impl Recorder {
         std::mem::take(&mut self.log)
     }
 
-    /// Encodes an event at the current position. Networks are queried in the middle of
-    /// instructions: their answers have the position of the previous event.
+    /// Encodes an event at the current position. Network backends are polled in the middle of
+    /// instructions: the results have the position of the previous event.
     fn put(&mut self, event: &Event<'_>) {
         let ns_per_tick = self.ns_per_tick;
         self.last.put(&mut self.block, ns_per_tick, self.pos, event);

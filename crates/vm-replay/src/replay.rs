@@ -10,8 +10,8 @@ use crate::wires::Mark;
 /// Replays a log on an identical machine.
 ///
 /// The machine runs to the position from [`peek`](Self::peek), takes the event from
-/// [`play`](Self::play), and continues. In between, [`look`](Self::look) provides the answers of
-/// its networks.
+/// [`play`](Self::play), and continues. In between, [`look`](Self::look) provides the results of
+/// its network polls.
 #[derive(Clone, Debug)]
 pub struct Replayer<L> {
     log: L,
@@ -19,18 +19,18 @@ pub struct Replayer<L> {
     minor_version: u16,
     /// The start of the log, or of the part that is kept.
     start: Head,
-    /// Position of the next event at which the machine stops; skips answers of networks.
+    /// Position of the next event at which the machine stops; skips network poll results.
     stops: Head,
-    /// Position of the next answer of a network; skips all other events.
+    /// Position of the next network poll result; skips all other events.
     looks: Head,
     mark: Mark,
     diverged: Option<Pos>,
 }
 
-/// The answer of a network.
+/// The result of polling a network backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Look<'l> {
-    /// When it wants to be queried again.
+    /// When the network backend must be polled again.
     pub deadline: Option<u64>,
     /// Frames for the guest.
     pub frames: Frames<'l>,
@@ -41,7 +41,7 @@ impl<L: AsRef<[u8]>> Replayer<L> {
     ///
     /// # Errors
     ///
-    /// If it is not a log, or has a later version.
+    /// If the data is not a log, or has a later version.
     pub fn new(log: L) -> Result<Self, OpenError> {
         let (header, minor_version) = Header::read(log.as_ref())?;
         Ok(Self {
@@ -86,7 +86,8 @@ impl<L: AsRef<[u8]>> Replayer<L> {
         let index = self.stops.index;
         let next = self.stops.next(self.log.as_ref(), self.header.ns_per_tick);
         let (pos, event) = next.ok()?;
-        // All events before it were replayed, or the machine has queried its networks too rarely.
+        // All events before this one were replayed, or the machine has polled its network backends
+        // too rarely.
         if index != self.mark.events {
             self.diverged.get_or_insert(pos);
         }
@@ -94,7 +95,7 @@ impl<L: AsRef<[u8]>> Replayer<L> {
         Some((pos, event))
     }
 
-    /// Returns the answer of a network to a query at `now`. The machine makes the queries in the
+    /// Returns the recorded result of polling a network backend at `now`. The machine polls in the
     /// same order as in the recording.
     pub fn look(&mut self, wire: u32, now: u64) -> Look<'_> {
         let nth = self.mark.calls;
@@ -135,8 +136,8 @@ impl<L: AsRef<[u8]>> Replayer<L> {
     }
 
     /// Returns the first position at which the machine was seen to diverge from the recording: it
-    /// queried its networks more or less often before this event. Other divergences are found by
-    /// comparing [`Event::Digest`] and [`Event::Output`].
+    /// polled its network backends more or less often before this event. Other divergences are
+    /// found by comparing [`Event::Digest`] and [`Event::Output`].
     pub fn diverged(&self) -> Option<Pos> {
         self.diverged
     }

@@ -12,7 +12,8 @@ pub struct Spacing {
     /// Number of instructions between two snapshots in normal execution, for instance those of 80
     /// ms.
     pub ticks: u64,
-    /// Number of such distances before the current position within which all snapshots are kept.
+    /// Number of snapshot intervals before the current position within which all snapshots are
+    /// kept.
     pub dense: u64,
     /// Number of instructions between the current position and the previous snapshot, after
     /// [`Timeline::go`]: this is the cost of the next step back, or slightly more if `limit` leaves
@@ -72,7 +73,7 @@ impl Spacing {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Timeline<I> {
     spacing: Spacing,
-    /// In order, with at most one per position.
+    /// The snapshots in order, with at most one per position.
     kept: Vec<(Pos, I)>,
     /// The current position.
     present: u64,
@@ -83,7 +84,7 @@ pub struct Timeline<I> {
 pub struct Plan<I> {
     /// The snapshot to restore.
     pub restore: I,
-    /// The position of that snapshot.
+    /// The position of the snapshot to restore.
     pub from: Pos,
     /// The position to run to.
     pub run_to: Pos,

@@ -1,8 +1,8 @@
-//! The last answers of the networks, so that unchanged answers need no entry in the log.
+//! The last poll result of each network backend, so that unchanged results need no log entry.
 
 use std::collections::BTreeMap;
 
-/// When a network wants to be queried again.
+/// When a network backend must be polled again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Deadline {
@@ -27,13 +27,13 @@ impl Deadline {
     }
 }
 
-/// The answer of a network without new data.
+/// The poll result of a network backend that has no new frames.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct WireState {
-    /// When it wants to be queried again.
+    /// When the network backend must be polled again.
     pub deadline: Deadline,
-    /// The deadline in its last answer.
+    /// The deadline that the last poll returned.
     pub answered: Option<u64>,
 }
 
@@ -59,8 +59,8 @@ impl WireState {
 pub struct Mark {
     /// Number of earlier events.
     pub events: u64,
-    /// Number of earlier network queries.
+    /// Number of earlier network polls.
     pub calls: u64,
-    /// The current answer of each network.
+    /// The current poll result of each network backend.
     pub wires: BTreeMap<u32, WireState>,
 }

@@ -25,7 +25,7 @@ type Answer = (u8, u8);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Host {
-    /// It has no machine yet.
+    /// A spare host without a VM.
     Spare,
     Leads(Leader),
     Follows(Follower),
