@@ -37,7 +37,7 @@ pub enum OpenError {
     /// The index exceeds the limit.
     #[error("the index of the snapshot has {length} bytes; the limit is {limit}")]
     TooLarge {
-        /// Its length.
+        /// The length of the index in bytes.
         length: u64,
         /// The limit: see [`Limits`](crate::Limits).
         limit: usize,
@@ -64,7 +64,7 @@ pub enum ReadError {
     TooLarge {
         /// The section's name.
         name: String,
-        /// Its length.
+        /// The length of the section in bytes.
         length: u64,
         /// The limit: see [`Limits`](crate::Limits).
         limit: usize,
@@ -110,7 +110,7 @@ pub enum ParentError {
     Open {
         /// The parent's snapshot ID.
         id: SnapshotId,
-        /// The cause.
+        /// Why the ancestor cannot be opened.
         source: OpenError,
     },
     /// Another snapshot was found instead.
@@ -127,11 +127,11 @@ pub enum ParentError {
     /// A snapshot refers to pages that are missing in its parent.
     #[error("{parent} should have all pages from {first:#x} to {end:#x}, but some are missing")]
     NoPages {
-        /// The parent.
+        /// The parent's snapshot ID.
         parent: SnapshotId,
-        /// The first such page.
+        /// The first missing page.
         first: u64,
-        /// The first page after them.
+        /// The first page after the missing range.
         end: u64,
     },
 }

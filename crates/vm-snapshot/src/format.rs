@@ -13,7 +13,7 @@ pub const PAGE: usize = 4096;
 /// can be read.
 pub const VERSION: (u16, u16) = (1, 0);
 
-/// Not valid UTF-8, and with a line end that a text transfer would change.
+/// The magic number: not valid UTF-8, and with a line end that a text transfer would change.
 const MAGIC: [u8; 8] = *b"\x89VMSNAP\n";
 const END_MAGIC: [u8; 8] = *b"\nPANSMV\x89";
 

@@ -29,10 +29,10 @@ pub struct Memory<S> {
 /// The location of a page.
 #[derive(Clone, Copy)]
 struct PageLocation {
-    /// Index of the snapshot with its run.
+    /// Index of the snapshot with the page's run.
     level: usize,
     run: Run,
-    /// The first page after it that may be elsewhere.
+    /// The first page after this one that may be elsewhere.
     end: u64,
 }
 

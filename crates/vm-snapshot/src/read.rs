@@ -133,8 +133,8 @@ impl<S: ReadAt> Snapshot<S> {
         &self.source
     }
 
-    /// Compares its sections with those that the reader supports, given with their versions.
-    /// Returns the optional sections that will be ignored.
+    /// Compares the snapshot's sections with those that the reader supports, given with their
+    /// versions. Returns the optional sections that will be ignored.
     ///
     /// # Errors
     ///

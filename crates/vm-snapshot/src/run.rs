@@ -35,7 +35,7 @@ pub enum Pages {
     Raw {
         /// File offset of the pages: a multiple of [`PAGE`], so that they can be mapped.
         offset: u64,
-        /// Their XXH3 checksum.
+        /// The XXH3 checksum of the pages.
         checksum: u64,
     },
     /// The bytes are in the file as one LZ4 block.
@@ -57,7 +57,7 @@ const LZ4: u32 = 3;
 impl Run {
     pub(crate) const ENTRY: usize = 40;
 
-    /// The numbers of its pages.
+    /// The numbers of the run's pages.
     #[must_use]
     pub fn range(&self) -> Range<u64> {
         self.first..self.end()
@@ -67,7 +67,7 @@ impl Run {
         self.first + self.count
     }
 
-    /// Returns the size of its pages in memory, or 0 if they are not stored in the file.
+    /// Returns the size of the run's pages in memory, or 0 if they are not stored in the file.
     pub(crate) fn bytes(&self) -> usize {
         usize::try_from(self.count).map_or(usize::MAX, |count| count.saturating_mul(PAGE))
     }

@@ -6,15 +6,15 @@ use crate::format::HEADER;
 /// The description of a section.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Section {
-    /// Its name, such as `"cpu"`: 1 to 255 bytes.
+    /// The section's name, such as `"cpu"`: 1 to 255 bytes.
     pub name: String,
     /// Distinguishes sections that have the same name.
     pub instance: u32,
-    /// The version of its encoding.
+    /// The version of the section's encoding.
     pub version: u32,
     /// The oldest reader version that supports the section.
     pub oldest_reader: u32,
-    /// Whether the machine cannot be restored without it.
+    /// Whether the machine cannot be restored without this section.
     pub required: bool,
 }
 
@@ -37,8 +37,8 @@ impl Section {
         Self { instance, ..self }
     }
 
-    /// Sets the oldest version of a reader that supports it: such readers may ignore what they do
-    /// not know.
+    /// Sets the oldest version of a reader that supports the section: such readers may ignore what
+    /// they do not know.
     #[must_use]
     pub fn readable_since(self, oldest_reader: u32) -> Self {
         Self {
@@ -58,13 +58,13 @@ impl Section {
 /// A section in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredSection {
-    /// Its description.
+    /// The section's name, instance and version.
     pub section: Section,
-    /// Offset of its data.
+    /// File offset of the section's data.
     pub offset: u64,
-    /// Length of its data.
+    /// Length of the section's data.
     pub length: u64,
-    /// XXH3 checksum of its data.
+    /// XXH3 checksum of the section's data.
     pub checksum: u64,
 }
 
