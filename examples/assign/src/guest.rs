@@ -28,7 +28,7 @@ pub struct Report {
     pub printed: String,
     /// Counters of the device.
     pub device: AssignedCounts,
-    /// Number of accesses to its registers.
+    /// Number of accesses to the device's registers.
     pub exits: u64,
     /// Duration of the run.
     pub elapsed: Duration,
@@ -63,7 +63,7 @@ impl Guest {
     ///
     /// # Errors
     ///
-    /// If one of its modules cannot be read.
+    /// If one of the guest's modules cannot be read.
     pub fn load(&self, debian: &Scripted, ram: &Ram) -> Result<StartState> {
         let remapping = if self.iommu { "intel_iommu=on" } else { "" };
         Ok(debian.load(ram, &self.script, remapping, self.capabilities().as_ref())?)

@@ -1,4 +1,4 @@
-//! The session of one client, by the methods' former signatures.
+//! The session of one client, with the method signatures of earlier releases.
 #![deprecated = "use `vfio_user_protocol::linux::Session`"]
 
 use std::os::unix::net::UnixStream;

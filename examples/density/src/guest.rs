@@ -17,9 +17,9 @@ pub(crate) struct Guest {
     began: (Instant, u64),
     /// When the guest must run again.
     pub(crate) due: Instant,
-    /// Size of its balloon at rest, in bytes.
+    /// Size of the balloon while the guest is idle, in bytes.
     balloon: u64,
-    /// Bytes of this memory that the guest has been given.
+    /// Bytes of the balloon's memory that the guest has been given.
     lent: u64,
     memory: Memory,
     /// The text that the guest is expected to print.
@@ -39,7 +39,7 @@ enum Memory {
     Returns,
 }
 
-/// The result of a guest's turn.
+/// The result of a guest's time slice.
 enum SliceOutcome {
     /// The guest has more work to do.
     Runs,
@@ -65,7 +65,7 @@ impl Guest {
         })
     }
 
-    /// Runs a command in the guest's shell. The guest must be at rest.
+    /// Runs a command in the guest's shell. The guest must be idle.
     pub(crate) fn ask(&mut self, command: &str) {
         let now = self.clock();
         self.machine.board_mut().skip_idle_to(now);
@@ -125,7 +125,7 @@ impl Guest {
         }
     }
 
-    /// The time that its clock must show now.
+    /// The time that the guest's clock must show now.
     fn clock(&self) -> u64 {
         let (began, clock) = self.began;
         clock + u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX)
@@ -210,9 +210,9 @@ impl Guest {
     }
 }
 
-/// Number of instructions per turn: a few milliseconds.
+/// Number of instructions per time slice: a few milliseconds.
 const INSTRUCTIONS: u64 = 2_000_000;
 /// Time until a guest that waits for memory asks again.
 const TIMEOUT: Duration = Duration::from_millis(5);
-/// Time until the next turn of a guest without any timer.
+/// Time until the next time slice of a guest without any timer.
 const FAR: Duration = Duration::from_secs(3600);

@@ -15,10 +15,10 @@ use crate::host;
 use crate::warm::TemplateVm;
 use crate::worker::Worker;
 
-/// An order for all threads.
+/// A command for all worker threads.
 #[derive(Clone, Debug)]
 pub(crate) enum WorkerCommand {
-    /// Let time pass.
+    /// Let the guests idle for this long.
     Rest(Duration),
     /// Run a command in the first guests, and wait until all of them have finished.
     Ask { command: String, first: usize },

@@ -12,7 +12,7 @@ pub(crate) struct TemplateVm {
     pub(crate) point: ForkPoint,
     /// Memory size of a guest in bytes.
     pub(crate) size: u64,
-    /// Size of the balloon of a guest at rest, in bytes.
+    /// Size of the balloon of an idle guest, in bytes.
     pub(crate) balloon: u64,
 }
 
@@ -31,7 +31,7 @@ impl TemplateVm {
             .balloon()
             .build()?;
         machine.run_until(PROMPT)?;
-        // By default, Linux reports free pages only in pieces of 2 MiB; a small guest has none.
+        // By default, Linux reports free pages only in blocks of 2 MiB; a small guest has none.
         let (said, status) = machine.command(&format!("echo {ORDER} > {ORDER_FILE}"))?;
         ensure!(status == 0, "the guest cannot report free memory: {said}");
         let free = free_memory(&mut machine)?;
@@ -80,9 +80,9 @@ fn pass_time(machine: &mut Machine, is_so: impl Fn(&Machine) -> bool) -> Result<
 }
 
 const PROMPT: &str = "softmetal:/# ";
-/// Free memory that a guest keeps at rest: enough for a small command.
+/// Free memory that an idle guest keeps: enough for a small command.
 pub(crate) const RESERVE: u64 = 8 << 20;
 const SECOND: u64 = 1_000_000_000;
-/// The smallest piece of free memory that Linux reports, as a power of two of pages: 64 KiB.
+/// The smallest block of free memory that Linux reports, as a power of two of pages: 64 KiB.
 const ORDER: u8 = 4;
 const ORDER_FILE: &str = "/sys/module/page_reporting/parameters/page_reporting_order";

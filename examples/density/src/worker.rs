@@ -44,7 +44,7 @@ impl Worker {
         Ok(Self { guests, budget })
     }
 
-    /// Lets time pass.
+    /// Lets the guests idle for `time`.
     pub(crate) fn rest(&mut self, time: Duration) -> Result<()> {
         let end = Instant::now() + time;
         while Instant::now() < end {
@@ -53,7 +53,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Runs a command in the guests, and waits until all have finished and are at rest again.
+    /// Runs a command in the guests, and waits until all have finished and are idle again.
     pub(crate) fn ask(&mut self, command: &str, is_meant: impl Fn(&Guest) -> bool) -> Result<()> {
         for guest in self.guests.iter_mut().filter(|guest| is_meant(guest)) {
             guest.ask(command);
@@ -67,7 +67,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Runs each guest that is due for one turn, or sleeps until one is due.
+    /// Runs each guest that is due for one time slice, or sleeps until one is due.
     fn go_on(&mut self, end: Instant) -> Result<()> {
         let now = Instant::now();
         for guest in self.guests.iter_mut().filter(|guest| guest.due <= now) {

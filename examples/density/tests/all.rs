@@ -14,7 +14,7 @@ use test_support::require;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_density");
 const SIZE: u64 = 128 << 20;
 
-/// Debian at its shell, which reports free memory in pieces of 64 KiB.
+/// Debian at its shell, which reports free memory in blocks of 64 KiB.
 fn boot() -> Machine {
     let files = debian::obtain(Flavour::Cloud, None).unwrap();
     let modules = files.modules(&["virtio_pci", "virtio_balloon"]).unwrap();

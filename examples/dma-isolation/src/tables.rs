@@ -16,7 +16,7 @@ pub(crate) struct Tables<'a> {
 pub(crate) const SECOND: u64 = 0b11;
 /// Bits of first-stage entries (VT-d 9.7): present, write, user.
 pub(crate) const FIRST: u64 = 0b111;
-/// Without write permission, in both formats.
+/// The write permission bit, the same in both entry formats.
 pub(crate) const WRITE: u64 = 0b10;
 
 impl<'a> Tables<'a> {

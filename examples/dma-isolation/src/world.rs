@@ -15,7 +15,7 @@ pub(crate) const GUEST: u64 = 8 << 20;
 pub(crate) const GUEST_BYTES: u64 = 4 << 20;
 /// Guest-physical address of the buffer that the driver provides to the device.
 pub(crate) const BUFFER: u64 = 2 << 20;
-/// Number of its pages; the device may write all but the last.
+/// Number of the buffer's pages; the device may write all but the last.
 pub(crate) const BUFFER_PAGES: u64 = 4;
 /// Guest-physical address of the guest kernel's keys.
 pub(crate) const KEYS: u64 = 1 << 20;

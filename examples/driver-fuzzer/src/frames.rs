@@ -9,7 +9,8 @@ pub(crate) struct Frames {
 /// A frame that made the guest run new code.
 struct CorpusEntry {
     frame: Vec<u8>,
-    /// The first bytes of that code: they often contain the values that frames are compared with.
+    /// The first bytes of the newly reached code: they often contain the values that frames are
+    /// compared with.
     code: Vec<u8>,
     /// How many times the frame has been modified.
     used: u64,

@@ -56,7 +56,7 @@ struct Args {
 #[derive(Clone, Debug)]
 struct Frame(Vec<u8>);
 
-/// In the format in which found frames are printed.
+/// Parses a frame in the format in which found frames are printed.
 fn bytes(text: &str) -> Result<Frame, String> {
     let digits: String = text.split_whitespace().collect();
     let pairs = digits.as_bytes().chunks(2).map(|pair| {

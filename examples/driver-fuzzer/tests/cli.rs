@@ -20,7 +20,7 @@ fn run(arguments: &[&str]) -> (Option<i32>, String) {
 
 #[test]
 fn planted_bugs_trigger_only_on_their_frame() {
-    // The kernel itself detects neither of them.
+    // The kernel itself detects neither planted bug.
     for (fault, what) in [
         ("use-after-free", "freed memory is read: byte 8 of 64"),
         ("out-of-bounds", "right behind an object of 40 bytes"),

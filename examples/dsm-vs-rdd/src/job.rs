@@ -48,7 +48,7 @@ pub(crate) struct RunConditions {
 /// Results of a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Run {
-    /// Rounded, because the order of additions may differ.
+    /// The sum of the ranks, rounded, because the order of additions may differ.
     pub(crate) sum: String,
     pub(crate) counts: RunCounters,
     /// Size of the checkpoint on disk in bytes.

@@ -11,7 +11,7 @@ fn rank_sum_survives_worker_loss_at_any_time() {
     let drawing = folder.path().join("again.svg");
     let drawn = drawing.to_str().unwrap();
     let arguments = ["--links", "2000", "--rounds", "3", "--svg", drawn];
-    // The program compares them.
+    // The program compares the rank sums.
     let (code, printed) = run(PROGRAM, &arguments);
     if printed.contains("needs Linux with userfaultfd") {
         return skip("userfaultfd", &printed);

@@ -14,7 +14,7 @@ impl SplitMix64 {
         seeded_rng::splitmix64(&mut self.0)
     }
 
-    /// At least 0 and less than 1.
+    /// A random number that is at least 0 and less than 1.
     pub(crate) fn unit(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }

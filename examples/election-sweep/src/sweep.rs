@@ -29,7 +29,7 @@ pub(crate) struct SimulationBudget {
 /// Results for one timeout.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Point {
-    /// In microseconds, like all times.
+    /// The election timeout, in microseconds, like all times.
     pub(crate) timeout: u64,
     /// Elections per minute, except those after crashes.
     pub(crate) elections: f64,

@@ -22,7 +22,7 @@ pub(crate) struct Environment {
     pub(crate) servers: u64,
     /// Minimum delay of a message.
     pub(crate) delay: u64,
-    /// Mean of its additional, exponentially distributed delay.
+    /// Mean of a message's additional, exponentially distributed delay.
     pub(crate) jitter: u64,
     /// One message in this many is slow.
     pub(crate) slow_one_in: u64,
@@ -72,7 +72,7 @@ impl Ord for Scheduled {
 
 struct Server {
     raft: Option<Raft>,
-    /// The data that was on its disk when it crashed.
+    /// The data that was on the server's disk when it crashed.
     disk: Option<Boot>,
     life: u64,
     paused_until: u64,

@@ -32,7 +32,7 @@ fn end(a: &mut CodeAssembler) -> Result<(), IcedError> {
 /// How a store writes its records.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Writes {
-    /// Each with a single write of one block, in place.
+    /// Writes each record with a single write of one block, in place.
     Direct,
     /// As a file system that logs its data: a copy to the log, a block that commits it, and then in
     /// place.

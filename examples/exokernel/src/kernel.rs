@@ -17,9 +17,9 @@ pub(crate) enum Call {
     Own(u64),
     Read(u64),
     Write(u64, Box<[u8; BLOCK]>),
-    /// Receive the packets that this program accepts.
+    /// Receive the packets that this eBPF filter accepts.
     Filter(Vec<u8>),
-    /// Get the next of these packets.
+    /// Get the next packet that the application's filter has accepted.
     Receive,
     Send(Vec<u8>),
 }

@@ -40,9 +40,9 @@ const PACKET_MAX: u64 = 2048;
 pub(crate) enum End {
     /// The process exited with this code.
     Own(u64),
-    /// The kernel ended it: it accessed memory that it does not own.
+    /// The kernel killed the application: it accessed memory that it does not own.
     Stray(u64),
-    /// The kernel ended it because of another fault, or because it did not stop.
+    /// The kernel killed the application because of another fault, or because it did not stop.
     Fault(String),
 }
 

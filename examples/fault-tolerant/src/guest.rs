@@ -14,12 +14,12 @@ pub(crate) struct GuestConfig {
     /// Memory size in bytes.
     pub(crate) memory: u64,
     pub(crate) processors: u8,
-    /// Seed of its random numbers.
+    /// Seed of the guest's RNG.
     pub(crate) seed: u64,
     pub(crate) work: Option<Work>,
-    /// Whether it stores each answer on a disk.
+    /// Whether the guest stores each answer on a disk.
     pub(crate) has_disk: bool,
-    /// Whether the request [`FATAL`] crashes its kernel.
+    /// Whether the request [`FATAL`] crashes the guest's kernel.
     pub(crate) has_bug: bool,
 }
 

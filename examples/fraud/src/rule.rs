@@ -11,11 +11,11 @@ pub(crate) struct Recent(Vec<Payment>);
 /// Why a payment is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reason {
-    /// It is at least the sixth payment within a minute.
+    /// This is at least the sixth payment within a minute.
     Often,
     /// More than 1,500 were paid within a minute.
     Much,
-    /// It was made in another country than the previous payment.
+    /// The payment was made in another country than the previous payment.
     Country,
 }
 

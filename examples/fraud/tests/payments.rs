@@ -8,7 +8,7 @@ fn fraud(arguments: &[&str]) -> Output {
     cli::output(env!("CARGO_BIN_EXE_fraud"), arguments)
 }
 
-/// The integers in its output, in order.
+/// The integers in the program's output, in order.
 fn numbers(output: &Output) -> Vec<u64> {
     let text = String::from_utf8_lossy(&output.stdout);
     let words = text.split(|letter: char| letter.is_whitespace() || ",:".contains(letter));

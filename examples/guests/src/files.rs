@@ -41,7 +41,7 @@ impl Files {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn disk_modules(&self) -> Result<Vec<PathBuf>> {
         Ok(self.now().disk_modules()?)
     }
@@ -50,7 +50,7 @@ impl Files {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn modules(&self, names: &[&str]) -> Result<Vec<PathBuf>> {
         Ok(self.now().modules(names)?)
     }
@@ -59,7 +59,7 @@ impl Files {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn modules_with(&self, own: &[PathBuf], names: &[&str]) -> Result<Vec<PathBuf>> {
         Ok(self.now().modules_with(own, names)?)
     }
@@ -68,7 +68,7 @@ impl Files {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn modules_if_any(&self, names: &[&str]) -> Result<Vec<PathBuf>> {
         Ok(self.now().modules_if_any(names)?)
     }

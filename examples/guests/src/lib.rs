@@ -27,7 +27,7 @@ macro_rules! as_before {
         ///
         /// # Errors
         ///
-        /// As those of that function.
+        /// The errors of the wrapped `linux_guests` function.
         pub fn $name($($argument: $of),*) -> anyhow::Result<$out> {
             let done = linux_guests::$module::$name($($argument),*)?;
             Ok(Former::<$out>::into_former(done))
@@ -125,7 +125,7 @@ pub mod share {
     }
 }
 
-/// RAM disks.
+/// Initramfs archives.
 pub mod initramfs {
     use std::path::PathBuf;
 

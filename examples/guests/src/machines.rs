@@ -18,7 +18,7 @@ impl Scripted {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn new(net: Option<Net>) -> Result<Self> {
         Ok(Self(scripted::Scripted::new(net)?))
     }
@@ -27,7 +27,7 @@ impl Scripted {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn load(
         &self,
         ram: &Ram,
@@ -42,7 +42,7 @@ impl Scripted {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn run(&self, setup: &Setup<'_>) -> Result<Board> {
         Ok(self.0.run(setup)?)
     }
@@ -51,7 +51,7 @@ impl Scripted {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn run_on(&self, setup: &Setup<'_>, prepare: impl FnOnce(&mut Board)) -> Result<Board> {
         Ok(self.0.run_on(setup, prepare)?)
     }
@@ -61,7 +61,7 @@ impl Scripted {
 ///
 /// # Errors
 ///
-/// As those of that function.
+/// The errors of the wrapped `linux_guests` function.
 pub fn load_own(
     ram: &Ram,
     kernel: &KernelImage,
@@ -87,7 +87,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn new(port: u16) -> Result<Self> {
         Ok(Self(gdb::Server::new(port)?))
     }
@@ -96,7 +96,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.0.address()
     }
@@ -105,7 +105,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn wait(&self) -> io::Result<TcpStream> {
         self.0.wait()
     }
@@ -114,7 +114,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn look(&self) -> io::Result<Option<TcpStream>> {
         self.0.look()
     }

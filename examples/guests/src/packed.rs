@@ -16,7 +16,7 @@ impl Packed {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn folder(folder: &Path, leaves_out: &dyn Fn(&Path) -> bool) -> Result<Self> {
         Ok(Self(linux_guests::Packed::folder(folder, leaves_out)?))
     }
@@ -25,7 +25,7 @@ impl Packed {
     ///
     /// # Errors
     ///
-    /// As those of that function.
+    /// The errors of the wrapped `linux_guests` function.
     pub fn add_program(&mut self, folder: &Path, program: &str) -> Result<()> {
         Ok(self.0.add_program(folder, program)?)
     }

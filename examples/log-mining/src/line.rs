@@ -13,7 +13,7 @@ pub(crate) fn is_error(line: &str) -> Option<bool> {
     }
 }
 
-/// The time at which it was written.
+/// The time at which the line was written.
 pub(crate) fn time(line: &str) -> Option<String> {
     if let Some(time) = column(line, 1) {
         return Some(time);
@@ -23,7 +23,7 @@ pub(crate) fn time(line: &str) -> Option<String> {
     (!before.is_empty()).then(|| before.to_owned())
 }
 
-/// The service that wrote it.
+/// The service that wrote the line.
 pub(crate) fn service(line: &str) -> Option<String> {
     if let Some(service) = column(line, 2) {
         return Some(service);

@@ -55,7 +55,7 @@ struct Cost {
     pause: f64,
     /// Number of pages that the guest had to wait for.
     waits: u64,
-    /// Their share of the pages that it accessed while others still followed, in percent.
+    /// Faulted pages as a percentage of the pages that the guest accessed during post-copy.
     share: f64,
 }
 

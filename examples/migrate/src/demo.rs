@@ -92,7 +92,7 @@ pub(crate) struct MigrationResult {
     pub(crate) answers: Vec<u64>,
     /// How long the client waited for the first answer after the migration, in nanoseconds.
     pub(crate) waited: u64,
-    /// When this answer arrived.
+    /// When the first answer after the migration arrived.
     first: u64,
 }
 

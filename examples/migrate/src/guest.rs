@@ -116,7 +116,7 @@ impl Guest {
         })
     }
 
-    /// The part of this code that the guest has run since recording started.
+    /// The part of the hot code that the guest has run since recording started.
     pub(crate) fn recent_code(&self) -> io::Result<HotCode> {
         self.ask(|machine| Ok(machine.recent_code()))
     }

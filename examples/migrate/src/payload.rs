@@ -29,9 +29,9 @@ pub(crate) struct Task<'a> {
     pub(crate) commands: Option<&'a str>,
     /// The text that the guest prints when it is ready to migrate.
     pub(crate) after: Option<&'a str>,
-    /// Whether it is on the host's network.
+    /// Whether the guest is on the host's network.
     pub(crate) serves: bool,
-    /// Its address there; if `None`, it asks a DHCP server.
+    /// The guest's address on the host's network; if `None`, the guest asks a DHCP server.
     pub(crate) address: Option<Address>,
 }
 

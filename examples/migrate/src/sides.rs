@@ -30,7 +30,7 @@ pub(crate) struct Sent {
     pub(crate) began: u64,
     /// When the guest was last paused.
     pub(crate) paused: u64,
-    /// When its devices were saved after that.
+    /// When the guest's devices were saved after the last pause.
     pub(crate) saved: u64,
     pub(crate) ended: u64,
     pub(crate) rounds: Vec<Copied>,
@@ -219,7 +219,7 @@ pub(crate) struct Running {
     pub(crate) drives: Drives,
     pub(crate) cable: Option<HostLink>,
     pub(crate) ram: GuestRam,
-    /// The fingerprint of its configuration.
+    /// The fingerprint of the guest's configuration.
     pub(crate) machine: u64,
     pub(crate) secret: Option<Secret>,
 }

@@ -86,7 +86,7 @@ impl Storage {
         disks.filter_map(|disk| Some((disk.file.clone(), disk.access?)))
     }
 
-    /// Returns whether the guest can write to any of it.
+    /// Returns whether the guest can write to any disk or shared directory.
     pub(crate) fn is_written(&self) -> bool {
         let mut disks = self.disks.iter().filter_map(|disk| disk.access);
         disks.any(|access| access != Access::Read)

@@ -16,7 +16,7 @@ use live_migration::{PageSet, Section};
 /// The guest's memory access pattern.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AccessPattern {
-    /// Number of pages, and how many of them it writes in a circle: the writable working set.
+    /// Number of pages, and how many of them the guest writes cyclically: the writable working set.
     pub(crate) pages: u64,
     pub(crate) written: u64,
     /// Steps per second: each writes one page and reads another.
@@ -46,7 +46,7 @@ pub(crate) struct Walker {
     habits: AccessPattern,
     stop: AtomicBool,
     steps: AtomicU64,
-    /// The time of its last step, and the longest time between two steps, in nanoseconds.
+    /// The time of the guest's last step, and the longest time between two steps, in nanoseconds.
     last: AtomicU64,
     longest: AtomicU64,
     began: Instant,
@@ -164,7 +164,7 @@ pub(crate) struct DestinationSide {
     pub(crate) guest: Arc<Walker>,
     pub(crate) memory: GuestMemoryMmap,
     pub(crate) waits: AtomicU64,
-    /// The guest's first step here.
+    /// The guest's first step at the destination.
     pub(crate) first: AtomicU64,
 }
 

@@ -1,8 +1,8 @@
 //! What the demo's guest writes to its disks and directory, and the check of their contents
 //! afterwards.
 //!
-//! The guest writes numbered blocks to each of them in a circle, and reads each block back from the
-//! device a while later.
+//! The guest writes numbered blocks to each disk and directory cyclically, and reads each block
+//! back from the device a while later.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -209,7 +209,7 @@ const BLOCK: usize = 4096;
 const BLOCKS: usize = 256;
 /// A block is read back after this many more have been written.
 const AGO: usize = 20;
-/// How long that may take.
+/// Time limit for reading back data from before the migration.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]

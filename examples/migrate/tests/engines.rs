@@ -1,5 +1,4 @@
-//! A guest that migrates from our own processor to KVM's and back, while its client stays
-//! connected.
+//! A guest that migrates from the emulator to KVM and back, while its client stays connected.
 //!
 //! KVM runs in a second guest, whose processor emulates SVM in software, so this test needs no
 //! special hardware. A network namespace connects the two machines; this requires root, and without

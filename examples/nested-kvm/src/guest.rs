@@ -60,7 +60,7 @@ impl Hypervisor {
         self.machine.processor().measure_nested_walks(policy);
     }
 
-    /// The counters of these page walks, if they are enabled.
+    /// The counters of the nested guest's page walks, if they are enabled.
     pub(crate) fn walks(&mut self) -> Option<NestedWalkCounters> {
         self.machine.processor().nested_walks()
     }

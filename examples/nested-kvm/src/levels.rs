@@ -31,7 +31,7 @@ impl CpuVendor {
         }
     }
 
-    /// The instructions that cause most exits on a processor without these features.
+    /// The instructions that cause most exits on a processor without features for nested guests.
     pub(crate) fn trapping(self) -> &'static str {
         match self {
             Self::Amd => "VMLOAD, VMSAVE, STGI and CLGI",
@@ -79,7 +79,7 @@ const OPEN_MSRS: [u32; 11] = [
     0xc000_0103,
 ];
 
-/// SVM, by exit code.
+/// Intercepted SVM instructions, by exit code.
 mod svm {
     use super::{OPEN_MSRS, Sensitive};
 
@@ -100,7 +100,7 @@ mod svm {
     }
 }
 
-/// VMX, by exit reason.
+/// Intercepted VMX instructions, by exit reason.
 mod vmx {
     use super::{OPEN_MSRS, Sensitive};
 
@@ -118,7 +118,7 @@ mod vmx {
         0x2400, 0x2401, 0x4402, 0x4404, 0x4406, 0x4408, 0x440a, 0x440c, 0x4816, 0x4818, 0x6400,
         0x640a,
     ];
-    /// Fields that it also lets them write.
+    /// VMCS fields that kvm-intel also lets its guests write without an exit.
     const WRITTEN: [u32; 24] = [
         0x0810, 0x0812, 0x0c08, 0x0c0a, 0x4000, 0x4002, 0x4004, 0x4016, 0x4018, 0x401a, 0x401c,
         0x4824, 0x482e, 0x6000, 0x6004, 0x6006, 0x6800, 0x6802, 0x6804, 0x681c, 0x681e, 0x6820,

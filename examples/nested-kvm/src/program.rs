@@ -14,13 +14,13 @@ use crate::levels::CpuVendor;
 const ENTRY: u64 = 0x40_0000;
 const DATA: u64 = 0x60_0000;
 
-// Variables.
+// Addresses of the program's variables.
 const REGION: u64 = DATA;
 const SREGS: u64 = DATA + 0x100;
 const REGS: u64 = DATA + 0x300;
 const DATA_BYTES: u64 = 0x1000;
 
-// System calls.
+// System call numbers.
 const OPEN: u32 = 2;
 const MMAP: u32 = 9;
 const IOCTL: u32 = 16;

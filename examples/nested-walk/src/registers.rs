@@ -4,10 +4,10 @@
 use comfy_table::{CellAlignment, Table, presets};
 use guest_paging::nested::{El2Access, El2Register, NestedSupport};
 
-/// Register accesses for one exit of its guest, from the exit to the next entry. The hypervisor has
-/// separate tables for each guest and for itself.
+/// Register accesses for one exit of the nested hypervisor's guest, from the exit to the next
+/// entry. The hypervisor has separate tables for each guest and for itself.
 const FOR_AN_EXIT: [(El2Register, u32); 9] = [
-    // Disabled for its own code, and enabled for the guest.
+    // Disabled for the hypervisor's own code, and enabled for the guest.
     (El2Register::Hcr, 2),
     (El2Register::Vttbr, 2),
     (El2Register::Vtcr, 0),

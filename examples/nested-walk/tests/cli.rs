@@ -45,7 +45,7 @@ fn migration_changes_only_host_tables() {
     let printed = succeed(PROGRAM, &[&here("moved.walk")]);
     let places = ["HPA 0x36000", "HPA 0x35004", "0x31067", "HPA 0x33123"];
     assert!(places.iter().all(|at| printed.contains(at)), "{printed}");
-    // The page of a guest's table has not come yet.
+    // The page of a guest's table has not been migrated yet.
     let (code, printed) = cli::run(PROGRAM, &[&here("post-copy.walk")]);
     assert_eq!(code, Some(1), "{printed}");
     assert!(printed.contains("nested page fault at 0x7014"), "{printed}");

@@ -29,12 +29,12 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    /// Time until its first task started.
+    /// Time until the job's first task started.
     pub(crate) fn wait(&self) -> f64 {
         (self.first_task - self.came) as f64 / TASK as f64
     }
 
-    /// Ratio of its duration to that without other jobs.
+    /// Ratio of the job's duration to that without other jobs.
     pub(crate) fn stretch(&self) -> f64 {
         (self.end - self.came) as f64 / self.alone as f64
     }

@@ -116,18 +116,18 @@ fn run(args: &Args) -> Result<()> {
 /// Simulation results for a number of workers.
 struct Row {
     workers: u32,
-    /// With the same count of numbers in all rows.
+    /// The sum with the same count of numbers in all rows.
     fixed: Sum,
-    /// With as many numbers as workers.
+    /// The sum with as many numbers as workers.
     one_each: Sum,
-    /// With the fixed count, and one worker that is ten times slower.
+    /// The sum with the fixed count, and one worker that is ten times slower.
     straggling: Sum,
     /// The smallest count of numbers that reaches the requested efficiency.
     isoefficient: u64,
 }
 
 impl Row {
-    /// This count divided by P log P.
+    /// The isoefficient problem size divided by P log P.
     fn ratio(&self) -> f64 {
         self.isoefficient as f64 / (f64::from(self.workers) * f64::from(self.workers.ilog2()))
     }

@@ -124,7 +124,7 @@ fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// The cost of each way at its best, and of shadow tables without any tuning.
+/// The cost of each paging design at its best, and of shadow tables without any tuning.
 fn in_short(costs: &[(&'static str, Cost)], args: &Args) -> String {
     let best = |way: fn(&str) -> bool| {
         let own = costs.iter().filter(|(name, _)| way(name));
@@ -181,7 +181,7 @@ fn cost_of<M: Machine>(
     Ok(kernel.machine.cost())
 }
 
-/// Each adds one optimization to the previous one.
+/// The shadow paging policies: each adds one optimization to the previous one.
 fn shadow_policies(frames: u64) -> Result<[(&'static str, Config, bool); 5]> {
     let simplest = Config {
         roots: RootPolicy::DiscardOnSwitch,

@@ -318,7 +318,8 @@ impl Machine for Shadowed<'_> {
         Ok(())
     }
 
-    /// Kernels do not announce this. The shadow drops a table that is written but not used.
+    /// Kernels do not announce that a root is no longer used. The shadow drops a table that is
+    /// written but not used.
     fn release(&mut self, _: u64) -> Result<()> {
         Ok(())
     }

@@ -63,7 +63,7 @@ struct Other {
     process: Process,
     link: Link,
     code: SharedCode,
-    /// The interrupts pending for its vCPUs, as last reported to it.
+    /// The interrupts pending for the second process's vCPUs, as last reported to it.
     told: Vec<(u8, Waiting)>,
     _folder: TempDir,
 }

@@ -21,7 +21,7 @@ enum Activity {
     Halted {
         maskable: bool,
     },
-    /// After power-on or INIT, waiting for a start-up message.
+    /// After power-on or INIT, waiting for a SIPI.
     AwaitsStartUp,
 }
 
@@ -58,7 +58,7 @@ impl Vcpu {
                 cpu.start_up(vector);
                 self.activity = Activity::Runs;
             }
-            // The start-up message is ignored.
+            // The SIPI is ignored.
             Signal::StartUp(_) => {}
         }
     }

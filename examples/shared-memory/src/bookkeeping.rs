@@ -22,7 +22,7 @@ const NODES: u8 = 2;
 struct MemoryOverhead {
     /// Bytes in the process's own memory.
     own: u64,
-    /// In the kernel's page tables.
+    /// Bytes in the kernel's page tables.
     tables: u64,
 }
 

@@ -82,7 +82,7 @@ pub(crate) struct Job {
     pub(crate) folder: PathBuf,
 }
 
-/// The cost.
+/// The measured cost of a run.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Cost {
     pub(crate) result: u64,
@@ -367,7 +367,7 @@ pub(crate) fn answer(sockets: &Path, name: &str, node: u8, value: &impl Serializ
         .with_context(|| format!("cannot leave an answer in {}", sockets.display()))
 }
 
-/// Reads these reports.
+/// Reads the reports of the child processes.
 pub(crate) fn answers<T: DeserializeOwned>(
     sockets: &Path,
     name: &str,

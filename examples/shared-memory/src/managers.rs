@@ -23,7 +23,7 @@ const SKEW: u32 = 7;
 /// How accesses are distributed over the pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AccessPattern {
-    /// Evenly.
+    /// All pages are accessed equally often.
     Even,
     /// Pages with low numbers more often: a tenth of the pages gets half of all accesses.
     Low,

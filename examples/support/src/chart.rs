@@ -30,7 +30,7 @@ pub struct Chart {
     pub x: Axis,
     /// The vertical axis.
     pub y: Axis,
-    /// The lines.
+    /// The data series, each drawn as a line.
     pub series: Vec<Series>,
 }
 

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 /// The parameters of a benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Connections.
+    /// Number of concurrent connections.
     pub clients: usize,
     /// Requests in flight per connection.
     pub pipeline: usize,

@@ -60,7 +60,7 @@ struct Point {
     bytes: u64,
     exits_per_segment: f64,
     interrupts_per_segment: f64,
-    /// Duration in guest time, including the time for exits.
+    /// Throughput in guest time, including the time for exits.
     mbit_per_second: f64,
     exits_per_second: f64,
     interrupts_per_second: f64,

@@ -53,7 +53,7 @@ pub(crate) struct Prepared {
 }
 
 impl Prepared {
-    /// Without `messages`, the adapter uses INTA#.
+    /// Without `messages`, the adapter uses INTA# instead of MSIs.
     pub(crate) fn new(net: Net, messages: bool, ns_per_instruction: u64) -> Result<Self> {
         Ok(Self {
             guest: Scripted::new(Some(net))?,

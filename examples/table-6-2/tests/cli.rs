@@ -28,7 +28,7 @@ fn every_adapter_has_a_row() {
     for row in rows {
         assert!(row["exits_per_segment"].as_f64().unwrap() > 0.0, "{row}");
     }
-    // The purpose of virtio.
+    // Virtio must be faster than the emulated adapter.
     let rate = |row: &serde_json::Value| row["mbit_per_second"].as_f64().unwrap();
     assert!(rate(&rows[0]) < rate(&rows[2]), "{rows:?}");
 }

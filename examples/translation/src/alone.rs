@@ -17,7 +17,7 @@ const IS_PRIME: &[u8] =
     b"\x89\xf9\xbe\x02\x00\x00\x00\x39\xce\x7d\x0f\x89\xc8\x99\xf7\xfe\x85\xd2\x74\x0c\
     \xff\xc6\x39\xce\x7c\xf1\xb8\x01\x00\x00\x00\xc3\x31\xc0\xc3";
 
-/// The first instruction of its block `prime`, which returns 1.
+/// The first instruction of the block `prime` of `isPrime`, which returns 1.
 const PRIME: &str = "101a: mov eax,1";
 
 /// Address of the code, its return address, and its stack.
@@ -61,7 +61,8 @@ pub(crate) fn run(code: &[u8], width: Width, argument: u64) -> Result<Listing> {
     call(code, width, argument, 0)
 }
 
-/// Calls `code` after `earlier` calls, from which the translator learns the way of each branch.
+/// Calls `code` after `earlier` calls, from which the translator learns the direction of each
+/// branch.
 fn call(code: &[u8], width: Width, argument: u64, earlier: u32) -> Result<Listing> {
     ensure!(
         code.len() <= LONGEST,

@@ -49,7 +49,7 @@ pub(crate) fn files(commands: &str) -> Result<(KernelImage, Vec<u8>)> {
     Ok((linux_guests::kernel::read(&files.kernel)?, initrd))
 }
 
-/// Boots that Debian up to its commands.
+/// Boots the Debian guest up to its commands.
 pub(crate) fn boot(commands: &str) -> Result<Machine> {
     let (kernel, initrd) = files(commands)?;
     let mut machine = Machine::builder(kernel)

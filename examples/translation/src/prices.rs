@@ -16,7 +16,7 @@ pub(crate) struct EventCosts {
     pub(crate) system_call: f64,
     pub(crate) call_and_return: f64,
     pub(crate) walk: f64,
-    /// For each guest instruction that is translated.
+    /// The cost of translating one guest instruction.
     pub(crate) translation: f64,
 }
 
@@ -66,7 +66,7 @@ fn enable_system_calls(a: &mut CodeAssembler) -> Assembled {
     Ok(())
 }
 
-/// The time for one turn of a loop with `body`.
+/// The time for one iteration of a loop with `body`.
 fn each_turn(
     prepare: fn(&mut CodeAssembler) -> Assembled,
     body: fn(&mut CodeAssembler) -> Assembled,

@@ -29,7 +29,7 @@ pub enum Role {
 pub struct Passed {
     /// Packets received from the driver.
     pub taken: u64,
-    /// Size of these packets in bytes, without headers.
+    /// Size of the received packets in bytes, without headers.
     pub taken_bytes: u64,
     /// Packets sent to the driver.
     pub given: u64,

@@ -3,9 +3,9 @@
 /// Size of a frame in bytes, without its checksum, and with the same padding as in DPDK's
 /// generator.
 pub const FRAME: usize = 64;
-/// Size of the virtio header before it: virtio 1.3, 5.1.6.
+/// Size of the virtio header before each frame: virtio 1.3, 5.1.6.
 pub const HEADER: usize = 12;
-/// Total size.
+/// Size of a packet: virtio header and frame.
 pub const PACKET: usize = HEADER + FRAME;
 
 /// Creates a packet: a broadcast with an experimental `EtherType` that contains `number`.

@@ -1,4 +1,4 @@
-//! Shared memory between two processes, by the functions' former signatures.
+//! Shared memory between two processes, with the function signatures of earlier releases.
 #![deprecated = "use `vhost_user::linux::memory`"]
 
 use std::fs::File;

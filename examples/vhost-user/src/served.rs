@@ -1,4 +1,4 @@
-//! Serves any virtio device, by the methods' former signatures.
+//! Serves any virtio device, with the method signatures of earlier releases.
 #![deprecated = "use `vhost_user::linux::served`"]
 
 use std::ops::{Deref, DerefMut};

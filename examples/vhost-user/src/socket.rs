@@ -1,4 +1,4 @@
-//! One side of a connection, by the methods' former signatures.
+//! One side of a connection, with the method signatures of earlier releases.
 #![deprecated = "use `vhost_user::linux::socket`"]
 
 use std::os::fd::{AsFd, BorrowedFd};

@@ -38,9 +38,9 @@ pub enum Forward {
 /// Packet counters of the port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PortCounts {
-    /// Received.
+    /// Packets received.
     pub received: u64,
-    /// Sent.
+    /// Packets sent.
     pub sent: u64,
 }
 
@@ -53,7 +53,7 @@ pub struct Testpmd {
 }
 
 impl Testpmd {
-    /// Returns whether it is installed on this machine.
+    /// Returns whether `dpdk-testpmd` is installed on this machine.
     #[must_use]
     pub fn is_installed() -> bool {
         let paths = env::var_os("PATH").unwrap_or_default();
@@ -66,7 +66,7 @@ impl Testpmd {
     ///
     /// # Errors
     ///
-    /// If it cannot be started.
+    /// If the generator cannot be started.
     pub fn start(peer: Peer, forward: Forward, path: &Path, cpu: usize) -> Result<Self> {
         let (prefix, device) = match peer {
             Peer::VirtioUser { kind, in_order } => {
@@ -176,7 +176,7 @@ impl Testpmd {
 impl Drop for Testpmd {
     fn drop(&mut self) {
         let _ = self.command("quit");
-        // Its last output must not block because the pipe is full.
+        // The generator's last output must not block because the pipe is full.
         let _ = std::io::copy(&mut self.output, &mut std::io::sink());
         let _ = self.child.wait();
     }

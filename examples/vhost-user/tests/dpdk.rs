@@ -64,7 +64,7 @@ fn driver_beside_vhost(traffic: Traffic, kind: RingKind, waiting: Waiting) {
         Traffic::Both => Forward::Io,
     };
     let mut generator = Testpmd::start(Peer::Vhost, forward, &path, 1).unwrap();
-    // Once it answers, its socket exists.
+    // Once the generator answers, its socket exists.
     generator.counts().unwrap();
     let socket = Socket::new(UnixStream::connect(&path).unwrap());
     let options = DriverOptions {

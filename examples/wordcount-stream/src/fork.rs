@@ -16,7 +16,7 @@ type Counts = Keyed<u32, u64>;
 
 /// Words between two parts of a snapshot.
 const BATCH: u64 = 1_024;
-/// Positions of the table in one part, at least, as in `dataflow`.
+/// Minimum number of hash buckets written per part, as in `dataflow`.
 const PART: usize = 256;
 
 /// Counts words, and measures the CPU time for which a snapshot interrupts the counting.

@@ -43,7 +43,7 @@ impl Meter {
             .ok()
             .and_then(|n| self.counted.get(n))
         {
-            // Another replica, or a run before a crash, may have counted it before.
+            // Another replica, or a run before a crash, may have counted the word before.
             _ = counted.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
         }
     }

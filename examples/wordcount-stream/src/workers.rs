@@ -24,7 +24,7 @@ enum Keys {
     Even,
     /// Half of the words are the same one.
     Skewed,
-    /// The same, but each batch is counted before it is sent to the task for its words.
+    /// Like `Skewed`, but each batch is counted before it is sent to the task for its words.
     TwoPhase,
 }
 
@@ -296,5 +296,5 @@ fn table(header: &[&str]) -> Table {
 }
 
 const BATCH: usize = 256;
-/// Per worker.
+/// Number of tasks per worker.
 const TASKS: u32 = 4;

@@ -13,7 +13,7 @@ pub(crate) const IRET: u64 = 23;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Call {
     pub(crate) number: u64,
-    /// Whether it was part of a multicall.
+    /// Whether the hypercall was part of a multicall.
     pub(crate) is_listed: bool,
     /// Number of updates, operations, or calls in a list.
     pub(crate) entries: u64,
@@ -37,7 +37,7 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    /// Returns whether it changes an entry.
+    /// Returns whether the request changes an entry.
     pub(crate) fn is_update(self) -> bool {
         matches!(self, Self::Update { .. } | Self::UpdateOf { .. })
     }

@@ -16,13 +16,13 @@ use vm_failover::Event;
 #[derive(Debug)]
 pub(crate) struct HostProcess {
     pub(crate) name: String,
-    /// Whether it started as another host's backup.
+    /// Whether the host started as another host's backup.
     pub(crate) follows: bool,
-    /// Whether it belongs to a cluster.
+    /// Whether the host belongs to a cluster.
     pub(crate) is_member: bool,
     child: Child,
     lines: Receiver<String>,
-    /// All its reports.
+    /// All reports that the host has printed.
     pub(crate) reports: Vec<Report>,
     /// The last line of the process's output that was not a report.
     last_output: String,

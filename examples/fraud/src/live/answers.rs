@@ -11,7 +11,7 @@ use dataflow::{FileOutput, Stopper, Stream};
 #[derive(Clone)]
 pub(crate) struct Answers {
     stopper: Stopper,
-    /// The error if they cannot be printed.
+    /// The error if the answers cannot be printed.
     failed: Arc<Mutex<Option<io::Error>>>,
 }
 

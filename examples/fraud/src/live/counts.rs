@@ -21,7 +21,7 @@ pub(crate) struct Counts {
     pub(crate) left_out: LeftOut,
 }
 
-/// Prints them while the job runs, because it may never end.
+/// Prints the counts while the job runs, because it may never end.
 pub(crate) struct Watch {
     end: Sender<()>,
     thread: JoinHandle<()>,

@@ -30,7 +30,7 @@ pub(crate) struct Input {
 
 enum Origin {
     File(PathBuf),
-    /// An old file of a log that is followed, packed since.
+    /// A rotated and compressed file of the log that is followed.
     Old(PathBuf),
     /// Input that can be read only once: standard input, a pipe, or a compressed file.
     Pipe(Pipe),

@@ -56,7 +56,7 @@ pub(crate) fn answers(
         let average = sum / f64::from(count);
         if let Some(limit) = limit(&name).filter(|limit| average > *limit) {
             alerts.push(Alert {
-                // Before the end of the window, or it would be late.
+                // Date the alert before the end of the window, or it would be late.
                 time: start + MINUTE - 1,
                 machine,
                 text: format!("{name} is {average:.1}, more than {limit}"),

@@ -45,7 +45,8 @@ fn fold(topic: &str) -> String {
     let mut folded = String::new();
     for c in topic.chars() {
         match c {
-            // Only these: the compatibility forms would also split Thai and Lao vowels.
+            // Normalize only this range: the compatibility forms would also split Thai and Lao
+            // vowels.
             '\u{fb00}'..='\u{ffef}' => folded.extend(c.nfkc()),
             // The lowercase form of the Turkish dotted I would get a second dot.
             '\u{130}' => folded.push('i'),

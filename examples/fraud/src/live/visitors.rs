@@ -84,7 +84,7 @@ pub(crate) fn answers(hits: Stream<(Time, String)>) -> Stream<String> {
         || (),
         |(), _| (),
     );
-    // Counted in the minute in which its window ends.
+    // An active visitor is counted in the minute in which its window ends.
     let active = active.map(|(_, start, ())| (start + ACTIVE - 1, Seen::Active));
     let visits = again.key_by(|(_, visitor)| visitor.clone()).sessions(
         "visit",

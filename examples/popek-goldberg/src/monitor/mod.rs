@@ -14,7 +14,7 @@ use machine::Machine;
 /// How the kernel in ring 1 gets the behaviour of ring 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Technique {
-    /// Only through traps.
+    /// Plain trap-and-emulate.
     Trapping,
     /// Instructions that do not trap are replaced by calls to the hypervisor.
     Translated,
@@ -29,7 +29,7 @@ struct Outcome {
     is_own_gdt: bool,
     traps: u64,
     changed: u32,
-    /// How its instructions behaved differently than in ring 0, without a trap.
+    /// How the kernel's instructions behaved differently than in ring 0, without a trap.
     broken: Vec<String>,
 }
 

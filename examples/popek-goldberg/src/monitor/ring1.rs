@@ -299,7 +299,7 @@ impl Monitor<'_> {
                 return self.deliver().map(|()| false);
             }
             kernel::RETURN => {
-                // The kernel has saved EAX there, because the call itself uses it.
+                // The kernel has saved EAX on its stack, because the call itself uses it.
                 registers.gpr[0] = self.popped(0)?;
                 registers.rip = self.popped(4)?;
                 registers.rflags = self.popped(12)? | IF;

@@ -20,7 +20,7 @@ use crate::shadowed::{AccessOutcome, Shadowed, user};
 pub(crate) struct Sample {
     pub(crate) name: &'static str,
     pub(crate) published: &'static str,
-    /// Base address of its code segment, and its operand size.
+    /// Base address of the guest's code segment, and its operand size.
     pub(crate) base: u64,
     pub(crate) bits: u32,
     /// Address at which a round ends.

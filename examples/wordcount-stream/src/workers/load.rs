@@ -62,7 +62,7 @@ impl Clock {
     pub(super) fn count(&self, number: u64) {
         let place = usize::try_from(number).unwrap_or(usize::MAX);
         if let Some(counted) = self.counted.get(place) {
-            // Another replica may have counted it before.
+            // Another replica may have counted the word before.
             let now = self.now();
             _ = counted.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed);
         }
