@@ -5,7 +5,7 @@
 )]
 
 // The layers, from the top: `transport`, `requests`, `vm`, `devices`, `sys`. Each imports only from
-// those below, except that the irqchip holds a `VcpuHandle` for each vCPU in order to wake it.
+// those below.
 mod devices;
 mod requests;
 mod sys;

@@ -16,8 +16,16 @@ use crate::devices::gsi_routes::GsiRoutes;
 use crate::devices::nmi_queue::NmiQueue;
 use crate::sys::clock::{HZ, now};
 use crate::sys::eventfd::EventFd;
-use crate::vm::vcpu_handle::VcpuHandle;
 use crate::{IoctlResult, VCPUS_MAX};
+
+/// Lets the irqchip interrupt a vCPU's thread.
+pub(crate) trait WakeVcpu: std::fmt::Debug + Send + Sync {
+    /// Kicks the vCPU for a new event, unless a notification is already pending.
+    fn notify(&self);
+
+    /// Makes a running or sleeping vCPU thread recheck its events and timers.
+    fn kick(&self);
+}
 
 /// The `IA32_APIC_BASE` MSR.
 pub(crate) const APIC_BASE: u32 = 0x1b;
@@ -49,7 +57,7 @@ pub(crate) struct Irqchip {
     /// Split irqchip: the VMM emulates everything except the local APICs.
     pub(crate) is_split: bool,
     /// For notifying vCPUs of events; indexed by vCPU ID.
-    handles: Vec<Option<Arc<VcpuHandle>>>,
+    handles: Vec<Option<Arc<dyn WakeVcpu>>>,
     /// With a split irqchip, an EOI that must be forwarded to the VMM's I/O APIC.
     eoi_vector: Option<u8>,
 }
@@ -101,7 +109,7 @@ impl Irqchip {
     }
 
     /// Registers vCPU `id` and creates its local APIC.
-    pub(crate) fn add_vcpu(&mut self, id: u32, handle: Arc<VcpuHandle>) {
+    pub(crate) fn add_vcpu(&mut self, id: u32, handle: Arc<dyn WakeVcpu>) {
         self.add_lapics(id);
         self.handles.resize(self.lapics.len(), None);
         self.handles[id as usize] = Some(handle);
@@ -186,7 +194,7 @@ impl Irqchip {
             self.kicked |= 1 << id;
             self.handle(id as usize)
                 .into_iter()
-                .for_each(VcpuHandle::notify);
+                .for_each(WakeVcpu::notify);
         }
     }
 
@@ -220,7 +228,7 @@ impl Irqchip {
         self.wake();
     }
 
-    fn handle(&self, id: usize) -> Option<&VcpuHandle> {
+    fn handle(&self, id: usize) -> Option<&dyn WakeVcpu> {
         self.handles.get(id)?.as_deref()
     }
 

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 pub(crate) use registers::SYNCED_REGISTERS;
 use x86_dbt::Kicker;
 
+use crate::devices::irqchip::WakeVcpu;
 use crate::requests::argument::Argument;
 use crate::requests::codes;
 use crate::requests::system;

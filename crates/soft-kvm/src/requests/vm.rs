@@ -189,7 +189,7 @@ impl Vm {
         state.zones.init_ring(page.ring());
         let handle = Arc::new(VcpuHandle::new(vcpu, Arc::clone(&page)));
         if let Ok(mut irqchip) = self.irqchip() {
-            irqchip.add_vcpu(id, Arc::clone(&handle));
+            irqchip.add_vcpu(id, handle.clone());
         }
         state.handles.insert(id, Arc::clone(&handle));
         let vcpu_file = VcpuFile::new(Arc::clone(self), id, handle, page);

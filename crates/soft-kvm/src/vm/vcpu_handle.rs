@@ -13,6 +13,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use x86_dbt::Kicker;
 
+use crate::devices::irqchip::WakeVcpu;
 use crate::vm::run_page::RunPage;
 use crate::vm::vcpu::Vcpu;
 
@@ -76,16 +77,16 @@ impl VcpuHandle {
         self.is_notified.store(false, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
+}
 
-    /// Kicks the vCPU for a new event, unless a notification is already pending.
-    pub(crate) fn notify(&self) {
+impl WakeVcpu for VcpuHandle {
+    fn notify(&self) {
         if !self.is_notified.swap(true, Ordering::SeqCst) {
             self.kick();
         }
     }
 
-    /// Makes a running or sleeping vCPU thread recheck its events and timers.
-    pub(crate) fn kick(&self) {
+    fn kick(&self) {
         let futex = self.page.futex();
         let phase = self.phase.load(Ordering::SeqCst);
         if phase == ThreadPhase::Running as u8 {
