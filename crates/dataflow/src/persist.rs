@@ -60,10 +60,14 @@ impl Persister {
         };
         if let Some(state) = capture.state {
             let base = match state.since {
-                Some(since) => self.tasks.get(&task).and_then(|files| files.get(&since)),
-                None => Some(&Vec::new()),
+                Some(since) => self
+                    .tasks
+                    .get(&task)
+                    .and_then(|files| files.get(&since))
+                    .cloned(),
+                None => Some(Vec::new()),
             };
-            let Some(mut files) = base.cloned() else {
+            let Some(mut files) = base else {
                 // An increment without a base.
                 return Ok(Event::Declined(id));
             };

@@ -468,12 +468,13 @@ impl<E: MachineEngine> MachineBuilder<E> {
             acpi = acpi.with_generation_id();
         }
         let unpacked = image.unpacked();
+        let acpi = acpi.bytes();
         let guest = Loaded {
             kernel: unpacked.as_ref().unwrap_or(image),
             initrd: self.initrd.as_deref(),
             command_line: &self.command_line,
             entry: ElfEntry::Auto,
-            acpi: Some(&acpi.bytes()),
+            acpi: Some(&acpi),
         };
         Loader::new(guest).with_seed(self.seed).load(ram)
     }

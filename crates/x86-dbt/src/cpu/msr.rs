@@ -159,8 +159,10 @@ impl Cpu {
             _ if AMD_QUIET.contains(&index) || AMD_PERF_COUNTERS.contains(&index) => 0,
             _ => match MTRRS.iter().position(|&mtrr| mtrr == index) {
                 Some(at) => self.system.msr.mtrr[at],
-                None if let Some(value) = self.read_vmx_msr(index) => value,
                 None => {
+                    if let Some(value) = self.read_vmx_msr(index) {
+                        return Ok(value);
+                    }
                     self.before_device(p);
                     p.msr_read(index).ok_or(GP0)?
                 }

@@ -59,7 +59,7 @@ impl Frame {
             view: 0,
             base: std::ptr::null_mut(),
             begun: [false; MODES],
-            known_jumps: [[0; _]; CACHES],
+            known_jumps: [Default::default(); CACHES],
             remembered: [0; CACHES / 2],
             is_large: false,
         };

@@ -215,14 +215,14 @@ impl VcpuFile {
                 vcpu.cpu.clear_shutdown();
                 KVM_EXIT_SHUTDOWN
             }
-            Exit::Halt if let Ok(mut irqchip) = self.vm.irqchip() => {
-                if irqchip.take_kick(self.index()) {
-                    vcpu.cpu.wake();
-                    return NextAction::Run;
-                }
-                return NextAction::Sleep;
-            }
             Exit::Halt => {
+                if let Ok(mut irqchip) = self.vm.irqchip() {
+                    if irqchip.take_kick(self.index()) {
+                        vcpu.cpu.wake();
+                        return NextAction::Run;
+                    }
+                    return NextAction::Sleep;
+                }
                 vcpu.cpu.wake();
                 KVM_EXIT_HLT
             }

@@ -74,7 +74,7 @@ fn offsets(mut lines: u64) -> impl Iterator<Item = u64> {
 }
 
 fn read(host: HostPage, offset: u64) -> Line {
-    let mut line = [0; _];
+    let mut line = [0; size_of::<Line>()];
     host.read(offset, &mut line);
     line
 }

@@ -13,8 +13,8 @@ impl Frame {
     /// Clears the pins, and the pages that are [watched in part](Self::open_part); must follow
     /// every removal of a translation or a permission.
     pub(crate) fn unpin(&mut self) {
-        let filled = std::mem::replace(self.filled_pins(), [0; _]);
-        if filled != [0; _] {
+        let filled = std::mem::replace(self.filled_pins(), [0; GROUPS]);
+        if filled != [0; GROUPS] {
             self.unpin_groups(filled, |_| true);
         }
         self.unpin_stacks(|_| true);
