@@ -72,8 +72,8 @@ impl BarPlaces {
         *self.addresses.get(index)?
     }
 
-    /// Writes an address to a BAR (0 to 5) or to the [ROM](Self::ROM)'s register, as firmware does, and
-    /// notes that the VMM has mapped the range there. Other indices are ignored.
+    /// Writes an address to a BAR (0 to 5) or to the [ROM](Self::ROM)'s register, as firmware does,
+    /// and records that the VMM has mapped the range there. Other indices are ignored.
     pub fn put(&mut self, space: &mut ConfigSpace, index: usize, address: u64) {
         let Some(place) = self.addresses.get_mut(index) else {
             return;

@@ -70,7 +70,7 @@ pub(crate) fn files(path: &Path, notes: bool) -> io::Result<Vec<PathBuf>> {
         Ok(metadata) if metadata.is_dir() => (path, Selector::default()),
         Ok(_) => return Err(not_regular()),
         Err(error) => {
-            // A name that exists is literal, whatever characters it has.
+            // An existing path is literal, even if it contains wildcards.
             let base = path.ancestors().find(|base| base.exists());
             let base = base.unwrap_or_else(|| Path::new(""));
             let rest = path.strip_prefix(base).ok().and_then(Path::to_str);

@@ -81,7 +81,7 @@ pub struct Server<F> {
 /// The effect of a message, to be carried out by the caller.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Effect<F> {
-    /// The caller has nothing to do.
+    /// The request needs no action from the device.
     None,
     /// Let the device access this memory: through the file, or without one by requests to the
     /// client.

@@ -76,7 +76,7 @@ pub struct RingSetup {
 /// The effect of a request, to be carried out by the caller.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Effect<F> {
-    /// The caller has nothing to do.
+    /// The request needs no action from the device.
     None,
     /// Map these regions, and replace all earlier ones. Running rings are in the new memory from
     /// now on: call [`Backend::ring`].

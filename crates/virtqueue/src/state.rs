@@ -169,7 +169,7 @@ impl From<&virtio_queue::QueueState> for QueueState {
                 device: state.used_ring,
                 features: crate::RingFeatures {
                     event_idx: state.event_idx_enabled,
-                    // `virtio-queue` always supports indirect descriptors, whatever was negotiated.
+                    // `virtio-queue` accepts indirect descriptors even if they were not negotiated.
                     indirect: true,
                     in_order: false,
                 },

@@ -35,7 +35,11 @@ struct Args {
     #[arg(long, value_enum, default_value_t = Cluster::Local)]
     cluster: Cluster,
     /// Run on the Ballista cluster at this address, which `rdd-ballista cluster` prints.
-    #[arg(long, value_name = "ballista://HOST:PORT", conflicts_with_all = ["cluster", "workers", "straggler"])]
+    #[arg(
+        long,
+        value_name = "ballista://HOST:PORT",
+        conflicts_with_all = ["cluster", "workers", "straggler"]
+    )]
     address: Option<String>,
     /// Lose a worker and all its data after this many tasks.
     #[arg(long, value_name = "N")]

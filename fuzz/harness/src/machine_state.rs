@@ -44,7 +44,7 @@ fn restore_all(u: &mut Unstructured<'_>) -> Result<()> {
             (machine, good)
         });
         while !u.is_empty() {
-            // A valid snapshot must restore, whatever state the VM was left in.
+            // A valid snapshot must restore from any VM state.
             machine.restore_state(good).expect("as it was saved");
             let bytes = change::changed(u, &good.bytes())?;
             let forged = SavedState::from_bytes(&bytes);

@@ -20,8 +20,8 @@ use crate::device::MSIZE_MAX;
 
 /// Saved state of a [`Folder`]; untrusted until [`Folder::restore`] accepts it.
 ///
-/// Files are identified by their paths in the directory; their content is whatever it is at the
-/// time of the restore.
+/// Files are identified by their paths in the directory; the snapshot does not store their
+/// contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct FolderState {

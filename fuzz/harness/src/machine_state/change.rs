@@ -12,7 +12,7 @@ pub(super) fn changed(u: &mut Unstructured<'_>, state: &[u8]) -> Result<Vec<u8>>
     Ok(encoded(&value))
 }
 
-/// Descends into a random child, so that siblings are mutated equally often whatever their size.
+/// Descends into a random child, so that small and large siblings are mutated equally often.
 fn change(u: &mut Unstructured<'_>, value: &mut Value) -> Result<()> {
     match value {
         Value::Array(items) if !items.is_empty() => {
