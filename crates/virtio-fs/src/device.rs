@@ -2,8 +2,8 @@
 
 use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{
-    Chain, DeviceQueue, Identity, Negotiated, Notify, Pending, QueueError, Ring, Serve,
-    VirtioDevice,
+    Chain, DeviceQueue, Head, Identity, Negotiated, Notify, Pending, QueueError, Ring, Serve,
+    UsedError, VirtioDevice,
 };
 
 /// A FUSE request. Its fields may have any values.
@@ -16,19 +16,35 @@ pub struct Request<'a> {
     pub node: u64,
     /// The bytes after the header.
     pub arguments: &'a [u8],
+    /// The driver's ID for this request.
+    pub unique: u64,
+    /// The caller's user ID in the guest.
+    pub uid: u32,
+    /// The caller's group ID in the guest.
+    pub gid: u32,
+    /// The caller's thread ID in the guest.
+    pub pid: u32,
 }
 
 impl<'a> Request<'a> {
-    /// A request with these fields.
+    /// A request with these fields; the others are zero.
     #[must_use]
     pub fn new(opcode: u32, node: u64, arguments: &'a [u8]) -> Self {
         Self {
             opcode,
             node,
             arguments,
+            unique: 0,
+            uid: 0,
+            gid: 0,
+            pid: 0,
         }
     }
 }
+
+/// The error by which a [`Server`] postpones a request. The device processes other requests, and
+/// repeats this one every few milliseconds. It is Linux's `ERESTARTSYS`, which no reply may carry.
+pub const RETRY: u16 = 512;
 
 /// Processes FUSE requests.
 pub trait Server {
@@ -37,7 +53,7 @@ pub trait Server {
     ///
     /// # Errors
     ///
-    /// Linux's error number for the guest, such as 2 for `ENOENT`.
+    /// Linux's error number for the guest, such as 2 for `ENOENT`, or [`RETRY`].
     fn handle(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<(), u16>;
 }
 
@@ -48,6 +64,10 @@ pub struct VirtioFs {
     features: Negotiated<Features>,
     /// The queues in which a call has left requests, a bit each.
     pending: u64,
+    batches_forgets: bool,
+    /// When each queue is processed next without a kick, in nanoseconds.
+    poll_at: [Option<u64>; QUEUES as usize],
+    postponed: [Vec<(Head, Chain)>; QUEUES as usize],
     /// Reused storage; a chain has the size of its queue.
     chains: [Option<Chain>; QUEUES as usize],
     request: Vec<u8>,
@@ -78,7 +98,11 @@ impl VirtioFs {
         padded[..tag.len()].copy_from_slice(tag.as_bytes());
         Ok(Self {
             tag: padded,
-            features: Negotiated::new(Features::ALL),
+            // Postponed requests complete out of order.
+            features: Negotiated::new(Features::ALL.without(Features::IN_ORDER)),
+            batches_forgets: false,
+            poll_at: Default::default(),
+            postponed: Default::default(),
             pending: 0,
             chains: Default::default(),
             request: Vec::new(),
@@ -86,23 +110,64 @@ impl VirtioFs {
         })
     }
 
-    /// Processes one request; returns the number of bytes written.
+    /// Polls for FORGET requests while they keep arriving, which saves a kick and an interrupt for
+    /// each deleted file. The transport must honour [`Serve::next_deadline`].
+    #[must_use]
+    pub fn with_batched_forgets(mut self) -> Self {
+        self.batches_forgets = true;
+        self
+    }
+
+    /// The features that the driver has accepted, or 0. Until the guest mounts the file system,
+    /// they are the device's only state.
+    #[must_use]
+    pub fn accepted_features(&self) -> u64 {
+        self.features.accepted().0
+    }
+
+    /// Processes one request. Returns the number of bytes written, or `None` if it is postponed.
     fn handle_request<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
         memory: &M,
         server: &mut dyn Server,
-    ) -> u32 {
-        let mut header = [[0; 8]; IN_HEADER / 8];
+    ) -> Option<u32> {
+        let mut header = [[0; 4]; IN_HEADER / 4];
         if chain.read(memory, 0, header.as_flattened_mut()).ok() != Some(IN_HEADER) {
-            return 0;
+            return Some(0);
         }
-        let [sizes, unique, node, ..] = header.map(u64::from_le_bytes);
-        let (length, opcode) = (sizes & 0xffff_ffff, (sizes >> 32) as u32);
+        let header = header.map(u32::from_le_bytes);
+        let [length, opcode, .., uid, gid, pid, _] = header;
+        let [unique, node] =
+            [2, 4].map(|at| u64::from(header[at]) | u64::from(header[at + 1]) << 32);
         self.reply.clear();
-        let result = self.read_arguments(chain, memory, length).and_then(|()| {
-            server.handle(Request::new(opcode, node, &self.request), &mut self.reply)
-        });
+        let result = self
+            .read_arguments(chain, memory, length)
+            .and_then(|length| {
+                let arguments = &self.request[..length];
+                server.handle(
+                    Request {
+                        opcode,
+                        node,
+                        arguments,
+                        unique,
+                        uid,
+                        gid,
+                        pid,
+                    },
+                    &mut self.reply,
+                )
+            });
+        (result != Err(RETRY)).then(|| self.write_reply(chain, memory, unique, result))
+    }
+
+    fn write_reply<M: GuestMemory + ?Sized>(
+        &self,
+        chain: &Chain,
+        memory: &M,
+        unique: u64,
+        result: Result<(), u16>,
+    ) -> u32 {
         // FORGET comes without a buffer for a reply.
         let Some(room) = chain.writable_bytes().checked_sub(OUT_HEADER) else {
             return 0;
@@ -122,20 +187,22 @@ impl VirtioFs {
         written.map_or(0, |_| u32::try_from(length).unwrap_or(0))
     }
 
-    /// Copies the rest of a request whose header claims `length` bytes in all.
+    /// Copies the rest of a request whose header claims `length` bytes in all. Returns its length.
     fn read_arguments<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
         memory: &M,
-        length: u64,
-    ) -> Result<(), u16> {
+        length: u32,
+    ) -> Result<usize, u16> {
         let length = usize::try_from(length).map_err(|_| EIO)?;
         if !(IN_HEADER..=REQUEST_MAX).contains(&length) {
             return Err(EIO);
         }
-        self.request.resize(length - IN_HEADER, 0);
-        match chain.read(memory, IN_HEADER as u64, &mut self.request) {
-            Ok(read) if read == self.request.len() => Ok(()),
+        let length = length - IN_HEADER;
+        // The buffer never shrinks, so that it is not zeroed for each large write.
+        self.request.resize(length.max(self.request.len()), 0);
+        match chain.read(memory, IN_HEADER as u64, &mut self.request[..length]) {
+            Ok(read) if read == length => Ok(length),
             _ => Err(EIO),
         }
     }
@@ -161,6 +228,8 @@ impl VirtioDevice for VirtioFs {
     fn reset(&mut self) {
         self.features.reset();
         self.pending = 0;
+        self.poll_at = Default::default();
+        self.postponed = Default::default();
         self.chains = Default::default();
     }
 }
@@ -172,7 +241,7 @@ impl<S: Server> Serve<S> for VirtioFs {
             class: [0x01, 0x80, 0x00],
             queues: QUEUES,
             // Linux sends a buffer for each page of a read.
-            queue_size: 256,
+            queue_size: 1024,
             config_length: CONFIG_LENGTH,
         }
     }
@@ -183,29 +252,68 @@ impl<S: Server> Serve<S> for VirtioFs {
         queue: &mut DeviceQueue<R>,
         memory: &M,
         server: &mut S,
-        _: u64,
+        now: u64,
     ) -> Result<Notify, QueueError> {
         let index = usize::from(index.min(QUEUES - 1));
+        let is_batched = self.batches_forgets && index == 0;
+        if self.poll_at[index].take_if(|at| *at <= now).is_some() {
+            for (head, chain) in std::mem::take(&mut self.postponed[index]) {
+                match self.handle_request(&chain, memory, server) {
+                    Some(written) => complete(queue, head, written)?,
+                    None => self.postponed[index].push((head, chain)),
+                }
+            }
+        } else if is_batched && self.poll_at[index].is_some() {
+            return Ok(Notify::Idle);
+        }
         let kept = self.chains[index].take();
         let mut chain = kept.unwrap_or_else(|| Chain::new(queue.config()));
+        let mut keeps_polling = false;
+        queue.disable_kicks()?;
         // Limited to one ring size, so that a driver that adds requests continuously cannot keep
         // the device in this loop.
-        let limit = queue.config().config().size;
-        queue.disable_kicks()?;
-        queue.serve(&mut chain, limit, |chain| {
-            self.handle_request(chain, memory, server)
-        })?;
+        for _ in 0..queue.config().config().size {
+            let Some(head) = queue.pop(&mut chain)? else {
+                break;
+            };
+            keeps_polling = is_batched;
+            match self.handle_request(&chain, memory, server) {
+                Some(written) => complete(queue, head, written)?,
+                None => self.postponed[index].push((head, chain.clone())),
+            }
+        }
         self.chains[index] = Some(chain);
-        let has_more = queue.enable_kicks()? == Pending::More;
-        self.pending = self.pending & !(1 << index) | u64::from(has_more) << index;
+        let has_more = !keeps_polling && queue.enable_kicks()? == Pending::More;
+        if keeps_polling || !self.postponed[index].is_empty() {
+            self.poll_at[index].get_or_insert(now.saturating_add(POLL_NS));
+        }
+        let is_pending = has_more || self.poll_at[index].is_some();
+        self.pending = self.pending & !(1 << index) | u64::from(is_pending) << index;
         Ok(queue.flush()?)
     }
 
     fn wants(&self, _: &S) -> u64 {
         self.pending
     }
+
+    fn next_deadline(&self) -> Option<u64> {
+        self.poll_at.into_iter().flatten().min()
+    }
 }
 
+fn complete<R: Ring>(
+    queue: &mut DeviceQueue<R>,
+    head: Head,
+    written: u32,
+) -> Result<(), QueueError> {
+    match queue.complete(head, written) {
+        Ok(()) => Ok(()),
+        Err(UsedError::Ring(fault)) => Err(fault.into()),
+        Err(UsedError::TooLong { .. }) => unreachable!("`write_reply` checks the length"),
+    }
+}
+
+const POLL_NS: u64 = 5_000_000;
 /// `VIRTIO_ID_FS`.
 const DEVICE_TYPE: u16 = 26;
 /// One queue for FORGET and INTERRUPT, and one for other requests.

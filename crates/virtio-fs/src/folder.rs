@@ -1,262 +1,213 @@
-//! A read-only FUSE server for a directory of the host.
+//! FUSE servers for a host directory.
 
+mod attributes;
+mod files;
+mod host;
+mod locks;
+mod lookup;
+mod names;
 mod nodes;
+mod open;
+mod owners;
+mod read_only;
 mod wire;
+mod xattr;
 
-use std::fs::{File, Metadata};
-use std::io::ErrorKind;
-use std::mem::MaybeUninit;
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use rustix::buffer::spare_capacity;
-use rustix::fs::{
-    FileType, Mode, OFlags, RawDir, SeekFrom, fstatvfs, getxattr, listxattr, open, readlinkat, seek,
-};
-use rustix::io::{Errno, Result, pread};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, fsync, readlinkat};
+use rustix::io::{Errno, Result};
 
 use crate::device::{Request, Server};
-use nodes::{DESCRIPTORS, Nodes};
+use host::DESCRIPTORS;
+use nodes::Nodes;
+use open::{Handles, Retries};
+use owners::Owners;
 use wire::{Fields, put};
 
-/// Seconds for which the guest may cache a name and its attributes. They do not expire, as Linux
-/// drops the mounts on a name that the host has replaced.
-const FOUND_SECONDS: u64 = 1 << 30;
-/// Seconds for which the guest may cache a failed lookup: a compiler probes hundreds per file.
-const MISSING_SECONDS: u64 = 5;
-const READ_MAX: usize = 1 << 20;
-/// The longest value of an extended attribute, and the longest list of names.
-const XATTR_MAX: usize = 1 << 16;
-/// Other attributes, such as capabilities, are meant for the host.
-const XATTR_PREFIX: &[u8] = b"user.";
+pub use locks::{LockWaiter, LockWaiters};
+pub use read_only::ReadOnlyFolder;
 
-/// A directory of the host that a guest reads and caches: all its content, and nothing outside of
-/// it.
+/// A host directory that both the guest and the host may change. The guest reaches all of its
+/// content, and nothing outside of it.
 #[derive(Debug)]
-pub struct ReadOnlyFolder {
+pub struct Directory {
+    access: Access,
     nodes: Nodes,
+    handles: Handles,
+    retries: Retries,
+    owners: Owners,
+    waiters: LockWaiters,
     /// The file systems that were found in the directory, beginning with its own.
     devices: Vec<u64>,
-    /// A host UID and GID, and the IDs that the guest sees instead.
-    mapped_owner: [(u32, u32); 2],
+    is_mounted: bool,
+    write_back_error: Option<Errno>,
 }
 
-impl ReadOnlyFolder {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Access {
+    ReadWrite,
+    ReadOnly,
+    /// Read-only, with files that are cached indefinitely and opened without a request.
+    Static,
+}
+
+impl Directory {
     /// Shares `path`.
     ///
     /// # Errors
     ///
     /// The host's error if `path` is not a directory that this process can reach. `Unsupported` if
     /// `/proc`, through which files are opened, is not mounted.
-    pub fn open(path: impl AsRef<Path>) -> std::io::Result<Self> {
+    pub fn open(path: impl AsRef<Path>, read_only: bool) -> io::Result<Self> {
+        let access = if read_only {
+            Access::ReadOnly
+        } else {
+            Access::ReadWrite
+        };
+        Self::with_access(path.as_ref(), access)
+    }
+
+    fn with_access(path: &Path, access: Access) -> io::Result<Self> {
         if !Path::new(DESCRIPTORS).is_dir() {
             let message = format!("{DESCRIPTORS} does not exist: mount /proc");
-            return Err(std::io::Error::new(ErrorKind::Unsupported, message));
+            return Err(io::Error::new(ErrorKind::Unsupported, message));
         }
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = File::from(open(path.as_ref(), flags, Mode::empty())?);
+        let root = rustix::fs::open(path, flags, Mode::empty())?;
+        let status = host::status(&root, b"")?;
         Ok(Self {
-            devices: vec![root.metadata()?.dev()],
-            nodes: Nodes::new(root),
-            mapped_owner: [(0, 0); 2],
+            access,
+            nodes: Nodes::new(root, &status),
+            handles: Handles::default(),
+            retries: Retries::default(),
+            owners: Owners::default(),
+            waiters: LockWaiters::default(),
+            devices: vec![host::device(&status)],
+            is_mounted: false,
+            write_back_error: None,
         })
     }
 
-    /// Shows the user and group `host` as those of `guest`. Both are `(UID, GID)`.
+    /// Whether a guest has mounted the directory. Until then the server has no state.
     #[must_use]
-    pub fn with_mapped_owner(mut self, host: (u32, u32), guest: (u32, u32)) -> Self {
-        self.mapped_owner = [host, guest];
-        self
+    pub fn is_mounted(&self) -> bool {
+        self.is_mounted
     }
 
-    fn handle_request(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+    /// Takes the error of a failed write of mapped pages, which no program in the guest may notice.
+    pub fn take_write_back_error(&mut self) -> Option<io::Error> {
+        self.write_back_error.take().map(io::Error::from)
+    }
+
+    fn dispatch(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let (node, mut fields) = (request.node, Fields(request.arguments));
         match request.opcode {
-            wire::INIT => {
-                self.nodes.clear();
-                init(fields, reply)?;
-            }
-            wire::DESTROY => self.nodes.clear(),
-            wire::LOOKUP => self.look_up(node, fields.name()?, reply)?,
+            wire::INIT => self.init(fields, reply)?,
+            wire::DESTROY => self.end_session(),
+            wire::LOOKUP => self.look_up(request, reply)?,
             wire::FORGET => self.nodes.forget(node, fields.u64()?),
             wire::BATCH_FORGET => {
                 for _ in 0..fields.u64()? & 0xffff_ffff {
                     self.nodes.forget(fields.u64()?, fields.u64()?);
                 }
             }
-            wire::GETATTR => {
-                let found = self.nodes.find(node)?.metadata;
-                put(reply, &[FOUND_SECONDS, 0], &[]);
-                self.put_attributes(&found, reply);
-            }
+            wire::GETATTR => self.get_attributes(node, reply)?,
+            wire::STATFS => self.statfs(node, reply)?,
             wire::READLINK => {
-                let target = readlinkat(self.nodes.find(node)?.file, "", [])?;
+                let target = readlinkat(self.nodes.descriptor(node)?, "", [])?;
                 reply.extend(target.as_bytes());
             }
-            wire::READ => read(self.nodes.file(node)?, read_range(fields)?, reply)?,
-            // Directory handles are stateless: each READDIR carries its offset.
+            wire::OPEN if self.access != Access::Static => self.open_file(request, reply)?,
+            wire::RELEASE => self.release(fields.u64()?)?,
+            wire::READ => self.read(node, fields, reply)?,
+            wire::SETLK | wire::SETLKW => self.lock(request)?,
             wire::OPENDIR => {
-                self.nodes.find(node)?.reopen(Metadata::is_dir)?;
-                put(reply, &[0, 0], &[]);
+                self.nodes.readable(node, FileType::Directory)?;
+                // Linux then opens directories without a request, and caches their entries.
+                return Err(Errno::NOSYS);
             }
-            wire::READDIR => self.list(node, read_range(fields)?, reply)?,
-            wire::RELEASEDIR => {}
-            wire::STATFS => {
-                let of = fstatvfs(self.nodes.find(node)?.file)?;
-                let counts = [of.f_blocks, of.f_bfree, of.f_bavail, of.f_files, of.f_ffree];
-                put(reply, &counts, &[of.f_bsize, of.f_namemax, of.f_frsize]);
-                put(reply, &[], &[0; 7]);
-            }
-            wire::GETXATTR | wire::LISTXATTR => {
-                let room = fields.u64()? & 0xffff_ffff;
-                let name = (request.opcode == wire::GETXATTR).then(|| fields.name());
-                let value = self.xattr(node, name.transpose()?)?;
-                match room {
-                    0 => put(reply, &[], &[value.len() as u64, 0]),
-                    _ if room < value.len() as u64 => return Err(Errno::RANGE),
-                    _ => reply.extend(value),
-                }
-            }
+            wire::READDIR | wire::READDIRPLUS => self.list(request, reply)?,
+            // Linux waits for its dirty pages only as long as SYNCFS succeeds.
+            wire::RELEASEDIR | wire::SYNCFS => {}
+            wire::FSYNC | wire::FSYNCDIR if self.access != Access::ReadWrite => {}
+            wire::FSYNC => self.sync(fields)?,
+            wire::FSYNCDIR => fsync(self.nodes.readable(node, FileType::Directory)?)?,
+            wire::GETXATTR | wire::LISTXATTR => self.read_xattr(request, reply)?,
             wire::IOCTL => return Err(Errno::NOTTY),
-            opcode if wire::CHANGES.contains(&opcode) => return Err(Errno::ROFS),
-            // After ENOSYS, Linux stops sending the request: OPEN, FLUSH and FSYNC among others.
+            wire::SETATTR => self.writable()?.set_attributes(node, fields, reply)?,
+            wire::CREATE | wire::TMPFILE => self.writable()?.create(request, reply)?,
+            wire::WRITE => self.writable()?.write(fields, reply)?,
+            wire::FALLOCATE => self.writable()?.allocate(fields)?,
+            wire::COPY_FILE_RANGE => self.writable()?.copy(fields, reply)?,
+            wire::MKDIR => self.writable()?.mkdir(request, reply)?,
+            wire::MKNOD => self.writable()?.mknod(request, reply)?,
+            wire::SYMLINK => self.writable()?.symlink(request, reply)?,
+            wire::LINK => self.writable()?.link(node, fields, reply)?,
+            wire::UNLINK => self.writable()?.remove(node, fields, AtFlags::empty())?,
+            wire::RMDIR => self.writable()?.remove(node, fields, AtFlags::REMOVEDIR)?,
+            wire::RENAME | wire::RENAME2 => self.writable()?.rename(request)?,
+            wire::SETXATTR => self.writable()?.set_xattr(node, fields)?,
+            wire::REMOVEXATTR => self.writable()?.remove_xattr(node, fields)?,
+            // After ENOSYS, Linux stops sending the request: FLUSH, POLL and LSEEK among others.
             _ => return Err(Errno::NOSYS),
         }
         Ok(())
     }
 
-    fn look_up(&mut self, parent: u64, name: &[u8], reply: &mut Vec<u8>) -> Result<()> {
-        match self.nodes.look_up(parent, name) {
-            Ok((node, found)) => {
-                put(reply, &[node, 0, FOUND_SECONDS, FOUND_SECONDS, 0], &[]);
-                self.put_attributes(&found, reply);
-            }
-            // Node 0 also says that the name is missing, and unlike the error it is cached.
-            Err(Errno::NOENT) => {
-                put(reply, &[0, 0, MISSING_SECONDS], &[]);
-                put(reply, &[0; 13], &[]);
-            }
-            Err(error) => return Err(error),
+    fn writable(&mut self) -> Result<&mut Self> {
+        (self.access == Access::ReadWrite)
+            .then_some(self)
+            .ok_or(Errno::ROFS)
+    }
+
+    fn init(&mut self, mut fields: Fields<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        const TIME_GRANULARITY_NS: u32 = 1;
+        self.end_session();
+        let (major, minor) = (fields.u32()?, fields.u32()?);
+        if (major, minor) < (wire::MAJOR, wire::MINOR) {
+            return Err(Errno::PROTO);
         }
+        let mut flags =
+            wire::ASYNC_READ | wire::PARALLEL_DIROPS | wire::CACHE_SYMLINKS | wire::MAX_PAGES;
+        if self.access != Access::Static {
+            // Not FUSE_WRITEBACK_CACHE, with which Linux ignores the host's sizes and times.
+            flags |= wire::ATOMIC_O_TRUNC
+                | wire::BIG_WRITES
+                | wire::FLOCK_LOCKS
+                | wire::AUTO_INVAL_DATA
+                | wire::DO_READDIRPLUS
+                | wire::READDIRPLUS_AUTO
+                | wire::HANDLE_KILLPRIV_V2;
+        }
+        let (readahead, offered) = (fields.u32()?, fields.u32()?);
+        let agreed = [wire::MAJOR, wire::MINOR, readahead, flags & offered];
+        let pages_max = wire::TRANSFER_MAX / 4096;
+        let limits = [0, wire::TRANSFER_MAX, TIME_GRANULARITY_NS, pages_max];
+        put(reply, &[], &agreed.map(u64::from));
+        put(reply, &[], &limits.map(u64::from));
+        put(reply, &[], &[0; 8]);
+        self.is_mounted = true;
         Ok(())
     }
 
-    /// `struct fuse_attr`.
-    fn put_attributes(&mut self, of: &Metadata, reply: &mut Vec<u8>) {
-        let inode = self.inode(of.dev(), of.ino());
-        put(reply, &[inode, of.size(), of.blocks()], &[]);
-        let seconds = [of.atime(), of.mtime(), of.ctime()].map(i64::cast_unsigned);
-        let fractions = [of.atime_nsec(), of.mtime_nsec(), of.ctime_nsec()];
-        put(reply, &seconds, &fractions.map(i64::cast_unsigned));
-        let [host, guest] = self.mapped_owner;
-        let map = |id, from, to| if id == from { to } else { id };
-        let user = map(of.uid(), host.0, guest.0);
-        let group = map(of.gid(), host.1, guest.1);
-        let [mode, user, group] = [of.mode(), user, group].map(u64::from);
-        let rest = [mode, of.nlink(), user, group, of.rdev(), of.blksize(), 0];
-        put(reply, &[], &rest);
-    }
-
-    /// The guest sees one file system, so inode numbers from different host file systems must not
-    /// collide.
-    fn inode(&mut self, device: u64, inode: u64) -> u64 {
-        let known = self.devices.iter().position(|&known| known == device);
-        let number = known.unwrap_or_else(|| {
-            self.devices.push(device);
-            self.devices.len() - 1
-        });
-        inode ^ (number as u64).reverse_bits()
-    }
-
-    /// As many entries of a directory as fit, from `offset` on.
-    fn list(&mut self, node: u64, (offset, room): (u64, usize), reply: &mut Vec<u8>) -> Result<()> {
-        const BEFORE_NAME: usize = 24;
-        let found = self.nodes.find(node)?;
-        let (folder, device) = (found.reopen(Metadata::is_dir)?, found.metadata.dev());
-        seek(&folder, SeekFrom::Start(offset))?;
-        let mut buffer = [MaybeUninit::uninit(); 4096];
-        let mut entries = RawDir::new(&folder, &mut buffer);
-        while let Some(entry) = entries.next().transpose()? {
-            let name = entry.file_name().to_bytes();
-            let end = (reply.len() + BEFORE_NAME + name.len()).next_multiple_of(8);
-            if end > room {
-                break;
-            }
-            let kind = match entry.file_type() {
-                FileType::Unknown => 0,
-                kind => kind.as_raw_mode() >> 12,
-            };
-            let place = [self.inode(device, entry.ino()), entry.next_entry_cookie()];
-            put(reply, &place, &[name.len() as u64, kind.into()]);
-            reply.extend(name);
-            reply.resize(end, 0);
-        }
-        Ok(())
-    }
-
-    /// The value of the extended attribute `name`, or without one the names of all.
-    fn xattr(&self, node: u64, name: Option<&[u8]>) -> Result<Vec<u8>> {
-        if name.is_some_and(|name| !name.starts_with(XATTR_PREFIX)) {
-            return Err(Errno::OPNOTSUPP);
-        }
-        let (found, mut value) = (self.nodes.find(node)?, Vec::with_capacity(XATTR_MAX));
-        if let Some(name) = name {
-            getxattr(found.link(), name, spare_capacity(&mut value))?;
-            return Ok(value);
-        }
-        listxattr(found.link(), spare_capacity(&mut value))?;
-        let names = value.split_inclusive(|&byte| byte == 0);
-        let visible = names.filter(|name| name.starts_with(XATTR_PREFIX));
-        Ok(visible.flatten().copied().collect())
+    fn end_session(&mut self) {
+        self.nodes.clear();
+        self.handles = Handles::default();
+        self.retries = Retries::default();
+        self.waiters.clear();
+        self.is_mounted = false;
     }
 }
 
-impl Server for ReadOnlyFolder {
+impl Server for Directory {
     fn handle(
         &mut self,
         request: Request<'_>,
         reply: &mut Vec<u8>,
     ) -> core::result::Result<(), u16> {
-        let answered = self.handle_request(request, reply);
-        answered.map_err(|error| u16::try_from(error.raw_os_error()).unwrap_or(u16::MAX))
+        let result = self.dispatch(request, reply);
+        result.map_err(|error| u16::try_from(error.raw_os_error()).unwrap_or(u16::MAX))
     }
-}
-
-fn init(mut fields: Fields<'_>, reply: &mut Vec<u8>) -> Result<()> {
-    const WRITE_MAX: u32 = 4096;
-    const TIME_GRANULARITY: u32 = 1;
-    let (major, minor) = (fields.u32()?, fields.u32()?);
-    if (major, minor) < (wire::MAJOR, wire::MINOR) {
-        return Err(Errno::PROTO);
-    }
-    let readahead = fields.u32()?;
-    let flags = fields.u32()? & (wire::ASYNC_READ | wire::PARALLEL_DIROPS | wire::CACHE_SYMLINKS);
-    let agreed = [wire::MAJOR, wire::MINOR, readahead, flags];
-    put(reply, &[], &agreed.map(u64::from));
-    put(reply, &[], &[0, WRITE_MAX, TIME_GRANULARITY].map(u64::from));
-    put(reply, &[], &[0; 9]);
-    Ok(())
-}
-
-/// The offset and the length of `struct fuse_read_in`.
-fn read_range(mut fields: Fields<'_>) -> Result<(u64, usize)> {
-    let (_handle, offset, length) = (fields.u64()?, fields.u64()?, fields.u32()?);
-    let length = usize::try_from(length).ok().filter(|&it| it <= READ_MAX);
-    Ok((offset, length.ok_or(Errno::INVAL)?))
-}
-
-/// Retries short reads, because Linux treats a short reply as end of file.
-fn read(file: &File, (offset, length): (u64, usize), reply: &mut Vec<u8>) -> Result<()> {
-    reply.resize(length, 0);
-    let mut done = 0;
-    while done < length {
-        match pread(file, &mut reply[done..], offset.saturating_add(done as u64)) {
-            Ok(0) => break,
-            Ok(read) => done += read,
-            Err(Errno::INTR) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    reply.truncate(done);
-    Ok(())
 }

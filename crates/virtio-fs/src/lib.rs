@@ -5,7 +5,7 @@ mod device;
 #[cfg(feature = "folder")]
 mod folder;
 
-pub use device::{InvalidTag, Request, Server, VirtioFs};
+pub use device::{InvalidTag, RETRY, Request, Server, VirtioFs};
 #[cfg(feature = "folder")]
-pub use folder::ReadOnlyFolder;
+pub use folder::{Directory, LockWaiter, LockWaiters, ReadOnlyFolder};
 pub use virtqueue;

@@ -2,4 +2,5 @@
 //! driver.
 
 mod device;
+mod directory;
 mod folder;

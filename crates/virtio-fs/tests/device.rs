@@ -2,8 +2,8 @@
 
 use virtio_fs::virtqueue::testing::{self, segment};
 use virtio_fs::virtqueue::vm_memory::{Bytes, GuestAddress};
-use virtio_fs::virtqueue::{Serve, VirtioDevice};
-use virtio_fs::{Request, Server, VirtioFs};
+use virtio_fs::virtqueue::{Notify, Serve, VirtioDevice};
+use virtio_fs::{RETRY, Request, Server, VirtioFs};
 
 /// Replies with the node and the arguments, or fails with the opcode as the error.
 struct Echo;
@@ -76,4 +76,43 @@ fn the_configuration_has_the_tag_and_one_queue_for_requests() {
     for tag in ["", "a\0", &"x".repeat(37)] {
         assert!(VirtioFs::new(tag).is_err(), "{tag:?}");
     }
+}
+
+#[test]
+fn postponed_request_completes_after_later_ones() {
+    let (memory, mut device) = (testing::memory(0x1_0000), VirtioFs::new("tag").unwrap());
+    let (mut driver, mut queue) = testing::ends(&memory, 1 << 32, 8, 0x1000);
+    let store = |at, opcode| memory.write_slice(&request(40, opcode, b""), GuestAddress(at)).unwrap();
+    for (at, opcode) in [(0x8000, RETRY.into()), (0x8100, 2)] {
+        store(at, opcode);
+        driver.add(&[segment(at, 40)], &[segment(at + 64, 64)]).unwrap();
+    }
+    let _ = driver.publish().unwrap();
+    let mut serve = |device: &mut VirtioFs| {
+        let now = Serve::<Echo>::next_deadline(device).unwrap_or(0);
+        let _ = device.serve(1, &mut queue, &memory, &mut Echo, now).unwrap();
+        (driver.take_used().unwrap().map(|used| used.written), device.wants(&Echo))
+    };
+    assert_eq!(serve(&mut device), (Some(16), 0b10));
+    assert_eq!(serve(&mut device), (None, 0b10));
+    store(0x8000, 0);
+    assert_eq!(serve(&mut device), (Some(17), 0));
+}
+
+#[test]
+fn forgets_are_polled_while_they_keep_arriving() {
+    let memory = testing::memory(0x1_0000);
+    let mut device = VirtioFs::new("tag").unwrap().with_batched_forgets();
+    let (mut driver, mut queue) = testing::ends(&memory, 1 << 32, 8, 0x1000);
+    let mut forget_kicks = || {
+        driver.add(&[segment(0x8000, 40)], &[]).unwrap();
+        driver.publish().unwrap() == Notify::Send
+    };
+    let mut serve_interrupts = || {
+        let now = Serve::<Echo>::next_deadline(&device).unwrap_or(0);
+        device.serve(0, &mut queue, &memory, &mut Echo, now) == Ok(Notify::Send)
+    };
+    assert!(forget_kicks() && serve_interrupts());
+    assert!(!forget_kicks() && !forget_kicks() && serve_interrupts());
+    assert!(!serve_interrupts() && forget_kicks());
 }

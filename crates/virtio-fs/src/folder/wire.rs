@@ -9,25 +9,60 @@ pub(super) const MINOR: u32 = 31;
 pub(super) const LOOKUP: u32 = 1;
 pub(super) const FORGET: u32 = 2;
 pub(super) const GETATTR: u32 = 3;
+pub(super) const SETATTR: u32 = 4;
 pub(super) const READLINK: u32 = 5;
+pub(super) const SYMLINK: u32 = 6;
+pub(super) const MKNOD: u32 = 8;
+pub(super) const MKDIR: u32 = 9;
+pub(super) const UNLINK: u32 = 10;
+pub(super) const RMDIR: u32 = 11;
+pub(super) const RENAME: u32 = 12;
+pub(super) const LINK: u32 = 13;
+pub(super) const OPEN: u32 = 14;
 pub(super) const READ: u32 = 15;
+pub(super) const WRITE: u32 = 16;
 pub(super) const STATFS: u32 = 17;
+pub(super) const RELEASE: u32 = 18;
+pub(super) const FSYNC: u32 = 20;
+pub(super) const SETXATTR: u32 = 21;
 pub(super) const GETXATTR: u32 = 22;
 pub(super) const LISTXATTR: u32 = 23;
+pub(super) const REMOVEXATTR: u32 = 24;
 pub(super) const INIT: u32 = 26;
 pub(super) const OPENDIR: u32 = 27;
 pub(super) const READDIR: u32 = 28;
 pub(super) const RELEASEDIR: u32 = 29;
+pub(super) const FSYNCDIR: u32 = 30;
+pub(super) const SETLK: u32 = 32;
+pub(super) const SETLKW: u32 = 33;
+pub(super) const CREATE: u32 = 35;
 pub(super) const DESTROY: u32 = 38;
 pub(super) const IOCTL: u32 = 39;
 pub(super) const BATCH_FORGET: u32 = 42;
-/// SETATTR, SYMLINK, MKNOD, MKDIR, UNLINK, RMDIR, RENAME, LINK, WRITE, SETXATTR, REMOVEXATTR,
-/// CREATE, FALLOCATE, RENAME2, `COPY_FILE_RANGE` and TMPFILE.
-pub(super) const CHANGES: [u32; 16] = [4, 6, 8, 9, 10, 11, 12, 13, 16, 21, 24, 35, 43, 45, 47, 51];
+pub(super) const FALLOCATE: u32 = 43;
+pub(super) const READDIRPLUS: u32 = 44;
+pub(super) const RENAME2: u32 = 45;
+pub(super) const COPY_FILE_RANGE: u32 = 47;
+pub(super) const SYNCFS: u32 = 50;
+pub(super) const TMPFILE: u32 = 51;
 
+// Flags of INIT.
 pub(super) const ASYNC_READ: u32 = 1 << 0;
+pub(super) const ATOMIC_O_TRUNC: u32 = 1 << 3;
+pub(super) const BIG_WRITES: u32 = 1 << 5;
+pub(super) const FLOCK_LOCKS: u32 = 1 << 10;
+pub(super) const AUTO_INVAL_DATA: u32 = 1 << 12;
+pub(super) const DO_READDIRPLUS: u32 = 1 << 13;
+pub(super) const READDIRPLUS_AUTO: u32 = 1 << 14;
 pub(super) const PARALLEL_DIROPS: u32 = 1 << 18;
+pub(super) const MAX_PAGES: u32 = 1 << 22;
 pub(super) const CACHE_SYMLINKS: u32 = 1 << 23;
+pub(super) const HANDLE_KILLPRIV_V2: u32 = 1 << 28;
+
+/// The size of `struct fuse_entry_out`.
+pub(super) const ENTRY_SIZE: usize = 128;
+/// The longest read or write.
+pub(super) const TRANSFER_MAX: u32 = 1 << 20;
 
 /// The arguments of a request that are not read yet.
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
@@ -47,17 +82,43 @@ impl<'a> Fields<'a> {
         self.take().map(u64::from_le_bytes)
     }
 
-    /// The last field, without the zero that ends it.
-    pub(super) fn name(self) -> Result<&'a [u8]> {
+    /// A string, without its terminating zero.
+    pub(super) fn string(&mut self) -> Result<&'a [u8]> {
         let end = self.0.iter().position(|&byte| byte == 0);
-        Ok(&self.0[..end.ok_or(Errno::INVAL)?])
+        let (string, rest) = self.0.split_at(end.ok_or(Errno::INVAL)?);
+        self.0 = &rest[1..];
+        Ok(string)
+    }
+
+    /// A file name that cannot leave its directory.
+    pub(super) fn name(&mut self) -> Result<&'a [u8]> {
+        match self.string()? {
+            b"" | b"." | b".." => Err(Errno::INVAL),
+            name if name.contains(&b'/') => Err(Errno::INVAL),
+            name => Ok(name),
+        }
+    }
+
+    /// The handle, offset and length of a read or write.
+    pub(super) fn range(&mut self) -> Result<(u64, u64, usize)> {
+        match (self.u64()?, self.u64()?, self.u32()?) {
+            (handle, offset, length @ ..=TRANSFER_MAX) => Ok((handle, offset, length as usize)),
+            _ => Err(Errno::INVAL),
+        }
+    }
+
+    pub(super) fn bytes(&mut self, length: usize) -> Result<&'a [u8]> {
+        self.0.split_off(..length).ok_or(Errno::INVAL)
     }
 }
 
 /// Appends 64-bit fields and then 32-bit ones, the order in each structure. A value that is too
 /// large for 32 bits becomes the largest.
 pub(super) fn put(reply: &mut Vec<u8>, wide: &[u64], narrow: &[u64]) {
-    reply.extend(wide.iter().flat_map(|field| field.to_le_bytes()));
-    let narrow = narrow.iter().map(|&field| u32::try_from(field));
-    reply.extend(narrow.flat_map(|field| field.unwrap_or(u32::MAX).to_le_bytes()));
+    for field in wide {
+        reply.extend_from_slice(&field.to_le_bytes());
+    }
+    for &field in narrow {
+        reply.extend_from_slice(&u32::try_from(field).unwrap_or(u32::MAX).to_le_bytes());
+    }
 }

@@ -1,0 +1,232 @@
+//! The writable server, with requests written from `fuse.h`.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::PathBuf;
+
+use rustix::fs::{FlockOperation, flock};
+use tempfile::TempDir;
+use virtio_fs::{Directory, RETRY, Request, Server};
+
+const ROOT: u64 = 1;
+const O_RDWR: u64 = 2;
+const O_APPEND: u64 = 0o2000;
+const EINVAL: u16 = 22;
+const EROFS: u16 = 30;
+const ESTALE: u16 = 116;
+
+/// A shared directory with the file `a`, and a file `secret` beside it.
+struct Share {
+    server: Directory,
+    path: PathBuf,
+    _outside: TempDir,
+}
+
+fn word(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(*bytes[at..].first_chunk().unwrap())
+}
+
+impl Share {
+    fn new(read_only: bool) -> Self {
+        let outside = tempfile::tempdir().unwrap();
+        let path = outside.path().join("share");
+        fs::create_dir(&path).unwrap();
+        fs::write(path.join("a"), "old").unwrap();
+        fs::write(outside.path().join("secret"), "secret").unwrap();
+        let owner = fs::metadata(&path).unwrap();
+        let server = Directory::open(&path, read_only).unwrap();
+        let server = server.with_mapped_owners((owner.uid(), owner.gid()), (0, 0));
+        Self { server, path, _outside: outside }
+    }
+
+    fn ask(&mut self, opcode: u32, node: u64, words: &[u64], text: &str) -> Result<Vec<u8>, u16> {
+        let words = words.iter().flat_map(|word| word.to_le_bytes());
+        let arguments: Vec<_> = words.chain(text.bytes()).chain([0]).collect();
+        let (request, mut reply) = (Request::new(opcode, node, &arguments), Vec::new());
+        self.server.handle(request, &mut reply).map(|()| reply)
+    }
+
+    fn find(&mut self, name: &str) -> u64 {
+        word(&self.ask(1, ROOT, &[], name).unwrap(), 0)
+    }
+
+    fn open(&mut self, node: u64, flags: u64) -> Result<u64, u16> {
+        self.ask(14, node, &[flags], "").map(|reply| word(&reply, 0))
+    }
+
+    fn content(&mut self, node: u64) -> Result<String, u16> {
+        let handle = self.open(node, 0)?;
+        let bytes = self.ask(15, node, &[handle, 0, 99], "")?;
+        self.ask(18, node, &[handle], "")?;
+        Ok(String::from_utf8(bytes).unwrap())
+    }
+
+    fn write(&mut self, handle: u64, is_mapped: bool, flags: u64, text: &str) -> Result<(), u16> {
+        let length = text.len() as u64 | u64::from(is_mapped) << 32;
+        self.ask(16, 0, &[handle, 0, length, 0, flags], text).map(drop)
+    }
+
+    /// Sets the `valid` ones of `mode`, the owner 7:8, and zero for the size and the times.
+    fn set(&mut self, node: u64, valid: u64, mode: u64) -> Result<Vec<u8>, u16> {
+        self.ask(4, node, &[valid, 0, 0, 0, 0, 0, 0, 0, mode << 32, 7 << 32, 8], "")
+    }
+
+    fn on_host(&self, name: &str) -> String {
+        fs::read_to_string(self.path.join(name)).unwrap()
+    }
+
+    fn replace_on_host(&self, text: &str) {
+        fs::write(self.path.join("new"), text).unwrap();
+        fs::rename(self.path.join("new"), self.path.join("a")).unwrap();
+    }
+}
+
+#[test]
+fn appends_follow_the_hosts_but_mapped_pages_keep_their_offset() {
+    let mut share = Share::new(false);
+    let node = share.find("a");
+    let handle = share.open(node, O_RDWR | O_APPEND).unwrap();
+    fs::write(share.path.join("a"), "old host").unwrap();
+    share.write(handle, false, O_APPEND, " guest").unwrap();
+    share.write(handle, true, O_APPEND, "new").unwrap();
+    assert_eq!(share.on_host("a"), "new host guest");
+    assert!(share.server.may_have_dirty_pages());
+    share.ask(18, node, &[handle], "").unwrap();
+    assert!(!share.server.may_have_dirty_pages());
+}
+
+#[test]
+fn only_failed_write_back_is_reported_to_the_host() {
+    let mut share = Share::new(false);
+    let node = share.find("a");
+    let read_only = share.open(node, 0).unwrap();
+    for is_mapped in [false, true] {
+        assert_eq!(share.write(read_only, is_mapped, 0, "x"), Err(9), "EBADF");
+        assert_eq!(share.server.take_write_back_error().is_some(), is_mapped);
+    }
+}
+
+#[test]
+fn open_of_changed_file_is_stale_only_once() {
+    let mut share = Share::new(false);
+    let node = share.find("a");
+    fs::write(share.path.join("a"), "longer").unwrap();
+    assert_eq!(share.content(node), Err(ESTALE));
+    assert_eq!(share.find("a"), node);
+    share.replace_on_host("replaced during the retry");
+    assert_eq!(share.content(node).unwrap(), "longer");
+    assert_eq!(share.content(node), Err(ESTALE));
+    let node = share.find("a");
+    assert_eq!(share.content(node).unwrap(), "replaced during the retry");
+}
+
+#[test]
+fn node_survives_links_renames_and_removal() {
+    let mut share = Share::new(false);
+    let node = share.find("a");
+    fs::hard_link(share.path.join("a"), share.path.join("b")).unwrap();
+    assert_eq!(share.find("b"), node);
+    share.ask(10, ROOT, &[], "b").unwrap();
+    let directory = word(&share.ask(9, ROOT, &[0o755], "d").unwrap(), 0);
+    share.ask(12, ROOT, &[directory], "a\0c").unwrap();
+    share.ask(12, ROOT, &[ROOT], "d\0e").unwrap();
+    // More directories than the server keeps open.
+    for number in 0..400 {
+        let other = share.ask(9, ROOT, &[0o755], &number.to_string()).unwrap();
+        share.ask(3, word(&other, 0), &[], "").unwrap();
+    }
+    share.open(node, 0).unwrap();
+    share.ask(10, directory, &[], "c").unwrap();
+    assert_eq!(share.content(node).unwrap(), "old");
+}
+
+#[test]
+fn reused_inode_number_gets_a_new_node() {
+    let mut share = Share::new(false);
+    let old = share.find("a");
+    fs::remove_file(share.path.join("a")).unwrap();
+    fs::write(share.path.join("b"), "new").unwrap();
+    assert_ne!(share.find("b"), old);
+    assert_eq!(share.content(old), Err(ESTALE));
+}
+
+#[test]
+fn changes_cannot_escape_the_directory() {
+    let mut share = Share::new(false);
+    let attributes = |share: &Share| {
+        let secret = fs::metadata(share.path.join("../secret")).unwrap();
+        (secret.mode(), secret.uid(), secret.nlink(), secret.mtime())
+    };
+    let before = attributes(&share);
+    for (opcode, words, names) in [
+        (6, &[][..], "../x\0a"),
+        (8, &[0o100_644, 0], "../x"),
+        (9, &[0o755], "../x"),
+        (10, &[], "../secret"),
+        (11, &[], ".."),
+        (12, &[ROOT], "a\0../x"),
+        (12, &[ROOT], "../secret\0x"),
+        (13, &[share.find("a")], "../x"),
+        (35, &[O_RDWR, 0], "../x"),
+    ] {
+        assert_eq!(share.ask(opcode, ROOT, words, names), Err(EINVAL), "{opcode}");
+    }
+    symlink("../secret", share.path.join("link")).unwrap();
+    symlink("..", share.path.join("up")).unwrap();
+    let (link, up) = (share.find("link"), share.find("up"));
+    assert_eq!(share.ask(10, up, &[], "secret"), Err(20), "ENOTDIR");
+    assert_eq!(share.open(link, O_RDWR), Err(EINVAL));
+    assert_eq!(share.ask(35, ROOT, &[O_RDWR, 0], "link"), Err(ESTALE));
+    share.ask(13, ROOT, &[link], "hard").unwrap();
+    for valid in [1, 6, 8, 0x30] {
+        let _may_change_the_link = share.set(link, valid, 0o777);
+    }
+    assert_eq!(attributes(&share), before);
+    assert_eq!(share.on_host("../secret"), "secret");
+    assert_eq!(share.ask(8, ROOT, &[0o020_600, 0], "device"), Err(1), "EPERM");
+}
+
+#[test]
+fn read_only_directory_refuses_changes() {
+    let mut share = Share::new(true);
+    let node = share.find("a");
+    for opcode in [4, 6, 8, 9, 10, 11, 12, 13, 16, 21, 24, 35, 43, 45, 47, 51] {
+        assert_eq!(share.ask(opcode, ROOT, &[], "a"), Err(EROFS), "{opcode}");
+    }
+    for flags in [1, O_RDWR, 0o1000] {
+        assert_eq!(share.open(node, flags), Err(EROFS));
+    }
+    assert_eq!(share.content(node).unwrap(), "old");
+}
+
+#[test]
+fn guest_sees_any_owner_and_mode_but_the_host_no_set_id_bits() {
+    let mut share = Share::new(false);
+    let (node, path) = (share.find("a"), share.path.join("a"));
+    fs::set_permissions(&path, Permissions::from_mode(0o4755)).unwrap();
+    share.open(node, O_RDWR).unwrap();
+    assert_eq!(fs::metadata(&path).unwrap().mode(), 0o100_755);
+    share.set(node, 7, 0o6111).unwrap();
+    share.ask(2, node, &[1], "").unwrap();
+    let entry = share.ask(1, ROOT, &[], "a").unwrap();
+    assert_eq!([100, 108].map(|at| word(&entry, at)), [1 << 32 | 0o106_111, 8 << 32 | 7]);
+    assert_eq!(fs::metadata(&path).unwrap().mode(), 0o100_111);
+}
+
+#[test]
+fn flock_waits_for_the_host_until_it_is_interrupted() {
+    let mut share = Share::new(false);
+    let (node, waiters) = (share.find("a"), share.server.lock_waiters());
+    let handle = share.open(node, 0).unwrap();
+    let host = File::open(share.path.join("a")).unwrap();
+    let mut lock = |opcode| share.ask(opcode, node, &[handle, 0, 0, 0, 1, 1], "").map(drop);
+    flock(&host, FlockOperation::LockShared).unwrap();
+    assert_eq!([lock(32), lock(33)], [Err(11), Err(RETRY)], "EAGAIN");
+    waiters.interrupt(waiters.list()[0]);
+    assert_eq!([lock(33), lock(33)], [Err(4), Err(RETRY)], "EINTR");
+    flock(&host, FlockOperation::Unlock).unwrap();
+    assert_eq!((lock(33), waiters.list()), (Ok(()), Vec::new()));
+    assert!(flock(&host, FlockOperation::NonBlockingLockShared).is_err());
+    share.ask(18, node, &[handle], "").unwrap();
+    flock(&host, FlockOperation::NonBlockingLockShared).unwrap();
+}
