@@ -75,8 +75,8 @@ pub use pc_board::{
     Chipset, Claims, Console, Context, DeviceFailure, DeviceKind as Device, DeviceMemory, DmaRange,
     Exits, GenerationId, GraphicsCard, IommuConfig, MemoryBalloon, NetworkConfig, NoMemory,
     Outcome, Place, PlugError, SaveError, SavedBoard, Section, SerialPort, SerialTerminal, Signal,
-    Signalling, SlotDevice, Socket, SoundCard, StateError, TSC_HZ, Tap, TapError, VirtioDisk,
-    VirtioEntropy, VirtioExits, VirtioFiles, VirtioFunction, VirtioPci, VirtioPorts,
+    Signalling, SlotDevice, Socket, SoundCard, StateError, TSC_HZ, Tap, TapError, VirtioDirectory,
+    VirtioDisk, VirtioEntropy, VirtioExits, VirtioFiles, VirtioFunction, VirtioPci, VirtioPorts,
     VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal, Waiting, Wire, e1000_function,
     layout, virtio,
 };

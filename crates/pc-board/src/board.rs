@@ -275,6 +275,11 @@ impl Board {
         self.slots.device()
     }
 
+    /// All devices of type `T`, in order of insertion.
+    pub fn devices_of<T: Any>(&self) -> impl Iterator<Item = &T> {
+        self.slots.devices()
+    }
+
     /// Calls `action` with the first device of type `T`, then updates its interrupts and deadline.
     /// Use it for host events such as a button press. Returns `None` if there is no such device.
     pub fn with_device<T: Any, A>(&mut self, action: impl FnOnce(&mut T) -> A) -> Option<A> {

@@ -40,7 +40,7 @@ pub use serial_terminal::SerialTerminal;
 pub use sound_card::SoundCard;
 pub use virtio::{
     Backed, Backend, ConsoleUser, GraphicsCard, GuestPages, MemoryBalloon, Monitor, PortUsers,
-    RandomNumbers, VirtioDisk, VirtioEntropy, VirtioFiles, VirtioFunction, VirtioPorts,
-    VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal,
+    RandomNumbers, VirtioDirectory, VirtioDisk, VirtioEntropy, VirtioFiles, VirtioFunction,
+    VirtioPorts, VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal,
 };
 pub use virtio_net::{VirtioExits, VirtioPci};

@@ -29,9 +29,9 @@ pub use board::{
 };
 pub use devices::{
     Adapter, AdapterKind, AtaDisk, Console, GenerationId, GraphicsCard, MemoryBalloon,
-    NetworkConfig, SerialPort, SerialTerminal, SoundCard, VirtioDisk, VirtioEntropy, VirtioExits,
-    VirtioFiles, VirtioFunction, VirtioPci, VirtioPorts, VirtioScsiDisks, VirtioShare, VirtioSlot,
-    VirtioTerminal, Wire, e1000_function,
+    NetworkConfig, SerialPort, SerialTerminal, SoundCard, VirtioDirectory, VirtioDisk,
+    VirtioEntropy, VirtioExits, VirtioFiles, VirtioFunction, VirtioPci, VirtioPorts,
+    VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal, Wire, e1000_function,
 };
 #[cfg(feature = "iommu")]
 pub use devices::{

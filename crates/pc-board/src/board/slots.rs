@@ -255,6 +255,10 @@ impl Slots {
         self.all.iter().find_map(Slot::as_type)
     }
 
+    pub(super) fn devices<T: Any>(&self) -> impl Iterator<Item = &T> {
+        self.all.iter().filter_map(Slot::as_type)
+    }
+
     /// The first device of type `T`, mutably, with its slot index.
     pub(super) fn device_mut<T: Any>(&mut self) -> Option<(usize, &mut T)> {
         self.device_where_mut(|_| true)

@@ -34,7 +34,7 @@ pub use balloon::{GuestPages, MemoryBalloon};
 pub use console::{ConsoleUser, VirtioTerminal};
 pub use disk::VirtioDisk;
 pub use entropy::{RandomNumbers, VirtioEntropy};
-pub use files::VirtioFiles;
+pub use files::{VirtioDirectory, VirtioFiles};
 pub use graphics::{GraphicsCard, Monitor};
 pub use ports::{PortUsers, VirtioPorts};
 pub use scsi::VirtioScsiDisks;
