@@ -221,6 +221,13 @@ impl Files {
         modules.with_dependencies(&names.copied().collect::<Vec<_>>())
     }
 
+    /// Whether the kernel's module tree lists a module, as a file or as built in.
+    #[must_use]
+    pub fn has_module(&self, name: &str) -> bool {
+        let modules = self.tree().and_then(|tree| Modules::of(&tree).ok());
+        modules.is_some_and(|modules| modules.has(name))
+    }
+
     /// The kernel's module tree. Without one, all drivers are assumed to be built in.
     fn tree(&self) -> Option<PathBuf> {
         trees::of(&self.kernel)

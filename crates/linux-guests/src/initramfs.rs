@@ -83,6 +83,7 @@ pub struct RamDisk<'a> {
     user: Option<&'a str>,
     own_kernel: bool,
     virtio_fs_tools: bool,
+    virtio_fs: bool,
     late_processors: bool,
     later: bool,
     full_setup: bool,
@@ -136,6 +137,7 @@ impl<'a> RamDisk<'a> {
             user: None,
             own_kernel: false,
             virtio_fs_tools: false,
+            virtio_fs: false,
             late_processors: false,
             later: false,
             full_setup: false,
@@ -182,6 +184,13 @@ impl<'a> RamDisk<'a> {
             virtio_fs_tools,
             ..self
         }
+    }
+
+    /// Mounts all host directories by virtio-fs instead of 9p. With [`Streams`], the guest then
+    /// also answers [`Streams::SYNC`] and [`Streams::WAITER`].
+    #[must_use]
+    pub fn with_virtio_fs(self, virtio_fs: bool) -> Self {
+        Self { virtio_fs, ..self }
     }
 
     /// Mounts more host directories, each given as tag and mount point.
@@ -288,10 +297,12 @@ impl<'a> RamDisk<'a> {
         }
         setup += &self.modules(&mut archive)?;
         if self.own_kernel {
-            setup += &scripts::checks(self.streams.is_some(), self.files.is_some());
+            let needs_9p = self.files.is_some() && !self.virtio_fs;
+            setup += &scripts::checks(self.streams.is_some(), needs_9p);
         }
-        if let Some(files) = self.files {
-            setup += &files.tools(self.virtio_fs_tools, &self.complete_root("/host"));
+        // A snapshot cannot contain a virtio-fs mount.
+        if !(self.later && self.virtio_fs) {
+            setup += &self.mount_tools();
         }
         if !self.later {
             setup += &self.mounts();

@@ -233,7 +233,7 @@ pub(crate) fn prepare(
         resources.monitors.listen(path)?;
     }
     let status = streams::guest_status(config, &console);
-    let mut extra = devices::Devices::open(config, &ram, &console)?;
+    let mut extra = devices::Devices::open(config, &ram, &console, payload.uses_virtio_fs())?;
     let input_mode = InputMode::new(config)?;
     let network = network(config, &ram, &input_mode)?;
     // The second board of a lockstep run has no console.

@@ -41,7 +41,7 @@ pub(crate) use resolution::Resolution;
 pub(crate) use resolve::Mode;
 pub(crate) use search::{SearchArgs, SearchTime, with_check_race};
 pub(crate) use state::StateArgs;
-pub(crate) use storage::StorageArgs;
+pub(crate) use storage::{ShareProtocol, StorageArgs};
 pub(crate) use values::{DirectArg, Forward, RootArg, Tag};
 
 /// Boots unmodified Linux without virtualization hardware, as in "boot -- make test".

@@ -1,22 +1,19 @@
 //! Opens and attaches the optional devices, except the NIC.
 
 use anyhow::{Context, bail};
-use linux_guests::initramfs::{SHARE, TOOLS};
-use linux_guests::share;
 use machine::disk_image::{Backing, DiskImage, MovableImage, Options};
 use machine::kernel::Ram;
-use machine::virtio_9p::Folder;
 use machine::virtio_balloon::BalloonFeatures;
-use machine::virtio_fs::ReadOnlyFolder;
 use machine::virtio_scsi::ScsiDisk;
 use machine::{
-    AtaDisk, Board, SerialPort, SerialTerminal, VirtioDisk, VirtioEntropy, VirtioFiles,
-    VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal,
+    AtaDisk, Board, SerialPort, SerialTerminal, VirtioDisk, VirtioEntropy, VirtioScsiDisks,
+    VirtioSlot, VirtioTerminal,
 };
 use qemu_compat::{Chardev, DebugExit, VgaRegisters, VirtioSerial};
 
 use crate::config::{Bus, Check, Config, ConsoleArg, Resolution};
 use crate::console::Console;
+use crate::shares::Shares;
 use crate::streams;
 
 /// Devices that are open but not yet attached.
@@ -27,9 +24,7 @@ pub(crate) struct Devices {
     /// virtio-blk disks with their serial numbers.
     disks: Vec<(MovableImage, String)>,
     scsi_disks: Vec<(MovableImage, ScsiDisk)>,
-    shares: Vec<(String, Folder)>,
-    /// The host's root, unless it is among `shares`.
-    tools: Option<ReadOnlyFolder>,
+    shares: Shares,
     ports: Vec<VirtioSerial>,
     /// Backends of COM2 to COM4.
     lines: Vec<Chardev>,
@@ -43,24 +38,6 @@ pub(crate) struct Devices {
     balloon: Option<u64>,
     gpu: Option<Resolution>,
     ac97: bool,
-}
-
-/// The tags of shared directories, in order.
-pub(crate) fn tags() -> impl Iterator<Item = String> {
-    let more = (1..).map(|number| format!("{SHARE}{number}"));
-    std::iter::once(SHARE.to_owned()).chain(more)
-}
-
-/// Whether the host's root is shared over virtio-fs, which needs far fewer requests than 9p.
-///
-/// Snapshots, recordings, instruction counts and an initramfs for another VMM rely on 9p.
-pub(crate) fn has_virtio_fs(config: &Config) -> bool {
-    let is_saved =
-        config.state.save.is_some() || config.state.restore.is_some() || config.program.warm;
-    config.storage.host_tools
-        && config.processor.direct.is_some()
-        && !is_saved
-        && config.payload.boots_debians_kernel()
 }
 
 /// Whether the guest needs a PCI bus.
@@ -87,7 +64,12 @@ pub(crate) fn need_virtio(config: &Config) -> bool {
 
 impl Devices {
     /// Opens the configured images, directories and backends.
-    pub(crate) fn open(config: &Config, ram: &Ram, console: &Console) -> anyhow::Result<Self> {
+    pub(crate) fn open(
+        config: &Config,
+        ram: &Ram,
+        console: &Console,
+        use_virtio_fs: bool,
+    ) -> anyhow::Result<Self> {
         if config.processor.check == Some(Check::Lockstep) && need_virtio(config) {
             bail!(
                 "--check lockstep runs two VMs, which cannot share virtio devices: remove those devices"
@@ -131,31 +113,7 @@ impl Devices {
                 ),
             }
         }
-        let mut shares = Vec::new();
-        for (tag, dir) in tags().zip(config.shared_dirs()?) {
-            shares.push((tag, share::open(&dir.path, dir.read_only)?));
-        }
-        for dir in qemu.iter().flat_map(|qemu| &qemu.dirs) {
-            let open = share::open(&dir.path, dir.read_only)?;
-            shares.push((dir.tag.clone(), open));
-        }
-        let tools = has_virtio_fs(config).then(|| ReadOnlyFolder::open("/"));
-        let mut tools = tools.transpose().context("cannot share /")?;
-        if config.storage.host_tools && tools.is_none() {
-            let root = Folder::open("/", true).context("cannot share /")?;
-            shares.push((TOOLS.to_owned(), root));
-        }
-        if let Some(guest) = config.storage.shown_owner {
-            let host = share::host_user();
-            let map = |(tag, dir): (_, Folder)| (tag, dir.with_mapped_owners(host, guest));
-            shares = shares.into_iter().map(map).collect();
-            tools = tools
-                .map(|root| root.with_mapped_owner((host.uid, host.gid), (guest.uid, guest.gid)));
-        }
-        if config.count.count {
-            let all = shares.into_iter();
-            shares = all.map(|(tag, dir)| (tag, dir.repeatable())).collect();
-        }
+        let shares = Shares::open(config, use_virtio_fs)?;
         let lines = qemu.iter().flat_map(|qemu| &qemu.serials);
         let lines: Result<_, _> = lines.map(Chardev::open).collect();
         let terminal = (config.devices.console == ConsoleArg::Virtio)
@@ -171,7 +129,6 @@ impl Devices {
             disks,
             scsi_disks,
             shares,
-            tools,
             ports: qemu.map_or_else(Vec::new, |qemu| qemu.ports.clone()),
             lines: lines?,
             screen: qemu.map(|_| VgaRegisters::default()),
@@ -218,14 +175,7 @@ impl Devices {
         for (port, line) in ports.into_iter().zip(self.lines.drain(..)) {
             board.add(SerialTerminal::over(port, Box::new(line)))?;
         }
-        for (tag, dir) in self.shares.drain(..) {
-            let share = VirtioShare::new(&tag, dir)?;
-            board.plug(|socket| VirtioSlot::new(share, ram, socket))?;
-        }
-        if let Some(root) = self.tools.take() {
-            let files = VirtioFiles::new(TOOLS, root)?;
-            board.plug(|socket| VirtioSlot::new(files, ram, socket))?;
-        }
+        std::mem::take(&mut self.shares).attach(board, ram)?;
         for device in self.ports.drain(..) {
             device.attach(board, ram)?;
         }

@@ -1,6 +1,7 @@
-//! Reports host I/O errors on disk images. The guest sees only a failed request.
+//! Reports host I/O errors on disk images and shared directories. The guest sees only a failed
+//! request.
 
-use machine::{Board, DeviceFailure};
+use machine::{Board, DeviceFailure, VirtioDirectory};
 
 use crate::config::{Bus, StorageArgs};
 use crate::invocation::inform_on_new_line;
@@ -34,6 +35,11 @@ impl Failures {
 
 /// Names the image file. For SCSI and ATA the failure identifies only the controller.
 fn describe(failure: &DeviceFailure, storage: &StorageArgs) -> String {
+    if failure.device == VirtioDirectory::NAME
+        && let Some(share) = storage.share.get(failure.number)
+    {
+        return format!("a mapped file in {}: {}", share.display(), failure.error);
+    }
     let bus = match &*failure.device {
         "virtio disk" => Bus::Virtio,
         "virtio SCSI host" => Bus::Scsi,

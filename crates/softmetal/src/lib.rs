@@ -29,6 +29,7 @@ mod report;
 mod run;
 mod screen;
 mod session;
+mod shares;
 mod signals;
 mod snapshot;
 mod sound;

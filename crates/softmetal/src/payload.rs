@@ -12,13 +12,13 @@ use anyhow::{Context, bail};
 use linux_guests::output::say;
 use linux_guests::{Flavour, debian, host};
 use machine::kernel::{self, ElfEntry, Format, Guest, GuestError, KernelImage, LoadError, Loader};
-use machine::{Chipset, PciRoot, StartState, StoredMachine};
+use machine::{Chipset, PciRoot, StartState, StoredMachine, VirtioDirectory};
 use sha2::{Digest, Sha256};
 
 use crate::config::{Config, GuestArg, IommuArg, Origin, PayloadArgs};
 use crate::invocation::inform;
 use crate::native::Allocate;
-use crate::{embedded, qemu, screen};
+use crate::{embedded, qemu, screen, shares};
 pub(crate) use command_line::command_line;
 pub(crate) use initramfs::{initrd, packages, with_initramfs};
 
@@ -42,6 +42,7 @@ pub(crate) struct Kernel {
     screen: Option<kernel::Screen>,
     /// The embedded guest stands in for an unavailable Linux.
     is_fallback: bool,
+    uses_virtio_fs: bool,
 }
 
 /// A boot module. For Linux, the first is the initramfs.
@@ -109,6 +110,15 @@ impl Payload {
     /// Whether the embedded guest stands in for Linux.
     pub(crate) fn is_fallback(&self) -> bool {
         matches!(self, Self::Kernel(kernel) if kernel.is_fallback)
+    }
+
+    /// Whether the guest mounts all shared directories by virtio-fs.
+    pub(crate) fn uses_virtio_fs(&self) -> bool {
+        match self {
+            Self::Kernel(kernel) => kernel.uses_virtio_fs,
+            Self::Firmware(_) => false,
+            Self::Saved(saved) => saved.devices().any(|name| name == VirtioDirectory::NAME),
+        }
     }
 
     /// Allocates `size` bytes of RAM, and loads the guest. Also returns the BSP's initial state.
@@ -222,6 +232,7 @@ fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
         seed: [0; 32],
         screen: None,
         is_fallback: false,
+        uses_virtio_fs: false,
     })
 }
 
@@ -270,6 +281,7 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
         seed: [0; 32],
         screen: None,
         is_fallback: false,
+        uses_virtio_fs: shares::use_virtio_fs(config, &files),
     })
 }
 
@@ -364,6 +376,7 @@ fn embedded_guest(config: &Config) -> anyhow::Result<Kernel> {
         seed: [0; 32],
         screen: None,
         is_fallback: false,
+        uses_virtio_fs: false,
     })
 }
 

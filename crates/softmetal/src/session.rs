@@ -1,6 +1,7 @@
 //! The main loop of a run: time slices, input, stop conditions and the exit code.
 
 mod hints;
+mod shares;
 mod verdict;
 
 use std::process::ExitCode;
@@ -71,6 +72,9 @@ impl Session {
         let mut ready = None;
         let end = self.until_end(config, started, before, &mut ready);
         let end = end.and_then(|end| {
+            if !matches!(end, ExitReason::Machine(_)) {
+                self.sync_shares()?;
+            }
             if let (InputMode::Recorded(log), Engine::Dbt(engine)) =
                 (&mut self.input_mode, &mut self.engine)
             {
@@ -152,6 +156,7 @@ impl Session {
         let mut keyboard = keyboard(config);
         let progress = progress();
         let limit = config.program.timeout.map(Duration::from_secs);
+        let mut waiter_check = shares::WaiterCheck::default();
         loop {
             match gdb::serve_client(self)? {
                 Left::Running => {}
@@ -175,6 +180,7 @@ impl Session {
             keys.inject(&mut self.board, is_live);
             let stop = self.advance(config.processor.icount)?;
             self.failures.poll(&mut self.board, &config.storage);
+            self.interrupt_lock_waiters(&mut waiter_check);
             self.media.capture(&mut self.board);
             let debug_output = self.board.take_debug_output();
             if config.qemu.is_none() {

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use anyhow::{Result, bail};
 use linux_guests::initramfs::Streams;
 use machine::kernel::Ram;
+use machine::virtio_fs::LockWaiter;
 use machine::{Board, SerialPort, VirtioSlot, VirtioTerminal};
 
 use crate::config::{Config, ConsoleArg, StreamsArg};
@@ -29,6 +30,8 @@ struct StatusState {
     code: Option<u8>,
     illegal_instruction: bool,
     refused_allocation: bool,
+    has_synced: bool,
+    signalled: Vec<LockWaiter>,
     /// Notified when the command exits.
     console: Option<Console>,
 }
@@ -161,6 +164,16 @@ impl GuestStatus {
         state.line.clear();
     }
 
+    /// Whether the guest has answered [`Streams::SYNC`].
+    pub(crate) fn has_synced(&self) -> bool {
+        self.state().has_synced
+    }
+
+    /// Takes the guest's answers to [`Streams::WAITER`].
+    pub(crate) fn take_signalled(&self) -> Vec<LockWaiter> {
+        std::mem::take(&mut self.state().signalled)
+    }
+
     fn state(&self) -> MutexGuard<'_, StatusState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -193,6 +206,10 @@ impl Write for GuestStatus {
                 state.illegal_instruction = true;
             } else if line.contains(Streams::REFUSED_ALLOCATION) {
                 state.refused_allocation = true;
+            } else if line.contains(Streams::SYNCED) {
+                state.has_synced = true;
+            } else if state.signalled.len() < SIGNALLED_MAX {
+                state.signalled.extend(parse_signalled(&line));
             }
         }
         Ok(bytes.len())
@@ -204,6 +221,18 @@ impl Write for GuestStatus {
 }
 
 const LINE_MAX: usize = 64;
+const SIGNALLED_MAX: usize = 1024;
+
+fn parse_signalled(line: &str) -> Option<LockWaiter> {
+    let (pid, unique) = line
+        .strip_prefix(Streams::SIGNALLED)?
+        .trim_end()
+        .split_once(' ')?;
+    Some(LockWaiter {
+        pid: pid.parse().ok()?,
+        unique: unique.parse().ok()?,
+    })
+}
 
 /// Whether the stream is `/dev/null`, or closed.
 fn is_dev_null(stream: impl AsFd) -> bool {

@@ -167,7 +167,8 @@ fn key(name: &str) -> String {
 }
 
 /// The kernel config option of each module that a guest may need.
-const OPTIONS: [(&str, &str); 12] = [
+const OPTIONS: [(&str, &str); 13] = [
+    ("virtiofs", "VIRTIO_FS"),
     ("virtio_pci", "VIRTIO_PCI"),
     ("virtio_blk", "VIRTIO_BLK"),
     ("virtio_net", "VIRTIO_NET"),

@@ -5,6 +5,14 @@ use super::scripts::{self, ROOT};
 use super::{FAILED, RamDisk, Streams, quoted, streams};
 
 impl RamDisk<'_> {
+    pub(super) fn mount_tools(&self) -> String {
+        let by_virtio_fs = self.virtio_fs || self.virtio_fs_tools;
+        let tools = self
+            .files
+            .map(|files| files.tools(by_virtio_fs, &self.complete_root("/host")));
+        tools.unwrap_or_default()
+    }
+
     pub(super) fn mounts(&self) -> String {
         if let Some(root) = self.shared_root {
             return scripts::mount_shared_root(root);
@@ -21,7 +29,9 @@ impl RamDisk<'_> {
             scripts::mount_root(root) + &root_setup
         });
         let base = if root.is_some() { ROOT } else { "" };
-        let files = self.files.map(|files| files.mounts(base, self.folders));
+        let files = self
+            .files
+            .map(|files| files.mounts(base, self.folders, self.virtio_fs));
         let has_names = self.files.is_some_and(|files| files.tools) && !self.network.is_empty();
         let names = has_names.then(|| scripts::SETUP_RESOLV_CONF.to_owned());
         [root, files, names].into_iter().flatten().collect()
@@ -44,7 +54,11 @@ impl RamDisk<'_> {
             _ if self.later => return streams::waiting().into(),
             Some(streams) if self.reports() => vec![
                 ("etc/inittab", FILE, streams.inittab()),
-                ("etc/streams", EXECUTABLE, streams.script(self.is_full())),
+                (
+                    "etc/streams",
+                    EXECUTABLE,
+                    streams.script(self.is_full(), self.virtio_fs),
+                ),
             ],
             _ => {
                 let inittab = match self.commands {
@@ -82,7 +96,11 @@ impl RamDisk<'_> {
     /// mount points of shared directories.
     #[must_use]
     pub fn start(&self) -> String {
-        let mut script = scripts::cannot() + &self.mounts();
+        let mut script = scripts::cannot();
+        if self.virtio_fs {
+            script += &self.mount_tools();
+        }
+        script += &self.mounts();
         let mut programs = String::new();
         for (name, mode, text) in self.init() {
             script += &format!("printf %s {} > /{name}\n", quoted(&text));

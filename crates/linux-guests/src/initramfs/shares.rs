@@ -4,8 +4,17 @@ use super::{HostFiles, SHARE, TOOLS, quoted, scripts};
 
 impl HostFiles {
     /// Returns commands that mount this share and `folders` under `base`, parents first.
-    pub(super) fn mounts(&self, base: &str, folders: &[(String, String)]) -> String {
-        // `cache=mmap` allows writable file mappings, which databases need.
+    pub(super) fn mounts(
+        &self,
+        base: &str,
+        folders: &[(String, String)],
+        by_virtio_fs: bool,
+    ) -> String {
+        let mount = match by_virtio_fs {
+            true => "mount -t virtiofs".to_owned(),
+            // `cache=mmap` allows writable file mappings, which databases need.
+            false => format!("{MOUNT_9P},cache=mmap"),
+        };
         let share = |base: &str| -> String {
             let others = folders.iter().map(|(tag, at)| (&at[..], &tag[..]));
             let mut all: Vec<_> = std::iter::once((&self.at[..], SHARE))
@@ -14,9 +23,7 @@ impl HostFiles {
             all.sort_unstable();
             let mounts = all.into_iter().map(|(at, tag)| {
                 let at = quoted(&format!("{base}{at}"));
-                format!(
-                    "mkdir -p {at}\n{MOUNT_9P},cache=mmap {tag} {at} || cannot 'mount the shared folder'\n"
-                )
+                format!("mkdir -p {at}\n{mount} {tag} {at} || cannot 'mount the shared folder'\n")
             });
             mounts.collect()
         };

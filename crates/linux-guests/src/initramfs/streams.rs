@@ -43,6 +43,15 @@ impl Streams {
     pub const OUTPUT_CLOSED: &str = "out";
     /// Like [`OUTPUT_CLOSED`](Self::OUTPUT_CLOSED), for stderr.
     pub const ERRORS_CLOSED: &str = "err";
+    /// The host's request that a guest with virtio-fs write its dirty pages.
+    pub const SYNC: &str = "sync";
+    /// The answer to [`SYNC`](Self::SYNC).
+    pub const SYNCED: &str = "flushed";
+    /// The prefix of the host's question whether a thread that waits for virtio-fs has a pending
+    /// signal. The thread's ID and the request's ID follow.
+    pub const WAITER: &str = "waiter ";
+    /// The prefix of the positive answer to [`WAITER`](Self::WAITER), which repeats both IDs.
+    pub const SIGNALLED: &str = "signalled ";
 
     pub(super) fn inittab(self) -> String {
         inittab(match self {
@@ -60,8 +69,13 @@ impl Streams {
     }
 
     /// The script that runs `/etc/run`, reports its exit code and powers off.
-    pub(super) fn script(self, is_full: bool) -> String {
+    pub(super) fn script(self, is_full: bool, has_virtio_fs: bool) -> String {
+        let readers = match has_virtio_fs {
+            true => &format!("exec 8> /dev/ttyS3\n{VIRTIO_FS_AGENT}"),
+            false => READERS,
+        };
         let start = match self {
+            Self::Terminal if has_virtio_fs => format!("{VIRTIO_FS_AGENT}{AT_TERMINAL}"),
             // The host handles Ctrl-C until the commands start. A Ctrl-C during the handover skips
             // them.
             Self::Terminal => AT_TERMINAL.to_owned(),
@@ -69,7 +83,7 @@ impl Streams {
                 input,
                 joined,
                 virtio,
-            } if is_full => with_anonymous_pipes(input, joined, virtio),
+            } if is_full => with_anonymous_pipes(input, joined, virtio, readers),
             Self::Apart {
                 input,
                 joined,
@@ -89,7 +103,7 @@ impl Streams {
                     false => copies,
                 };
                 format!(
-                    "{copies}{READERS}{pump}/etc/run < {from} > /run/out 2>{to} 6>&- 7>&- 8>&-\ncode=$?\n"
+                    "{copies}{readers}{pump}/etc/run < {from} > /run/out 2>{to} 6>&- 7>&- 8>&-\ncode=$?\n"
                 )
             }
         };
@@ -105,7 +119,7 @@ impl Streams {
 
 /// Runs the commands with anonymous pipes. With named ones, opening `/dev/stdin` would block once
 /// all input has arrived, and so would `/dev/stdout` once its reader has gone.
-fn with_anonymous_pipes(input: bool, joined: bool, virtio: bool) -> String {
+fn with_anonymous_pipes(input: bool, joined: bool, virtio: bool, readers: &str) -> String {
     // Busybox makes a pipe for a here-document, and /proc opens its other end.
     let pipe = |read: u8, write: u8| format!("exec {read}<<E\nE\nexec {write}> /dev/fd/{read}\n");
     let port = if virtio { "/dev/hvc" } else { "/dev/ttyS" };
@@ -127,7 +141,7 @@ fn with_anonymous_pipes(input: bool, joined: bool, virtio: bool) -> String {
     };
     let close = "3<&- 4>&- 5>&-";
     format!(
-        "exec 8> /dev/ttyS3\n{pump}{output}{errors}{READERS}\
+        "exec 8> /dev/ttyS3\n{pump}{output}{errors}{readers}\
          /etc/run <&3 >&4 2>&5 {close} 6>&- 7>&- 8>&-\ncode=$?\nexec {close}\n"
     )
 }
@@ -170,6 +184,22 @@ exec 8> /dev/ttyS3
         case $gone in out) kill -PIPE $out ;; err) kill -PIPE $err ;; esac
     done 2> /dev/null
 ) < /dev/ttyS3 & readers=$!
+";
+/// Like [`READERS`], and answers [`Streams::SYNC`] and [`Streams::WAITER`]. A signal changes the
+/// state of a waiting thread from `S` to `D`. Echoed digits could become part of the exit code.
+const VIRTIO_FS_AGENT: &str = "\
+(
+    stty -echo
+    while read -r request thread id; do
+        case $request in
+            out) kill -PIPE $out ;;
+            err) kill -PIPE $err ;;
+            sync) sync; echo flushed ;;
+            waiter) read -r state < /proc/$thread/stat &&
+                case ${state##*) } in D*) echo signalled $thread $id ;; esac ;;
+        esac
+    done
+) < /dev/ttyS3 > /dev/ttyS3 2> /dev/null & readers=$!
 ";
 const INPUT: &str = "\
 (

@@ -5,7 +5,7 @@ use linux_guests::{Net, limits};
 
 use super::Config;
 use crate::invocation::warn;
-use crate::{native, streams};
+use crate::{native, shares, streams};
 
 /// The subcommands that share the options of a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,15 +28,17 @@ impl Config {
     /// VM, such as the one behind `--warm`, derives a new configuration from it.
     pub(crate) fn resolve(self) -> Result<Self> {
         let config = self.with_setup()?;
-        Ok(match config.mode() {
+        let config = match config.mode() {
             Mode::Count => config,
             Mode::Races => config.with_native_execution()?,
             Mode::Run => config
                 .with_native_execution()?
                 .with_command()?
                 .with_implied_devices(),
-        })
-        .inspect(warn_of_memory)
+        };
+        shares::check(&config)?;
+        warn_of_memory(&config);
+        Ok(config)
     }
 
     fn with_native_execution(mut self) -> Result<Self> {

@@ -2,8 +2,8 @@
 
 use std::ffi::OsString;
 
-use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use clap::{Args, ValueEnum};
 use machine::virtio_9p::Owner;
 
 use super::DiskConfig;
@@ -27,6 +27,10 @@ pub(crate) struct StorageArgs {
     /// commands run, and the others at their host paths. With :ro the guest cannot write to it.
     #[arg(long, value_name = "DIR", conflicts_with = "firmware")]
     pub(crate) share: Vec<OsString>,
+    /// The protocol of shared directories. By default commands use virtio-fs, unless the kernel
+    /// lacks it or the run is saved or deterministic.
+    #[arg(long, value_enum, value_name = "PROTOCOL")]
+    pub(crate) share_protocol: Option<ShareProtocol>,
     /// Run the host's programs in the guest. The guest can read every file that you can read, and
     /// write only to shared directories.
     #[arg(long, requires = "share")]
@@ -34,4 +38,13 @@ pub(crate) struct StorageArgs {
     /// The owner that the guest sees for the caller's files. Without it, owners are not mapped.
     #[arg(long, hide = true, value_parser = |text: &str| Owner::parse(text).ok_or("expected UID:GID"))]
     pub(crate) shown_owner: Option<Owner>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ShareProtocol {
+    /// Fast; the host's changes appear within five seconds.
+    VirtioFs,
+    /// Slow; the host's changes appear at once.
+    #[value(name = "9p")]
+    P9,
 }

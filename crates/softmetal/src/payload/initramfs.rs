@@ -7,7 +7,7 @@ use linux_guests::debian;
 use linux_guests::initramfs::{self, HostFiles, RamDisk};
 
 use crate::config::{Bus, Config, ConsoleArg, PayloadArgs};
-use crate::{devices, volumes};
+use crate::{shares, volumes};
 
 /// Builds the initramfs.
 pub(crate) fn initrd(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<u8>> {
@@ -41,7 +41,7 @@ pub(crate) fn with_initramfs<T>(
         at,
         tools: config.storage.host_tools,
     });
-    let dirs: Vec<_> = devices::tags().skip(1).zip(dirs).collect();
+    let dirs: Vec<_> = shares::tags().skip(1).zip(dirs).collect();
     let volumes = volumes::of(&config.storage.disk)?;
     let root = config.storage.root.as_ref();
     let root = root.map(|root| volumes::find(root, &volumes)).transpose()?;
@@ -73,7 +73,8 @@ pub(crate) fn with_initramfs<T>(
         .with_drivers(&drivers)
         .with_programs(programs)
         .with_host_files(host_files.as_ref())
-        .with_virtio_fs_tools(devices::has_virtio_fs(config))
+        .with_virtio_fs(shares::use_virtio_fs(config, files))
+        .with_virtio_fs_tools(shares::has_virtio_fs_root(config))
         .with_late_processors(starts_aps_late(config))
         .with_folders(&dirs)
         .with_root(root.as_deref())
@@ -105,10 +106,12 @@ fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<PathBuf
     {
         names.extend(["virtio_pci", "virtio_blk"]);
     }
-    if !config.storage.share.is_empty() {
+    if shares::use_virtio_fs(config, files) {
+        names.extend(["virtio_pci", "virtiofs"]);
+    } else if !config.storage.share.is_empty() {
         names.extend(["virtio_pci", "9pnet_virtio", "9p"]);
     }
-    if devices::has_virtio_fs(config) {
+    if shares::has_virtio_fs_root(config) {
         names.push("virtiofs");
     }
     if config.devices.console == ConsoleArg::Virtio {

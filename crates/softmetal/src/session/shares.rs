@@ -1,0 +1,81 @@
+//! Requests to the guest that virtio-fs cannot carry, sent on the control port.
+
+use std::time::{Duration, Instant};
+
+use linux_guests::initramfs::Streams;
+use machine::virtio_fs::Directory;
+use machine::{Stop, VirtioDirectory, VirtioSlot};
+
+use super::Session;
+use crate::invocation::warn;
+
+/// Shorter than the grace period after a signal.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
+const WAITER_CHECK_INTERVAL_NS: u64 = 100_000_000;
+/// Bounds the guest's work per interval.
+const WAITERS_PER_CHECK: usize = 8;
+
+/// The progress of the round-robin check of lock waiters.
+#[derive(Default)]
+pub(super) struct WaiterCheck {
+    due_ns: u64,
+    next: usize,
+}
+
+impl Session {
+    /// Lets a guest that is about to be stopped write its mapped pages to the host.
+    pub(super) fn sync_shares(&mut self) -> anyhow::Result<()> {
+        let is_synced = |session: &Self| {
+            session.status.has_synced()
+                || !session.directories().any(Directory::may_have_dirty_pages)
+        };
+        if is_synced(self) {
+            return Ok(());
+        }
+        let started = Instant::now();
+        self.send_request(Streams::SYNC);
+        while self.advance(false)? == Stop::TimeLimit && !is_synced(self) {
+            if started.elapsed() > SYNC_TIMEOUT {
+                warn("the guest does not respond: its last changes to mapped files may be lost");
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the `flock` calls of threads that have received a signal.
+    pub(super) fn interrupt_lock_waiters(&mut self, check: &mut WaiterCheck) {
+        for waiter in self.status.take_signalled() {
+            for directory in self.directories() {
+                directory.lock_waiters().interrupt(waiter);
+            }
+        }
+        // The guest stops answering when its command exits.
+        if self.board.now() < check.due_ns || self.status.code().is_some() {
+            return;
+        }
+        check.due_ns = self.board.now().saturating_add(WAITER_CHECK_INTERVAL_NS);
+        let waiters = self.directories().map(Directory::lock_waiters);
+        let waiters: Vec<_> = waiters.flat_map(|waiters| waiters.list()).collect();
+        for _ in 0..waiters.len().min(WAITERS_PER_CHECK) {
+            check.next = (check.next + 1) % waiters.len();
+            let waiter = waiters[check.next];
+            self.send_request(&format!(
+                "{}{} {}",
+                Streams::WAITER,
+                waiter.pid,
+                waiter.unique
+            ));
+        }
+    }
+
+    fn send_request(&mut self, line: &str) {
+        let (engine, board) = (&mut self.engine, &mut self.board);
+        self.input_mode.send_control_line(engine, board, line);
+    }
+
+    fn directories(&self) -> impl Iterator<Item = &Directory> {
+        let slots = self.board.devices_of::<VirtioSlot<VirtioDirectory>>();
+        slots.map(|slot| slot.device().behind())
+    }
+}
