@@ -156,7 +156,7 @@ impl Session {
         let mut keyboard = keyboard(config);
         let progress = progress();
         let limit = config.program.timeout.map(Duration::from_secs);
-        let mut waiter_check = shares::WaiterCheck::default();
+        let mut share_checks = shares::Checks::default();
         loop {
             match gdb::serve_client(self)? {
                 Left::Running => {}
@@ -180,7 +180,7 @@ impl Session {
             keys.inject(&mut self.board, is_live);
             let stop = self.advance(config.processor.icount)?;
             self.failures.poll(&mut self.board, &config.storage);
-            self.interrupt_lock_waiters(&mut waiter_check);
+            self.check_shares(&mut share_checks);
             self.media.capture(&mut self.board);
             let debug_output = self.board.take_debug_output();
             if config.qemu.is_none() {

@@ -53,7 +53,7 @@ fn virtio_fs_obstacle(config: &Config) -> Option<&'static str> {
             "with recordings or gdb",
         ),
         (config.storage.share.is_empty(), "without --share"),
-        // Waits for locks and forced exits need the control port.
+        // The agent in the guest needs the control port.
         (
             program.run.is_none() && !program.awaits_commands,
             "without a command",
@@ -99,7 +99,8 @@ impl Shares {
             }
             share::raise_file_limit();
             let mut directory = Directory::open(&dir.path, dir.read_only)
-                .with_context(|| format!("cannot share {}", dir.path.display()))?;
+                .with_context(|| format!("cannot share {}", dir.path.display()))?
+                .with_refresh_agent();
             if let Some((host, guest)) = mapping {
                 directory = directory.with_mapped_owners(host, guest);
             }

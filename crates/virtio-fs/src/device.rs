@@ -285,7 +285,7 @@ impl<S: Server> Serve<S> for VirtioFs {
         self.chains[index] = Some(chain);
         let has_more = !keeps_polling && queue.enable_kicks()? == Pending::More;
         if keeps_polling || !self.postponed[index].is_empty() {
-            self.poll_at[index].get_or_insert(now.saturating_add(POLL_NS));
+            self.poll_at[index].get_or_insert_with(|| now.saturating_add(POLL_NS));
         }
         let is_pending = has_more || self.poll_at[index].is_some();
         self.pending = self.pending & !(1 << index) | u64::from(is_pending) << index;

@@ -9,6 +9,7 @@ mod names;
 mod nodes;
 mod open;
 mod owners;
+mod page_cache;
 mod read_only;
 mod wire;
 mod xattr;
@@ -42,6 +43,7 @@ pub struct Directory {
     /// The file systems that were found in the directory, beginning with its own.
     devices: Vec<u64>,
     is_mounted: bool,
+    has_refresh_agent: bool,
     write_back_error: Option<Errno>,
 }
 
@@ -86,6 +88,7 @@ impl Directory {
             waiters: LockWaiters::default(),
             devices: vec![host::device(&status)],
             is_mounted: false,
+            has_refresh_agent: false,
             write_back_error: None,
         })
     }
@@ -136,10 +139,12 @@ impl Directory {
             wire::FSYNCDIR => fsync(self.nodes.readable(node, FileType::Directory)?)?,
             wire::GETXATTR | wire::LISTXATTR => self.read_xattr(request, reply)?,
             wire::IOCTL => return Err(Errno::NOTTY),
-            wire::SETATTR => self.writable()?.set_attributes(node, fields, reply)?,
+            wire::SETATTR => {
+                self.own_change(node, |this| this.set_attributes(node, fields, reply))?
+            }
             wire::CREATE | wire::TMPFILE => self.writable()?.create(request, reply)?,
-            wire::WRITE => self.writable()?.write(fields, reply)?,
-            wire::FALLOCATE => self.writable()?.allocate(fields)?,
+            wire::WRITE => self.own_change(node, |this| this.write(fields, reply))?,
+            wire::FALLOCATE => self.own_change(node, |this| this.allocate(fields))?,
             wire::COPY_FILE_RANGE => self.writable()?.copy(fields, reply)?,
             wire::MKDIR => self.writable()?.mkdir(request, reply)?,
             wire::MKNOD => self.writable()?.mknod(request, reply)?,
@@ -176,10 +181,12 @@ impl Directory {
             flags |= wire::ATOMIC_O_TRUNC
                 | wire::BIG_WRITES
                 | wire::FLOCK_LOCKS
-                | wire::AUTO_INVAL_DATA
                 | wire::DO_READDIRPLUS
                 | wire::READDIRPLUS_AUTO
                 | wire::HANDLE_KILLPRIV_V2;
+            if !self.has_refresh_agent {
+                flags |= wire::AUTO_INVAL_DATA;
+            }
         }
         let (readahead, offered) = (fields.u32()?, fields.u32()?);
         let agreed = [wire::MAJOR, wire::MINOR, readahead, flags & offered];

@@ -36,7 +36,11 @@ impl Share {
         let owner = fs::metadata(&path).unwrap();
         let server = Directory::open(&path, read_only).unwrap();
         let server = server.with_mapped_owners((owner.uid(), owner.gid()), (0, 0));
-        Self { server, path, _outside: outside }
+        Self {
+            server,
+            path,
+            _outside: outside,
+        }
     }
 
     fn ask(&mut self, opcode: u32, node: u64, words: &[u64], text: &str) -> Result<Vec<u8>, u16> {
@@ -51,7 +55,8 @@ impl Share {
     }
 
     fn open(&mut self, node: u64, flags: u64) -> Result<u64, u16> {
-        self.ask(14, node, &[flags], "").map(|reply| word(&reply, 0))
+        self.ask(14, node, &[flags], "")
+            .map(|reply| word(&reply, 0))
     }
 
     fn content(&mut self, node: u64) -> Result<String, u16> {
@@ -63,12 +68,18 @@ impl Share {
 
     fn write(&mut self, handle: u64, is_mapped: bool, flags: u64, text: &str) -> Result<(), u16> {
         let length = text.len() as u64 | u64::from(is_mapped) << 32;
-        self.ask(16, 0, &[handle, 0, length, 0, flags], text).map(drop)
+        self.ask(16, 0, &[handle, 0, length, 0, flags], text)
+            .map(drop)
     }
 
     /// Sets the `valid` ones of `mode`, the owner 7:8, and zero for the size and the times.
     fn set(&mut self, node: u64, valid: u64, mode: u64) -> Result<Vec<u8>, u16> {
-        self.ask(4, node, &[valid, 0, 0, 0, 0, 0, 0, 0, mode << 32, 7 << 32, 8], "")
+        self.ask(
+            4,
+            node,
+            &[valid, 0, 0, 0, 0, 0, 0, 0, mode << 32, 7 << 32, 8],
+            "",
+        )
     }
 
     fn on_host(&self, name: &str) -> String {
@@ -169,7 +180,11 @@ fn changes_cannot_escape_the_directory() {
         (13, &[share.find("a")], "../x"),
         (35, &[O_RDWR, 0], "../x"),
     ] {
-        assert_eq!(share.ask(opcode, ROOT, words, names), Err(EINVAL), "{opcode}");
+        assert_eq!(
+            share.ask(opcode, ROOT, words, names),
+            Err(EINVAL),
+            "{opcode}"
+        );
     }
     symlink("../secret", share.path.join("link")).unwrap();
     symlink("..", share.path.join("up")).unwrap();
@@ -183,7 +198,11 @@ fn changes_cannot_escape_the_directory() {
     }
     assert_eq!(attributes(&share), before);
     assert_eq!(share.on_host("../secret"), "secret");
-    assert_eq!(share.ask(8, ROOT, &[0o020_600, 0], "device"), Err(1), "EPERM");
+    assert_eq!(
+        share.ask(8, ROOT, &[0o020_600, 0], "device"),
+        Err(1),
+        "EPERM"
+    );
 }
 
 #[test]
@@ -209,7 +228,10 @@ fn guest_sees_any_owner_and_mode_but_the_host_no_set_id_bits() {
     share.set(node, 7, 0o6111).unwrap();
     share.ask(2, node, &[1], "").unwrap();
     let entry = share.ask(1, ROOT, &[], "a").unwrap();
-    assert_eq!([100, 108].map(|at| word(&entry, at)), [1 << 32 | 0o106_111, 8 << 32 | 7]);
+    assert_eq!(
+        [100, 108].map(|at| word(&entry, at)),
+        [1 << 32 | 0o106_111, 8 << 32 | 7]
+    );
     assert_eq!(fs::metadata(&path).unwrap().mode(), 0o100_111);
 }
 
@@ -219,7 +241,11 @@ fn flock_waits_for_the_host_until_it_is_interrupted() {
     let (node, waiters) = (share.find("a"), share.server.lock_waiters());
     let handle = share.open(node, 0).unwrap();
     let host = File::open(share.path.join("a")).unwrap();
-    let mut lock = |opcode| share.ask(opcode, node, &[handle, 0, 0, 0, 1, 1], "").map(drop);
+    let mut lock = |opcode| {
+        share
+            .ask(opcode, node, &[handle, 0, 0, 0, 1, 1], "")
+            .map(drop)
+    };
     flock(&host, FlockOperation::LockShared).unwrap();
     assert_eq!([lock(32), lock(33)], [Err(11), Err(RETRY)], "EAGAIN");
     waiters.interrupt(waiters.list()[0]);
@@ -229,4 +255,24 @@ fn flock_waits_for_the_host_until_it_is_interrupted() {
     assert!(flock(&host, FlockOperation::NonBlockingLockShared).is_err());
     share.ask(18, node, &[handle], "").unwrap();
     flock(&host, FlockOperation::NonBlockingLockShared).unwrap();
+}
+
+#[test]
+fn only_the_hosts_writes_outdate_an_open_file() {
+    let mut share = Share::new(false);
+    let node = share.find("a");
+    let write = [share.open(node, O_RDWR).unwrap(), 0, 4, 0, 0];
+    share.ask(16, node, &write, "mine").unwrap();
+    assert!(share.server.outdated_files().is_empty());
+    fs::write(share.path.join("a"), "from the host").unwrap();
+    share.ask(16, node, &write, "FROM").unwrap();
+    let alias = share.server.outdated_files().remove(0);
+    assert_eq!(share.find(&alias), node);
+    let opened = [(); 2].map(|()| share.ask(14, node, &[0], "").unwrap());
+    assert_eq!(
+        opened.map(|reply| word(&reply, 8) & 2),
+        [0, 2],
+        "KEEP_CACHE"
+    );
+    assert_eq!(share.find(&alias), 0);
 }

@@ -37,6 +37,20 @@ impl RamDisk<'_> {
         [root, files, names].into_iter().flatten().collect()
     }
 
+    /// The quoted paths at which init finds the directories that use virtio-fs.
+    fn virtio_fs_mount_points(&self) -> Vec<String> {
+        let Some(files) = self.files.filter(|_| self.virtio_fs) else {
+            return Vec::new();
+        };
+        let base = match (files.tools, self.root) {
+            (true, _) => "/host",
+            (false, Some(_)) => ROOT,
+            (false, None) => "",
+        };
+        let all = std::iter::once(&files.at).chain(self.folders.iter().map(|(_, at)| at));
+        all.map(|at| quoted(&format!("{base}{at}"))).collect()
+    }
+
     /// Whether the guest hands over to the system on its disk.
     pub(super) fn starts_system(&self) -> bool {
         self.shared_root.is_some()
@@ -57,7 +71,7 @@ impl RamDisk<'_> {
                 (
                     "etc/streams",
                     EXECUTABLE,
-                    streams.script(self.is_full(), self.virtio_fs),
+                    streams.script(self.is_full(), &self.virtio_fs_mount_points()),
                 ),
             ],
             _ => {

@@ -52,6 +52,9 @@ impl Streams {
     pub const WAITER: &str = "waiter ";
     /// The prefix of the positive answer to [`WAITER`](Self::WAITER), which repeats both IDs.
     pub const SIGNALLED: &str = "signalled ";
+    /// The prefix of the host's request to open a file, which drops its outdated pages. The shared
+    /// directory's number, starting at 1, and a name in it follow.
+    pub const REFRESH: &str = "refresh ";
 
     pub(super) fn inittab(self) -> String {
         inittab(match self {
@@ -68,14 +71,17 @@ impl Streams {
         }
     }
 
-    /// The script that runs `/etc/run`, reports its exit code and powers off.
-    pub(super) fn script(self, is_full: bool, has_virtio_fs: bool) -> String {
+    /// The script that runs `/etc/run`, reports its exit code and powers off. `virtio_fs` has the
+    /// quoted mount points of the directories that use this protocol.
+    pub(super) fn script(self, is_full: bool, virtio_fs: &[String]) -> String {
+        let has_virtio_fs = !virtio_fs.is_empty();
+        let agent = format!("set -- {}\n{VIRTIO_FS_AGENT}", virtio_fs.join(" "));
         let readers = match has_virtio_fs {
-            true => &format!("exec 8> /dev/ttyS3\n{VIRTIO_FS_AGENT}"),
+            true => &format!("exec 8> /dev/ttyS3\n{agent}"),
             false => READERS,
         };
         let start = match self {
-            Self::Terminal if has_virtio_fs => format!("{VIRTIO_FS_AGENT}{AT_TERMINAL}"),
+            Self::Terminal if has_virtio_fs => format!("{agent}{AT_TERMINAL}"),
             // The host handles Ctrl-C until the commands start. A Ctrl-C during the handover skips
             // them.
             Self::Terminal => AT_TERMINAL.to_owned(),
@@ -185,18 +191,19 @@ exec 8> /dev/ttyS3
     done 2> /dev/null
 ) < /dev/ttyS3 & readers=$!
 ";
-/// Like [`READERS`], and answers [`Streams::SYNC`] and [`Streams::WAITER`]. A signal changes the
-/// state of a waiting thread from `S` to `D`. Echoed digits could become part of the exit code.
+/// Like [`READERS`], and handles the requests for virtio-fs. A signal changes the state of a
+/// waiting thread from `S` to `D`. Echoed digits could become part of the exit code.
 const VIRTIO_FS_AGENT: &str = "\
 (
     stty -echo
-    while read -r request thread id; do
+    while read -r request number id; do
         case $request in
             out) kill -PIPE $out ;;
             err) kill -PIPE $err ;;
             sync) sync; echo flushed ;;
-            waiter) read -r state < /proc/$thread/stat &&
-                case ${state##*) } in D*) echo signalled $thread $id ;; esac ;;
+            refresh) eval \"share=\\${$number}\"; true < \"$share/$id\" ;;
+            waiter) read -r state < /proc/$number/stat &&
+                case ${state##*) } in D*) echo signalled $number $id ;; esac ;;
         esac
     done
 ) < /dev/ttyS3 > /dev/ttyS3 2> /dev/null & readers=$!

@@ -14,12 +14,14 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
 const WAITER_CHECK_INTERVAL_NS: u64 = 100_000_000;
 /// Bounds the guest's work per interval.
 const WAITERS_PER_CHECK: usize = 8;
+const REFRESH_INTERVAL_NS: u64 = 1_000_000_000;
 
-/// The progress of the round-robin check of lock waiters.
+/// The schedule of the periodic checks, in guest time.
 #[derive(Default)]
-pub(super) struct WaiterCheck {
-    due_ns: u64,
-    next: usize,
+pub(super) struct Checks {
+    refresh_at: u64,
+    waiters_at: u64,
+    next_waiter: usize,
 }
 
 impl Session {
@@ -43,23 +45,44 @@ impl Session {
         Ok(())
     }
 
+    pub(super) fn check_shares(&mut self, checks: &mut Checks) {
+        // The agent exits with the command.
+        if self.status.code().is_none() {
+            self.refresh_open_files(checks);
+            self.interrupt_lock_waiters(checks);
+        }
+    }
+
+    /// Makes the guest drop its pages of open files that the host has changed.
+    fn refresh_open_files(&mut self, checks: &mut Checks) {
+        if self.board.now() < checks.refresh_at {
+            return;
+        }
+        checks.refresh_at = self.board.now().saturating_add(REFRESH_INTERVAL_NS);
+        let outdated: Vec<_> = self.directories().map(Directory::outdated_files).collect();
+        for (number, names) in (1..).zip(outdated) {
+            for name in names {
+                self.send_request(&format!("{}{number} {name}", Streams::REFRESH));
+            }
+        }
+    }
+
     /// Ends the `flock` calls of threads that have received a signal.
-    pub(super) fn interrupt_lock_waiters(&mut self, check: &mut WaiterCheck) {
+    fn interrupt_lock_waiters(&mut self, checks: &mut Checks) {
         for waiter in self.status.take_signalled() {
             for directory in self.directories() {
                 directory.lock_waiters().interrupt(waiter);
             }
         }
-        // The guest stops answering when its command exits.
-        if self.board.now() < check.due_ns || self.status.code().is_some() {
+        if self.board.now() < checks.waiters_at {
             return;
         }
-        check.due_ns = self.board.now().saturating_add(WAITER_CHECK_INTERVAL_NS);
+        checks.waiters_at = self.board.now().saturating_add(WAITER_CHECK_INTERVAL_NS);
         let waiters = self.directories().map(Directory::lock_waiters);
         let waiters: Vec<_> = waiters.flat_map(|waiters| waiters.list()).collect();
         for _ in 0..waiters.len().min(WAITERS_PER_CHECK) {
-            check.next = (check.next + 1) % waiters.len();
-            let waiter = waiters[check.next];
+            checks.next_waiter = (checks.next_waiter + 1) % waiters.len();
+            let waiter = waiters[checks.next_waiter];
             self.send_request(&format!(
                 "{}{} {}",
                 Streams::WAITER,

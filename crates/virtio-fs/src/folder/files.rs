@@ -3,6 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use rustix::buffer::spare_capacity;
 use rustix::fs::{
     FallocateFlags, FileType, OFlags, copy_file_range, fallocate, fcntl_setfl, fdatasync, fsync,
 };
@@ -30,17 +31,18 @@ impl Directory {
             Access::Static => self.nodes.readable(id, FileType::RegularFile)?,
             _ => Arc::clone(&self.handles.get(handle)?.file),
         };
-        reply.resize(length, 0);
-        let mut done = 0;
+        // An exact capacity lets `pread` fill the reply without zeroing it first.
+        if reply.capacity() != length {
+            *reply = Vec::with_capacity(length);
+        }
         // Linux treats a short reply as the end of the file.
-        while done < length {
-            let offset = offset.saturating_add(done as u64);
-            match retry_on_intr(|| pread(&file, &mut reply[done..], offset))? {
-                0 => break,
-                read => done += read,
+        while reply.len() < length {
+            let offset = offset.saturating_add(reply.len() as u64);
+            if retry_on_intr(|| pread(&file, spare_capacity(reply), offset))? == 0 {
+                break;
             }
         }
-        reply.truncate(done);
+        reply.truncate(length);
         Ok(())
     }
 

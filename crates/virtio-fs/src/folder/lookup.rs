@@ -32,6 +32,9 @@ impl Access {
 impl Directory {
     pub(super) fn look_up(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let name = (request.node, Fields(request.arguments).name()?);
+        if let Some(result) = self.look_up_alias(request.pid, name, reply) {
+            return result;
+        }
         let directory = self.nodes.directory(request.node)?;
         let found = match self.retries.contains(request.pid) {
             true => self.look_up_for_retry(request.pid, &directory, name, reply),

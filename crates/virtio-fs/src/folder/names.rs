@@ -10,6 +10,7 @@ use rustix::io::{Errno, Result};
 
 use super::nodes::{Name, identity};
 use super::owners::SET_GID;
+use super::page_cache::stamp;
 use super::wire::{self, Fields};
 use super::{Directory, host};
 use crate::Request;
@@ -81,6 +82,7 @@ impl Directory {
         if host::mode(&status) != mode && self.owners.set_mode(node, file, mode).is_ok() {
             status = host::status(file, b"")?;
         }
+        node.cached_content = Some(stamp(&status));
         self.put_entry(id, &status, reply).map(|()| id)
     }
 

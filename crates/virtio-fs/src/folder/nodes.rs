@@ -14,6 +14,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::host::{self, Time, Version};
 use super::owners::Owner;
+use super::page_cache::Stamp;
 
 /// `FUSE_ROOT_ID`.
 pub(super) const ROOT: u64 = 1;
@@ -45,14 +46,14 @@ pub(super) struct Node {
     names: Vec<(u64, Box<[u8]>)>,
     identity: Identity,
     /// Lookups that the guest has not forgotten.
-    lookups: u64,
+    pub(super) lookups: u64,
     pub(super) kind: FileType,
     /// The descriptors of the guest's open files.
     pub(super) open: Vec<Arc<OwnedFd>>,
     /// The version in the guest's attribute cache. The guest's own writes invalidate it.
     pub(super) reported: Option<Version>,
-    /// The ctime when the guest last opened the file.
-    pub(super) opened_ctime: Option<Time>,
+    /// The content that the guest's page cache reflects.
+    pub(super) cached_content: Option<Stamp>,
     /// The owner in the extended attribute, and the ctime at which it was read.
     pub(super) stored_owner: (Option<Owner>, Option<Time>),
     /// The group that new files inherit from a set-group-ID directory.
@@ -76,7 +77,7 @@ impl Node {
             kind: host::kind(status),
             open: Vec::new(),
             reported: None,
-            opened_ctime: None,
+            cached_content: None,
             stored_owner: (None, None),
             inherited_group: None,
         }
@@ -144,6 +145,10 @@ impl Nodes {
     pub(super) fn close_directories(&mut self) {
         let is_file = |id| self.known.get(&id).is_some_and(|node| node.kind.is_file());
         self.cached.retain(|cached| is_file(cached.id));
+    }
+
+    pub(super) fn peek(&self, id: u64) -> Option<&Node> {
+        self.known.get(&id)
     }
 
     pub(super) fn get(&mut self, id: u64) -> Result<&mut Node> {

@@ -14,6 +14,7 @@ use rustix::io::{Errno, Result};
 
 use super::names::initial_mode;
 use super::nodes::Name;
+use super::page_cache::{current_stamp, stamp};
 use super::wire::{self, Fields, put};
 use super::{Directory, host};
 use crate::Request;
@@ -40,6 +41,10 @@ pub(super) struct Handle {
 }
 
 impl Handles {
+    pub(super) fn nodes(&self) -> impl Iterator<Item = u64> {
+        self.open.values().map(|handle| handle.node)
+    }
+
     pub(super) fn get(&mut self, handle: u64) -> Result<&mut Handle> {
         self.open.get_mut(&handle).ok_or(Errno::BADF)
     }
@@ -67,7 +72,7 @@ impl Retries {
         self.0.remove(index)
     }
 
-    fn add(&mut self, pid: u32, node: u64, file: Option<Arc<OwnedFd>>) {
+    pub(super) fn add(&mut self, pid: u32, node: u64, file: Option<Arc<OwnedFd>>) {
         self.0.truncate(RETRIES_MAX - 1);
         self.0.push_front(Retry { pid, node, file });
     }
@@ -93,15 +98,14 @@ impl Directory {
         let (found, status) = self.find_current(request.node, request.pid)?;
         let file = self.reopen(&found, &status, flags)?;
         let node = self.nodes.get(request.node)?;
+        let keeps_cache = node.cached_content.replace(stamp(&status)) == Some(stamp(&status));
         if flags.contains(OFlags::TRUNC) {
+            node.cached_content = current_stamp(&file);
             node.reported = None;
             if fuse_flags & OPEN_KILL_SUIDGID != 0 {
                 self.owners.clear_set_id_bits(&file)?;
             }
         }
-        // Unlike the mtime, which Linux compares, the ctime also reveals `cp -p` on the host.
-        let ctime = host::time(status.stx_ctime);
-        let keeps_cache = node.opened_ctime.replace(ctime) == Some(ctime);
         self.add_handle(request.node, file, keeps_cache, reply)
     }
 

@@ -231,7 +231,8 @@ fn write_attribute(file: &OwnedFd, mode: u32, owner: Option<Owner>) -> Result<()
         // Changing an attribute needs write permission, which changing an owner must not need.
         Err(Errno::ACCESS) => {
             host::set_mode(file, mode | OWNER_WRITE)?;
-            write().and(host::set_mode(file, mode))
+            let written = write();
+            host::set_mode(file, mode).and(written)
         }
         result => result,
     }

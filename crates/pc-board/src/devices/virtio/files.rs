@@ -77,8 +77,8 @@ fn restore(device: &mut VirtioFs, saved: &Section) -> Result<(), StateError> {
     device.reset();
     match features == 0 || device.negotiate(features) {
         true => Ok(()),
-        false => Err(StateError::invalid(io::Error::other(
+        false => Err(StateError::invalid(
             "virtio-fs does not offer these features",
-        ))),
+        )),
     }
 }
