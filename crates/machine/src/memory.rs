@@ -3,8 +3,11 @@
 use std::ops::Range;
 
 use guest_boot::kernel::Ram;
+use rustix::fs::{SeekFrom, fcntl_get_seals, seek};
+use rustix::io::Errno;
 use vm_memory::{
-    Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryRegion, VolatileMemory,
+    Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryRegion, GuestRegionMmap,
+    VolatileMemory,
 };
 
 use crate::stop::EngineError;
@@ -22,14 +25,36 @@ pub(crate) fn for_each_chunk<E: From<EngineError>>(
     ram: &Ram,
     mut visit: impl FnMut(u64, &[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
-    let mut bytes = Vec::new();
+    let (mut bytes, mut zeros) = (Vec::new(), None);
     for region in ram.iter() {
         for offset in (0..region.len()).step_by(CHUNK) {
+            if is_hole(region, offset) {
+                let zeros = zeros.get_or_insert_with(|| vec![0; CHUNK]);
+                visit(region.start_addr().0 + offset, zeros)?;
+                continue;
+            }
             copy(region, offset, &mut bytes)?;
             visit(region.start_addr().0 + offset, &bytes)?;
         }
     }
     Ok(())
+}
+
+/// Whether a whole chunk is a hole in a memfd. Reading it through the mapping would allocate it.
+fn is_hole(region: &GuestRegionMmap, offset: u64) -> bool {
+    let end = offset + CHUNK as u64;
+    let is_shared = region.flags() & libc::MAP_SHARED != 0;
+    let file = region
+        .file_offset()
+        .filter(|_| is_shared && end <= region.len());
+    // Only files in memory have seals. Others may not report their dirty mapped pages as data.
+    let file = file.filter(|file| fcntl_get_seals(file.file()).is_ok());
+    file.is_some_and(
+        |file| match seek(file.file(), SeekFrom::Data(file.start() + offset)) {
+            Ok(data) => data >= file.start() + end,
+            Err(error) => error == Errno::NXIO,
+        },
+    )
 }
 
 /// The bytes of a region from `offset`, at most [`CHUNK`] of them.
@@ -72,9 +97,23 @@ pub(crate) const CHUNK: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {
-    use guest_boot::kernel::allocate_ram;
+    use guest_boot::kernel::{allocate_ram, allocate_shared_ram};
 
     use super::*;
+
+    #[test]
+    fn reading_shared_memory_leaves_its_holes() {
+        let ram = allocate_shared_ram(16 << 20).unwrap();
+        write(&ram, (3 << 20) - 1, &[1]).unwrap();
+        let mut used = Vec::new();
+        let visited: Result<(), EngineError> = for_each_chunk(&ram, |at, bytes| {
+            used.extend((!is_zero(bytes)).then_some(at));
+            Ok(())
+        });
+        visited.unwrap();
+        assert_eq!(used, [2 << 20]);
+        assert!(is_hole(ram.iter().next().unwrap(), 12 << 20));
+    }
 
     #[test]
     fn chunks_cover_memory_in_order() {

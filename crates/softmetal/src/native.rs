@@ -82,14 +82,13 @@ fn allows_native(config: &Config) -> bool {
 }
 
 /// Native execution is the default for host programs, which the user already trusts. It must not
-/// make a run fail, change its engine, or affect a snapshot.
+/// make a run fail, change its engine, or affect a snapshot that the user keeps.
 fn is_default(config: &Config) -> bool {
     let runs_host_programs = config.storage.host_tools
         || !config.program.command.is_empty() && config.storage.root.is_none();
-    let uses_snapshot = config.state.save.is_some() || config.program.warm;
     let is_usual = config.processor.cpu == CpuArg::Default && allows_native(config);
     runs_host_programs
-        && !uses_snapshot
+        && config.state.save.is_none()
         && is_usual
         && !decide(config.processor.engine).kvm
         && has_stubs()

@@ -13,7 +13,7 @@ fn warm_run_reuses_snapshot() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let run_in = |dir: &tempfile::TempDir, code: u8| -> RunOutput {
         let script = format!(
-            "pwd; date +%s; od -An -N 8 -tx8 /dev/urandom; echo $$ > new; echo error >&2; exit {code}"
+            "pwd; date +%s; od -An -N 8 -tx8 /dev/urandom; echo $$ > new; stat -f -c %t . /; echo error >&2; exit {code}"
         );
         let mut command = boot(&["--warm", "--verbose", "--", "sh", "-c", &script]);
         command.current_dir(dir).output().unwrap().into()
@@ -23,6 +23,14 @@ fn warm_run_reuses_snapshot() {
     assert_eq!((first.code, second.code), (Some(0), Some(7)), "{second:?}");
     assert!(!second.errors.contains("creating a snapshot"), "{second:?}");
     assert!(second.errors.contains("error\n"), "{second:?}");
+    let native = [
+        "programs run natively",
+        "all programs are translated, since",
+    ];
+    assert!(
+        native.iter().any(|text| second.errors.contains(text)),
+        "{second:?}"
+    );
     let (first, second): (Vec<_>, Vec<_>) =
         (first.out.lines().collect(), second.out.lines().collect());
     assert_eq!(first[0], here.path().to_str().unwrap());
@@ -32,6 +40,7 @@ fn warm_run_reuses_snapshot() {
     let seconds: u64 = second[1].parse().unwrap();
     assert!(now.as_secs().abs_diff(seconds) < 60, "{seconds}");
     assert_ne!(first[2], second[2]);
+    assert_eq!(second[3..], ["65735546"; 2], "FUSE_SUPER_MAGIC");
 }
 
 #[test]

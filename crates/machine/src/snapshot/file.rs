@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::io::{self, Write};
+use std::iter::successors;
 
 use guest_boot::kernel::Ram;
 use pc_board::Section;
@@ -22,6 +23,7 @@ pub type StoredMachine<S> = Snapshot<FileMemory<S>>;
 pub struct FileMemory<S> {
     pub(super) regions: Vec<(u64, u64)>,
     pub(super) pages: RefCell<Memory<S>>,
+    is_target_zeroed: bool,
 }
 
 impl SavedMachine {
@@ -205,7 +207,11 @@ impl SavedMachine {
         let pages = RefCell::new(Memory::open(file, find)?);
         let machine = Snapshot {
             state,
-            memory: FileMemory { regions, pages },
+            memory: FileMemory {
+                regions,
+                pages,
+                is_target_zeroed: false,
+            },
             output,
             read,
             ended,
@@ -257,13 +263,21 @@ impl SavedMachine {
 }
 
 impl<S: ReadAt> StoredMachine<S> {
+    /// Declares that the snapshot will be restored into newly allocated memory. The restore then
+    /// takes time only for the pages that hold data, and does not clear the others.
+    #[must_use]
+    pub fn for_zeroed_memory(mut self) -> Self {
+        self.memory.is_target_zeroed = true;
+        self
+    }
+
     /// Reads all memory, so that the file is no longer needed.
     ///
     /// # Errors
     ///
     /// If the file is unreadable or invalid.
     pub fn load(self) -> Result<SavedMachine, FileError> {
-        let FileMemory { regions, pages } = self.memory;
+        let FileMemory { regions, pages, .. } = self.memory;
         let chunks = read_all(&mut pages.into_inner(), &regions)?;
         Ok(Snapshot {
             state: self.state,
@@ -285,7 +299,13 @@ impl<S: ReadAt> KeptMemory for FileMemory<S> {
     fn put(&self, ram: &Ram) -> Result<(), MachineStateError> {
         compare_regions(ram, &self.regions)?;
         let mut pages = self.pages.borrow_mut();
-        let mut bytes = Vec::new();
+        if self.is_target_zeroed {
+            let runs = successors(pages.next_data(0), |run| pages.next_data(run.end));
+            let address = |page: u64| page.saturating_mul(PAGE as u64);
+            let ranges = runs.map(|run| address(run.start)..address(run.end));
+            crate::prepare_memory(ram, &ranges.collect::<Vec<_>>());
+        }
+        let mut bytes = vec![0; RUN_BYTES];
         for &(start, length) in &self.regions {
             let all = pages_of(start, length);
             // The last page may be partial.
@@ -294,10 +314,12 @@ impl<S: ReadAt> KeptMemory for FileMemory<S> {
             while at < all.end {
                 let data = pages.next_data(at).unwrap_or(all.end..all.end);
                 let [from, to] = [data.start, data.end].map(|page| page.min(all.end));
-                memory::clear(ram, address(at)..address(from))?;
+                if !self.is_target_zeroed {
+                    memory::clear(ram, address(at)..address(from))?;
+                }
                 if from < to {
-                    bytes.resize(usize::try_from(to - from).unwrap_or(0) * PAGE, 0);
-                    pages.read(from, &mut bytes).map_err(FileError::from)?;
+                    let bytes = &mut bytes[..usize::try_from(to - from).unwrap_or(0) * PAGE];
+                    pages.read(from, bytes).map_err(FileError::from)?;
                     let length = usize::try_from(address(to) - address(from)).unwrap_or(0);
                     memory::write(ram, address(from), &bytes[..length])?;
                 }
@@ -350,6 +372,8 @@ fn part<S: ReadAt, T: DeserializeOwned>(
     read.map_err(|source| FileError::State { part: name, source })
 }
 
+/// The longest range that [`Memory::next_data`] returns.
+const RUN_BYTES: usize = 2 << 20;
 /// The section with the caller's metadata.
 const PROGRAM: &str = "program";
 const PROCESSORS: &str = "processors";
