@@ -288,6 +288,10 @@ impl Wire for Outside {
         self.nat.send(frame, now);
     }
 
+    fn accepts_large_tcp(&self) -> bool {
+        self.nat.accepts_large_tcp()
+    }
+
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
         self.nat.advance(now, frames);
         self.poll_sockets(now);

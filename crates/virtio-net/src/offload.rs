@@ -129,14 +129,12 @@ pub(crate) fn ones_complement_sum(bytes: &[u8]) -> u16 {
     let (words, rest) = bytes.as_chunks::<4>();
     let mut tail = [0; 4];
     tail[..rest.len()].copy_from_slice(rest);
-    let sum: u64 = words
-        .iter()
-        .chain([&tail])
-        .map(|word| u64::from(u32::from_be_bytes(*word)))
-        .sum();
+    // The sum commutes with byte swapping (RFC 1071, 2), so only the result is swapped.
+    let value = |word: &[u8; 4]| u64::from(u32::from_le_bytes(*word));
+    let sum = words.iter().map(value).sum::<u64>() + value(&tail);
     let sum = (sum >> 32) + (sum & 0xffff_ffff);
     let sum = (sum >> 16) + (sum & 0xffff);
-    folded(u32::try_from(sum).unwrap_or(u32::MAX))
+    folded(u32::try_from(sum).unwrap_or(u32::MAX)).swap_bytes()
 }
 
 pub(crate) fn folded(sum: u32) -> u16 {

@@ -5,8 +5,14 @@ use virtqueue::{Chain, DeviceQueue, Notify, Pending, QueueError, Ring};
 
 use crate::device::{PACKET_MAX, VirtioNet};
 use crate::features::NetFeatures;
-use crate::header::{Header, LENGTH};
+use crate::header::{GSO_TCPV4, Header, LENGTH};
 use crate::offload::finish;
+
+/// The receiver of transmitted frames.
+pub(crate) struct Sink<'a> {
+    pub(crate) accepts_large_tcp: bool,
+    pub(crate) send: &'a mut dyn FnMut(&[u8]),
+}
 
 impl VirtioNet {
     /// Returns whether [`transmit`](Self::transmit) left packets in the queue, for which there may
@@ -54,9 +60,27 @@ impl VirtioNet {
         memory: &M,
         send: &mut dyn FnMut(&[u8]),
     ) -> Result<Notify, QueueError> {
+        self.transmit_to(
+            pair,
+            queue,
+            memory,
+            &mut Sink {
+                accepts_large_tcp: false,
+                send,
+            },
+        )
+    }
+
+    pub(crate) fn transmit_to<R: Ring, M: GuestMemory + ?Sized>(
+        &mut self,
+        pair: u16,
+        queue: &mut DeviceQueue<R>,
+        memory: &M,
+        sink: &mut Sink<'_>,
+    ) -> Result<Notify, QueueError> {
         let chain = self.pairs[usize::from(pair)].transmit.take();
         let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-        let served = self.send_all(pair, queue, &mut chain, memory, send);
+        let served = self.send_all(pair, queue, &mut chain, memory, sink);
         let pair = &mut self.pairs[usize::from(pair)];
         pair.transmit = Some(chain);
         pair.transmit_pending = served? == Pending::More;
@@ -69,14 +93,14 @@ impl VirtioNet {
         queue: &mut DeviceQueue<R>,
         chain: &mut Chain,
         memory: &M,
-        send: &mut dyn FnMut(&[u8]),
+        sink: &mut Sink<'_>,
     ) -> Result<Pending, QueueError> {
         // Limited to one ring size, so that a driver that adds requests continuously cannot keep
         // the device in this loop.
         let limit = queue.config().config().size;
         queue.disable_kicks()?;
         queue.serve(chain, limit, |chain| {
-            self.send_packet(pair, chain, memory, send);
+            self.send_packet(pair, chain, memory, sink);
             0
         })?;
         queue.enable_kicks()
@@ -87,7 +111,7 @@ impl VirtioNet {
         pair: u16,
         chain: &Chain,
         memory: &M,
-        send: &mut dyn FnMut(&[u8]),
+        sink: &mut Sink<'_>,
     ) {
         let length = usize::try_from(chain.readable_bytes()).unwrap_or(usize::MAX);
         let mut header = [0; LENGTH];
@@ -108,12 +132,18 @@ impl VirtioNet {
         if !self.features().contains(NetFeatures::CSUM) {
             header.flags = 0;
         }
+        if sink.accepts_large_tcp
+            && header.segmentation == GSO_TCPV4
+            && self.packet.len() <= ADDRESSES_AND_TYPE + usize::from(u16::MAX)
+        {
+            header.segment = u16::MAX;
+        }
         let (link, counts) = (self.link, &mut self.counts);
         let finished = finish(header, &mut self.packet, &mut self.segment, &mut |frame| {
             counts.tx_frames += 1;
             counts.tx_bytes += frame.len() as u64;
             if link {
-                send(frame);
+                (sink.send)(frame);
             }
         });
         self.counts.tx_packets += u64::from(finished);

@@ -9,11 +9,18 @@ use crate::coalesce::Offload;
 use crate::device::VirtioNet;
 use crate::features::NetFeatures;
 use crate::receive::RxOutcome;
+use crate::transmit::Sink;
 
 /// The network that the device is connected to. Frames have no frame check sequence.
 pub trait Cable {
     /// Sends a frame of the driver.
     fn send(&mut self, frame: &[u8], now: u64);
+
+    /// Whether [`send`](Self::send) takes TCP segments over IPv4 of up to 64 KiB, regardless of the
+    /// MTU. That saves their segmentation for a backend that terminates the connections itself.
+    fn accepts_large_tcp(&self) -> bool {
+        false
+    }
 
     /// Pending frames for the driver, in order.
     fn waiting(&self) -> &VecDeque<Vec<u8>>;
@@ -65,7 +72,11 @@ impl<C: Cable> Serve<C> for VirtioNet {
         } else if pair >= self.pairs() {
             Ok(Notify::Idle)
         } else if index % 2 == 1 {
-            self.transmit_on(pair, queue, memory, &mut |frame| cable.send(frame, now))
+            let mut sink = Sink {
+                accepts_large_tcp: cable.accepts_large_tcp(),
+                send: &mut |frame| cable.send(frame, now),
+            };
+            self.transmit_to(pair, queue, memory, &mut sink)
         } else {
             let delivered = self.deliver_for(pair, queue, memory, cable);
             // The driver gets the frames from before its error.

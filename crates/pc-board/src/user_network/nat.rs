@@ -232,6 +232,8 @@ impl Nat {
     /// Sends the guest a FIN after all queued data.
     pub fn finish(&mut self, id: ConnectionId) {
         if let Some((_, socket)) = self.socket(id) {
+            // A socket in TIME-WAIT is dropped at once, so it must not owe an ACK.
+            socket.set_ack_delay(None);
             socket.close();
         }
     }
@@ -382,6 +384,10 @@ impl Wire for Nat {
             self.queues.to_router.push_back(frame.to_vec());
             self.next_poll = Some(now);
         }
+    }
+
+    fn accepts_large_tcp(&self) -> bool {
+        true
     }
 
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {

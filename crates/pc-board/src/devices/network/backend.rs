@@ -16,6 +16,12 @@ pub trait Wire {
     /// The next timer deadline, in nanoseconds of board time.
     fn next_deadline(&self) -> Option<u64>;
 
+    /// Whether [`send`](Self::send) takes TCP segments over IPv4 of up to 64 KiB, regardless of the
+    /// MTU. That saves their segmentation for a backend that terminates the connections itself.
+    fn accepts_large_tcp(&self) -> bool {
+        false
+    }
+
     /// Called after a restore, so that backends that follow host time can resynchronize with `now`.
     fn resume(&mut self, _now: u64) {}
 
@@ -56,6 +62,10 @@ impl Wire for Box<dyn Wire> {
 
     fn next_deadline(&self) -> Option<u64> {
         (**self).next_deadline()
+    }
+
+    fn accepts_large_tcp(&self) -> bool {
+        (**self).accepts_large_tcp()
     }
 
     fn resume(&mut self, now: u64) {
@@ -137,6 +147,10 @@ impl Cable {
 impl virtio_net::Cable for Cable {
     fn send(&mut self, frame: &[u8], now: u64) {
         self.wire.send(frame, now);
+    }
+
+    fn accepts_large_tcp(&self) -> bool {
+        self.wire.accepts_large_tcp()
     }
 
     fn waiting(&self) -> &VecDeque<Vec<u8>> {

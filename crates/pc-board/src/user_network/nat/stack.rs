@@ -6,10 +6,11 @@ use std::net::SocketAddrV4;
 
 use smoltcp::iface::{Config, Interface, PollResult, SocketHandle, SocketSet};
 use smoltcp::socket::tcp::{self, State};
+use smoltcp::time::Duration;
 use smoltcp::wire::{HardwareAddress, IpAddress, IpCidr, IpListenEndpoint};
 
 use super::super::UserAddresses;
-use super::super::router::{FrameQueues, ROUTER_MAC, instant, tcp_socket};
+use super::super::router::{FrameQueues, ROUTER_MAC, instant};
 use super::ConnectionId;
 
 pub(super) struct Stack {
@@ -159,6 +160,13 @@ pub(super) fn interface(queues: &mut FrameQueues, seed: u64, own: &UserAddresses
     interface
 }
 
+fn tcp_socket() -> tcp::Socket<'static> {
+    let buffer = |length| tcp::SocketBuffer::new(vec![0; length]);
+    let mut socket = tcp::Socket::new(buffer(RECEIVE_BUFFER), buffer(SEND_BUFFER));
+    socket.set_ack_delay(Some(ACK_DELAY));
+    socket
+}
+
 /// Whether the socket can be dropped.
 fn is_over(socket: &tcp::Socket<'_>) -> bool {
     match socket.state() {
@@ -172,3 +180,8 @@ fn is_over(socket: &tcp::Socket<'_>) -> bool {
 /// The minimum polling interval.
 const POLL_NS: u64 = 50_000;
 const POLL_EACH_NS: u64 = 1_000;
+/// Linux limits a packet to half of the window, so packets of 64 KiB need more than 128 KiB.
+const RECEIVE_BUFFER: usize = 192 << 10;
+const SEND_BUFFER: usize = (64 << 10) - 1;
+/// Lets a local peer's response carry the ACK, which saves the guest an interrupt.
+const ACK_DELAY: Duration = Duration::from_micros(500);
