@@ -18,8 +18,10 @@ use e1000::{Compat, E1000, E1000Config, RxOutcome};
 criterion_group!(benches, frames);
 
 fn main() {
-    let rounds = Call::read().rounds(101);
-    report(rounds);
+    let call = Call::read();
+    if call.chooses("table") {
+        report(call.rounds(101));
+    }
     benches();
     Criterion::default().configure_from_args().final_summary();
 }

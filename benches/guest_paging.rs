@@ -21,8 +21,10 @@ use guest_paging::{Gva, Observer, PinnedMemory, Reference, SearchedMemory, Table
 criterion_group!(benches, walks);
 
 fn main() {
-    let rounds = Call::read().rounds(101);
-    report(rounds);
+    let call = Call::read();
+    if call.chooses("table") {
+        report(call.rounds(101));
+    }
     benches();
     Criterion::default().configure_from_args().final_summary();
 }

@@ -23,13 +23,24 @@ impl Call {
     /// Reads the program's arguments.
     #[must_use]
     pub fn read() -> Self {
-        let (options, words): (Vec<_>, _) = std::env::args()
-            .skip(1)
-            .partition(|argument| argument.starts_with('-'));
-        Self {
-            is_test: options.iter().any(|option| option == "--test"),
-            words,
+        let mut call = Self {
+            is_test: false,
+            words: Vec::new(),
+        };
+        let mut arguments = std::env::args().skip(1);
+        while let Some(argument) = arguments.next() {
+            match argument.as_str() {
+                "--test" => call.is_test = true,
+                // `cargo bench` passes criterion's options to every bench.
+                "--save-baseline" | "--baseline" | "--load-baseline" | "--sample-size"
+                | "--warm-up-time" | "--measurement-time" | "--profile-time" => {
+                    _ = arguments.next();
+                }
+                option if option.starts_with('-') => {}
+                _ => call.words.push(argument),
+            }
         }
+        call
     }
 
     /// Whether to only show that it runs.

@@ -24,8 +24,10 @@ use virtqueue::{
 criterion_group!(benches, chains);
 
 fn main() {
-    let rounds = Call::read().rounds(101);
-    report(rounds);
+    let call = Call::read();
+    if call.chooses("table") {
+        report(call.rounds(101));
+    }
     benches();
     Criterion::default().configure_from_args().final_summary();
 }

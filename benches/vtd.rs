@@ -2,19 +2,19 @@
 //! how it grows with the number of entries. Also measures misses, invalidations and remapped
 //! interrupts.
 //!
-//! All are measured in turns in one run, with pages in an order that hardware prefetchers cannot
-//! predict. The lower bound is one load at a random position of an array that is as large as the
-//! entries.
-#![expect(clippy::print_stdout, reason = "a bench reports")]
+//! Pages come in an order that hardware prefetchers cannot predict. The limit is one load at a
+//! random position of an array that is as large as the entries. The peer needs `--features iommu`.
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::RefCell;
 use std::hint::black_box;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
-use benches::{Call, Pages};
-use vm_memory::iommu::Iotlb as Peer;
-use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap, Permissions};
+use benches::Pages;
+use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
+use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
+#[cfg(feature = "iommu")]
+use vm_memory::{Permissions, iommu::Iotlb as Peer};
 use vtd::iotlb::{Entry, Iotlb, Kind, Rights, Space};
 use vtd::{AccessKind, Capabilities, Iova, Request, SourceId, Unit, registers};
 
@@ -50,9 +50,10 @@ const SPACE: Space = Space {
 const NIC: SourceId = SourceId::new(0, 2, 0);
 
 fn main() {
-    let rounds = Call::read().rounds(201);
-    lookups(rounds);
-    unit(rounds);
+    let mut criterion = Criterion::default().configure_from_args();
+    lookups(&mut criterion);
+    unit(&mut criterion);
+    criterion.final_summary();
 }
 
 /// The address that a page is mapped to: never next to that of its neighbour, or vm-memory would
@@ -61,15 +62,14 @@ fn target(page: u64) -> u64 {
     (page ^ 1) << 12 | 1 << 40
 }
 
-fn lookups(rounds: usize) {
-    println!("look-up of a cached page, ns: best (median) of {rounds} rounds");
-    println!("   pages            floor        ours, serial         ours      vm-memory   x best");
+fn lookups(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("vtd/lookup");
+    group.throughput(Throughput::Elements(LOOKUPS));
     for pages in [64, 4096, 32_768, 262_144_u64] {
         let mut ours = Iotlb::new(1 << 18, 16);
         if pages <= 2048 {
             ours = Iotlb::new(4096, 16);
         }
-        let mut peer = Peer::new();
         for page in 0..pages {
             let entry = Entry {
                 page: target(page),
@@ -77,31 +77,17 @@ fn lookups(rounds: usize) {
                 rights: Rights::READ | Rights::WRITE,
             };
             ours.insert(SPACE, page << 12, entry);
-            let (iova, to) = (GuestAddress(page << 12), GuestAddress(target(page)));
-            peer.set_mapping(iova, to, 0x1000, Permissions::ReadWrite)
-                .unwrap();
         }
         let words: Vec<[u64; 2]> = vec![[black_box(1); 2]; usize::try_from(pages).unwrap()];
-        let mut times = [const { Vec::new() }; 4];
-        for _ in 0..rounds {
-            times[0].push(time(LOOKUPS, || floor(&words, pages)));
-            times[1].push(time(LOOKUPS, || serial(&mut ours, pages)));
-            times[2].push(time(LOOKUPS, || independent(&mut ours, pages)));
-            times[3].push(time(LOOKUPS, || through_peer(&peer, pages)));
+        let id = |name| BenchmarkId::new(name, pages);
+        group.bench_function(id("limit"), |b| b.iter(|| floor(&words, pages)));
+        group.bench_function(id("ours"), |b| b.iter(|| independent(&mut ours, pages)));
+        group.bench_function(id("ours, serial"), |b| b.iter(|| serial(&mut ours, pages)));
+        #[cfg(feature = "iommu")]
+        {
+            let peer = peer(pages);
+            group.bench_function(id("vm-memory"), |b| b.iter(|| through_peer(&peer, pages)));
         }
-        let [floor, serial, ours, peer] = times.map(best_and_median);
-        println!(
-            "{pages:8}  {:6.2} ({:6.2})  {:6.2} ({:6.2})  {:6.2} ({:6.2})  {:6.1} ({:6.1})  {:5.1}",
-            floor.0,
-            floor.1,
-            serial.0,
-            serial.1,
-            ours.0,
-            ours.1,
-            peer.0,
-            peer.1,
-            peer.0 / ours.0
-        );
     }
 }
 
@@ -138,6 +124,18 @@ fn serial(iotlb: &mut Iotlb, pages: u64) -> u64 {
     last
 }
 
+#[cfg(feature = "iommu")]
+fn peer(pages: u64) -> Peer {
+    let mut peer = Peer::new();
+    for page in 0..pages {
+        let (iova, to) = (GuestAddress(page << 12), GuestAddress(target(page)));
+        peer.set_mapping(iova, to, 0x1000, Permissions::ReadWrite)
+            .unwrap();
+    }
+    peer
+}
+
+#[cfg(feature = "iommu")]
 fn through_peer(iotlb: &Peer, pages: u64) -> u64 {
     let mut order = Pages::new(pages);
     let mut sum = 0_u64;
@@ -246,7 +244,7 @@ impl Machine {
     }
 }
 
-fn unit(rounds: usize) {
+fn unit(criterion: &mut Criterion) {
     let mut machine = Machine::new();
     machine.hits();
     machine.interrupts(0);
@@ -255,7 +253,6 @@ fn unit(rounds: usize) {
     machine.interrupts(1);
     machine.invalidations(3);
     let allocations = ALLOCATIONS.load(Ordering::Relaxed) - before;
-    println!("{allocations} allocations in {} operations", 3 * LOOKUPS);
     assert_eq!(allocations, 0);
     type Run = fn(&mut Machine) -> u64;
     let runs: [(&str, Run); 8] = [
@@ -277,27 +274,17 @@ fn unit(rounds: usize) {
         ("interrupt, remapped", |machine| machine.interrupts(0)),
         ("interrupt, posted", |machine| machine.interrupts(1)),
     ];
-    let mut times = runs.map(|_| Vec::new());
-    for _ in 0..rounds {
-        for ((_, run), times) in runs.iter().zip(&mut times) {
-            machine.hits();
-            times.push(time(LOOKUPS, || run(&mut machine)));
-        }
+    let mut group = criterion.benchmark_group("vtd/unit");
+    group.throughput(Throughput::Elements(LOOKUPS));
+    let machine = RefCell::new(machine);
+    for (name, run) in runs {
+        group.bench_function(name, |b| {
+            let fill_iotlb = || machine.borrow_mut().hits();
+            b.iter_batched(
+                fill_iotlb,
+                |_| run(&mut machine.borrow_mut()),
+                BatchSize::PerIteration,
+            );
+        });
     }
-    println!("ns each: best (median) of {rounds} rounds");
-    for ((name, _), times) in runs.iter().zip(times) {
-        let (best, median) = best_and_median(times);
-        println!("  {name:<38} {best:8.2} ({median:8.2})");
-    }
-}
-
-fn best_and_median(mut times: Vec<f64>) -> (f64, f64) {
-    times.sort_by(f64::total_cmp);
-    (times[0], times[times.len() / 2])
-}
-
-fn time(count: u64, run: impl FnOnce() -> u64) -> f64 {
-    let began = Instant::now();
-    black_box(run());
-    began.elapsed().as_nanos() as f64 / count as f64
 }
