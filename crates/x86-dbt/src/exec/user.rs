@@ -18,7 +18,9 @@ use super::ops::selector::is_null;
 use super::user_changes::{UserChanges, UserStops};
 use super::walk::access;
 use crate::codegen::undefined::outcome;
-use crate::cpu::control::{CR0_EM, CR0_TS, CR4_LA57, CR4_OSXSAVE, CR4_PKE, DR6_SINGLE_STEP};
+use crate::cpu::control::{
+    CR0_EM, CR0_TS, CR4_LA57, CR4_OSXSAVE, CR4_PKE, CR4_TSD, DR6_SINGLE_STEP,
+};
 use crate::cpu::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
 use crate::cpu::segment::{CS, Descriptor, FS, GS, Segment};
 use crate::cpu::state::Registers;
@@ -26,6 +28,7 @@ use crate::cpu::{Cpu, Mode};
 use crate::flags::TF;
 use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE;
+use crate::platform::Platform;
 
 /// The registers of user code.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,7 +93,7 @@ impl Cpu {
     }
 
     /// The number of user-code instructions with which the latest run began, and whether the kernel
-    /// followed. The kernel is only detected if there are stops.
+    /// followed. The kernel is only detected in address spaces with stops.
     #[must_use]
     pub fn began_with_user(&self) -> (u64, bool) {
         let end = self.user.left.unwrap_or(self.ticks);
@@ -116,14 +119,28 @@ impl Cpu {
             self.user.left.get_or_insert(self.ticks);
             return false;
         }
-        let root = self.page_table_root();
-        self.user.has_come = std::mem::take(&mut self.user.was_inside)
-            && match &self.user.stops {
-                UserStops::Never => false,
-                UserStops::In(roots) => roots.contains(&root),
-                UserStops::Always => true,
-            };
+        self.user.has_come = std::mem::take(&mut self.user.was_inside) && self.stops_for_user();
         self.user.has_come
+    }
+
+    /// Whether translated code must exit, so that the run loop can stop before user code.
+    #[inline(always)]
+    pub(crate) fn may_come_to_user(&mut self) -> bool {
+        match self.cpl {
+            _ if !self.user.is_elsewhere() => false,
+            3 => self.stops_for_user(),
+            _ => self.comes_to_user(),
+        }
+    }
+
+    /// Whether a return to user code of the current address space ends the run.
+    #[inline(always)]
+    pub(crate) fn stops_for_user(&self) -> bool {
+        match &self.user.stops {
+            UserStops::Never => false,
+            UserStops::In(roots) => roots.contains(&self.page_table_root()),
+            UserStops::Always => true,
+        }
     }
 
     /// The registers of user code, if it can run natively now.
@@ -227,6 +244,12 @@ impl Cpu {
     /// Call after user code has run natively.
     pub fn leave_user(&mut self) {
         self.end_run();
+    }
+
+    /// The time-stamp counter and `IA32_TSC_AUX` that user code would read now; `None` if it may
+    /// not read them.
+    pub fn user_tsc(&mut self, p: &mut dyn Platform) -> Option<(u64, u32)> {
+        (self.system.cr4 & CR4_TSD == 0).then(|| (self.tsc(p), self.system.msr.tsc_aux as u32))
     }
 
     /// The instruction before RIP was executed natively, and must trap because of TF.

@@ -104,7 +104,7 @@ impl Cpu {
             // See `sync_header_tsc`.
             && self.system.cr4 & CR4_TSD == 0
             && !self.is_in_guest()
-            && !self.user.is_elsewhere()
+            && !self.stops_for_user()
             && !self.observers.stops.reports_system_calls()
             && !self.observers.counting.is_on
     }

@@ -60,8 +60,7 @@ impl Cpu {
         }
         // The instructions that follow are already charged.
         let charged = if goes_on { whole - end as u64 } else { 0 };
-        // If user code runs natively, `run` must check when it continues.
-        let stays = after.is_settled && !is_kicked && !self.user.is_elsewhere();
+        let stays = after.is_settled && !is_kicked && !self.may_come_to_user();
         let resumes = goes_on || stays && self.resume_elsewhere(p);
         if resumes {
             self.translator.publish();

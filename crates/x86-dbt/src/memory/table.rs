@@ -205,6 +205,11 @@ impl Table {
     /// Removes the write permission from every entry of these guest-physical pages.
     pub(crate) fn protect(&mut self, frame: &mut Frame, pages: &[u64]) {
         let entries = frame.entries_mut();
+        if let [page] = *pages
+            && self.writers[bucket(page)] == SEVERAL
+        {
+            return self.protect_and_recount(entries, page);
+        }
         let writers: Vec<_> = pages
             .iter()
             .map(|&page| self.writers[bucket(page)])
@@ -221,6 +226,28 @@ impl Table {
                 }
             }
         }
+    }
+
+    /// Searches all slots for `page`, and records the remaining writers of its bucket. That saves
+    /// the next search, since JIT compilers have the same pages protected again and again.
+    fn protect_and_recount(&mut self, entries: &mut [Entry], page: u64) {
+        let mut writer = None;
+        for &number in &self.filled {
+            let slot = usize::from(number);
+            for at in [slot, slot + ENTRIES] {
+                let physical = self.physical(at).page();
+                if physical == page {
+                    entries[at].write = no_tag(slot);
+                } else if bucket(physical) == bucket(page) && entries[at].write != no_tag(slot) {
+                    writer = Some(if writer.is_none_or(|other| other == number) {
+                        number
+                    } else {
+                        SEVERAL
+                    });
+                }
+            }
+        }
+        self.writers[bucket(page)] = writer.unwrap_or(0);
     }
 
     /// Removes the write permission from every entry.
