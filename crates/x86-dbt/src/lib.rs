@@ -50,7 +50,10 @@ pub use exec::vmx::{SavedVmx, VmxState};
 pub use exec::watchpoints::{WatchKind, WatchedAddress, Watchpoint};
 pub use guest_paging;
 pub use isolated::Isolated;
-pub use jit::{GuestInstruction, HostCode, HotCode, Translation, TranslatorCounters};
+pub use jit::{
+    GeneratedCode, GuestInstruction, HostCode, HotCode, Translation, TranslatorCounters,
+    set_code_listener,
+};
 pub use memory::kick::Kicker;
 pub use memory::ram::{Ram, RamError, WriteNotice};
 pub use memory::remote_code::{CodeNews, RemoteCode};

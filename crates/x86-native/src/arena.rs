@@ -43,13 +43,40 @@ pub struct Parts {
 impl Arena {
     /// Maps `budget` bytes, rounded up to whole pages.
     pub fn new(budget: usize) -> io::Result<Self> {
+        Self::mapped_by(budget, |writable, executable| {
+            let memory = memfd(writable.len)?;
+            writable.map(&memory, libc::PROT_READ | libc::PROT_WRITE)?;
+            executable.map(&memory, libc::PROT_READ | libc::PROT_EXEC)
+        })
+    }
+
+    /// Like [`new`](Self::new), without a memfd: `perf` reads symbol maps only for anonymous
+    /// memory. More sandboxes forbid this kind of mapping.
+    pub fn anonymous(budget: usize) -> io::Result<Self> {
+        Self::mapped_by(budget, |writable, executable| {
+            let (from, to, len) = (
+                writable.inner().cast(),
+                executable.inner().cast(),
+                writable.len,
+            );
+            let flags =
+                libc::MAP_SHARED | libc::MAP_ANONYMOUS | libc::MAP_FIXED | libc::MAP_NORESERVE;
+            let protection = libc::PROT_READ | libc::PROT_WRITE;
+            // SAFETY: MAP_FIXED replaces only the reserved range of `writable`.
+            let is_mapped = unsafe { libc::mmap(from, len, protection, flags, -1, 0) } == from
+                // SAFETY: an old size of 0 duplicates the mapping, into the other reserved range.
+                && unsafe { libc::mremap(from, 0, len, libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED, to) } == to
+                // SAFETY: that range holds no Rust values.
+                && unsafe { libc::mprotect(to, len, libc::PROT_READ | libc::PROT_EXEC) } == 0;
+            is_mapped.then_some(()).ok_or_else(io::Error::last_os_error)
+        })
+    }
+
+    fn mapped_by(budget: usize, map: fn(&Mapping, &Mapping) -> io::Result<()>) -> io::Result<Self> {
         let len = budget.next_multiple_of(PAGE);
         assert!(u32::try_from(len).is_ok(), "a handle's offset has 32 bits");
-        let memory = memfd(len)?;
-        let writable = Mapping::reserve(len)?;
-        writable.map(&memory, libc::PROT_READ | libc::PROT_WRITE)?;
-        let executable = Mapping::reserve(len)?;
-        executable.map(&memory, libc::PROT_READ | libc::PROT_EXEC)?;
+        let (writable, executable) = (Mapping::reserve(len)?, Mapping::reserve(len)?);
+        map(&writable, &executable)?;
         Ok(Self {
             writable,
             executable,

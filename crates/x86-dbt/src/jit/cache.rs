@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use super::links::Link;
 #[cfg(debug_assertions)]
 use super::moved_check::Origin;
+use super::profiling;
 use super::settled::Settling;
 use super::unit::Unit;
 use super::{THRESHOLD, THRESHOLD_ELSEWHERE, TranslatorCounters};
@@ -29,6 +30,8 @@ use crate::memory::ram::Ram;
 /// Size of host code at which all of it is dropped: the least and the greatest value. GCC's
 /// compiler alone needs 100 MiB.
 const ARENA_BYTES: [u64; 2] = [256 << 20, 512 << 20];
+/// With less free space, a reset reuses addresses even while a profiler listens.
+const PROFILING_RESERVE: usize = 32 << 20;
 /// Maximum number of links before all code is dropped, as their numbers are part of the code.
 const LINKS_MAX: usize = 1 << 22;
 /// Number of times that an instruction must trap, or not trap, before its translation changes.
@@ -70,12 +73,16 @@ impl Translator {
     /// gets more space for their code.
     pub(crate) fn new(ram: &Ram) -> io::Result<Self> {
         let [least, most] = ARENA_BYTES;
+        let new_arena = match profiling::has_listener() {
+            true => Arena::anonymous,
+            false => Arena::new,
+        };
         Ok(Self {
             threshold: Some(THRESHOLD),
             has_waits: false,
             counts_edges: false,
             is_parallel: ram.is_parallel(),
-            arena: Arena::new((ram.size() / 4).clamp(least, most) as usize)?,
+            arena: new_arena((ram.size() / 4).clamp(least, most) as usize)?,
             units: Vec::new(),
             links: Vec::new(),
             has_moved: false,
@@ -156,7 +163,10 @@ impl Translator {
         self.has_moved = false;
         self.all_chained = 0;
         self.pending = None;
-        self.arena.flush();
+        // A perf map has one name for each address, so addresses are reused as late as possible.
+        if !profiling::has_listener() || self.arena.room(PROFILING_RESERVE, 0).is_none() {
+            self.arena.flush();
+        }
         self.stats.resets += 1;
     }
 
@@ -323,6 +333,13 @@ impl Translator {
             },
         });
         self.arena.push_parts(at, split.bytes(at));
+        let code = self.arena.address(at.hot);
+        profiling::report(code, hot, block.linear());
+        profiling::report(
+            code.wrapping_add((at.cold - at.hot) as usize),
+            cold,
+            block.linear(),
+        );
         if is_alone {
             block.set_unit_alone(Some(id));
         } else {

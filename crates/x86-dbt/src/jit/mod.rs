@@ -21,6 +21,7 @@ mod listing;
 mod moved_check;
 mod moving;
 mod onward;
+mod profiling;
 mod recent;
 #[expect(unsafe_code, reason = "called by translated code")]
 mod second_way;
@@ -44,6 +45,7 @@ use crate::platform::Platform;
 pub use ahead::HotCode;
 pub(crate) use cache::Translator;
 pub use listing::{GuestInstruction, HostCode, Translation};
+pub use profiling::{GeneratedCode, set_code_listener};
 pub(crate) use second_way::{second_ways, stack_pins};
 
 /// Number of times that a block is interpreted before it is translated.

@@ -1,0 +1,38 @@
+//! Reports the addresses of translated code to a profiler.
+
+use std::ops::Range;
+use std::sync::OnceLock;
+
+/// Host code that the translator has just generated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GeneratedCode {
+    /// The host addresses. They are reused once the code cache is full.
+    pub host: Range<usize>,
+    /// The linear address of the first guest instruction.
+    pub guest: u64,
+}
+
+type Listener = Box<dyn Fn(&GeneratedCode) + Send + Sync>;
+
+/// Global, because profilers know addresses by process, not by vCPU.
+static LISTENER: OnceLock<Listener> = OnceLock::new();
+
+/// Reports all code that vCPUs of this process generate, for instance to write a perf map.
+///
+/// Call this before creating a vCPU: its code cache is then anonymous memory, as `perf` requires.
+/// Returns `false` and changes nothing if there already is a listener.
+pub fn set_code_listener(listener: impl Fn(&GeneratedCode) + Send + Sync + 'static) -> bool {
+    LISTENER.set(Box::new(listener)).is_ok()
+}
+
+pub(super) fn has_listener() -> bool {
+    LISTENER.get().is_some()
+}
+
+pub(super) fn report(start: *const u8, length: usize, guest: u64) {
+    if let Some(listener) = LISTENER.get().filter(|_| length > 0) {
+        let host = start.addr()..start.addr() + length;
+        listener(&GeneratedCode { host, guest });
+    }
+}
