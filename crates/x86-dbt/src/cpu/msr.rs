@@ -61,6 +61,9 @@ const TSC_AUX: u32 = 0xc000_0103;
 const DEBUGCTL: u32 = 0x1d9;
 const VM_CR: u32 = 0xc001_0114;
 const VM_HSAVE_PA: u32 = 0xc001_0117;
+const HWCR: u32 = 0xc001_0015;
+const HWCR_TSC_AT_P0: u64 = 1 << 24;
+const NB_CFG: u32 = 0xc001_001f;
 // AMD: read as zero, writes ignored, so that an AMD-aware kernel applies no workaround.
 const AMD_QUIET: [u32; 8] = [
     0xc001_0000, // PERF_CTL0-3
@@ -68,7 +71,7 @@ const AMD_QUIET: [u32; 8] = [
     0xc001_0002,
     0xc001_0003,
     0xc001_0010, // SYSCFG
-    0xc001_0015, // HWCR
+    HWCR,
     0xc001_0055, // interrupt pending and C1E
     0xc001_1029, // DE_CFG
 ];
@@ -156,6 +159,8 @@ impl Cpu {
             DEBUGCTL if self.cpuid.has_svm() || self.cpuid.has_vmx() => 0,
             VM_CR if self.cpuid.has_svm() => self.svm.vm_cr(),
             VM_HSAVE_PA if self.cpuid.has_svm() => self.svm.host_save(),
+            HWCR if self.cpuid.is_epyc() => HWCR_TSC_AT_P0,
+            NB_CFG if self.cpuid.is_epyc() => 0,
             _ if AMD_QUIET.contains(&index) || AMD_PERF_COUNTERS.contains(&index) => 0,
             _ => match MTRRS.iter().position(|&mtrr| mtrr == index) {
                 Some(at) => self.system.msr.mtrr[at],
@@ -216,6 +221,7 @@ impl Cpu {
             DEBUGCTL if self.cpuid.has_svm() || self.cpuid.has_vmx() => {}
             VM_CR if self.cpuid.has_svm() => self.write_vm_cr(value)?,
             VM_HSAVE_PA if self.cpuid.has_svm() => self.write_host_save(value)?,
+            NB_CFG if self.cpuid.is_epyc() => {}
             _ if AMD_QUIET.contains(&index) || AMD_PERF_COUNTERS.contains(&index) => {}
             PAT | MTRR_DEF_TYPE | MTRRCAP | MCG_CAP => return Err(GP0),
             _ => match MTRRS.iter().position(|&mtrr| mtrr == index) {
