@@ -8,8 +8,8 @@ use crate::layout::{FIRST_RAM, PAGE, REACH, USER_END, WINDOW};
 pub(crate) struct Order {
     pub(crate) at: u64,
     pub(crate) length: u64,
-    /// The file, the offset, and the permissions; `None` to unmap.
-    pub(crate) from: Option<(usize, u64, Rights)>,
+    /// The file, the offset, and the `PROT_` flags; `None` to unmap.
+    pub(crate) from: Option<(usize, u64, i32)>,
 }
 
 /// A system call, its arguments, and the required result.
@@ -44,13 +44,19 @@ pub(crate) fn is_free(at: u64, length: u64) -> bool {
     end.is_some_and(|end| end <= USER_END && (end <= WINDOW - REACH || at >= WINDOW + REACH))
 }
 
+/// The `PROT_` flags of a readable mapping.
+pub(crate) fn protection(rights: Rights) -> i32 {
+    let flag = |is_set, flag| if is_set { flag } else { 0 };
+    libc::PROT_READ | flag(rights.write, libc::PROT_WRITE) | flag(rights.execute, libc::PROT_EXEC)
+}
+
 impl Order {
     /// Merges `next` into this command if their ranges are contiguous.
     pub(crate) fn extend(&mut self, next: &Self) -> bool {
         let goes_on = match (self.from, next.from) {
             (None, None) => true,
-            (Some((file, offset, rights)), Some(next)) => {
-                next == (file, offset + self.length, rights)
+            (Some((file, offset, protection)), Some(next)) => {
+                next == (file, offset + self.length, protection)
             }
             _ => false,
         };
@@ -63,16 +69,9 @@ impl Order {
     }
 
     pub(crate) fn call(&self) -> Call {
-        let Some((file, offset, rights)) = self.from else {
+        let Some((file, offset, protection)) = self.from else {
             return (libc::SYS_munmap, [self.at, self.length, 0, 0, 0, 0], 0);
         };
-        let mut protection = libc::PROT_READ;
-        if rights.write {
-            protection |= libc::PROT_WRITE;
-        }
-        if rights.execute {
-            protection |= libc::PROT_EXEC;
-        }
         let mut flags = libc::MAP_SHARED | libc::MAP_FIXED;
         if self.length <= FILLED_MAX {
             flags |= libc::MAP_POPULATE;

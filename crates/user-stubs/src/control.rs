@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::frame::{FRAME, Frame, VECTORS, own_flags};
 use crate::image::call;
 use crate::layout::{
-    CALL, CONTROL_BYTES, HEADER, ORDERS, SHARED, SHARED_IN_CONTROL, STACK, WINDOW,
+    CALL, CONTROL_BYTES, HEADER, ORDERS, SHARED, SHARED_IN_CONTROL, STACK, WINDOW, WORDS,
 };
 
 /// The memory for all communication with the stub. The stub cannot write to the first part.
@@ -78,6 +78,13 @@ impl Control {
     /// Makes the stub stop again after it has carried out its commands.
     pub(crate) fn stay(&mut self) {
         self.set_header(&[0]);
+    }
+
+    pub(crate) fn publish(&mut self, words: [u64; 4]) {
+        self.write(
+            (WORDS - HEADER) as usize,
+            words.map(u64::to_le_bytes).as_flattened(),
+        );
     }
 
     fn set_header(&mut self, words: &[u64]) {

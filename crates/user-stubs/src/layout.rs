@@ -22,6 +22,8 @@ pub(crate) const IMAGE_END: u64 = 0x2000;
 /// Whether to run guest code, the bases of FS and GS, the address of its frame, and flags that the
 /// frame does not restore.
 pub(crate) const HEADER: u64 = 0x13000;
+/// Values that the VMM publishes for guest code.
+pub(crate) const WORDS: u64 = HEADER + 64;
 pub(crate) const ORDERS: u64 = 0x14000;
 pub(crate) const ORDERS_END: u64 = 0x18000;
 /// The signal, the address of its frame, the bases of FS and GS, the selectors of DS, ES, FS and

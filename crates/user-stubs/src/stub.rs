@@ -9,12 +9,12 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use crate::StubError;
-use crate::commands::{Order, is_free, trap_cpuid, trap_rdtsc};
+use crate::commands::{Order, is_free, protection, trap_cpuid, trap_rdtsc};
 use crate::context::{Context, Exit, Rights, Selectors};
 use crate::control::Control;
 use crate::frame::{Frame, has_avx512_state, selectors};
 use crate::image::image;
-use crate::layout::{IMAGE_END, OBEYED, ORDERS_MAX, PAGE, REACH, REFUSED, WINDOW};
+use crate::layout::{IMAGE_END, OBEYED, ORDERS_MAX, PAGE, REACH, REFUSED, WINDOW, WORDS};
 use crate::process::{Process, hides_cpuid};
 use crate::stops::Stops;
 
@@ -169,9 +169,34 @@ impl Stub {
         (file, offset): (usize, u64),
         rights: Rights,
     ) -> Result<(), StubError> {
+        self.order_mapping(at, length, (file, offset, protection(rights)))
+    }
+
+    /// Like [`map`](Self::map), for code that guest code cannot read. Hosts without protection keys
+    /// allow loads all the same.
+    ///
+    /// # Errors
+    ///
+    /// Like [`map`](Self::map), which also lists the panics.
+    pub fn map_execute_only(
+        &mut self,
+        at: u64,
+        length: u64,
+        (file, offset): (usize, u64),
+    ) -> Result<(), StubError> {
+        self.order_mapping(at, length, (file, offset, libc::PROT_EXEC))
+    }
+
+    fn order_mapping(
+        &mut self,
+        at: u64,
+        length: u64,
+        from: (usize, u64, i32),
+    ) -> Result<(), StubError> {
+        let (file, offset, _) = from;
         assert!(file < self.files, "there is no file {file}");
         assert!(offset.is_multiple_of(PAGE), "an offset of whole pages");
-        let from = Some((file, offset, rights));
+        let from = Some(from);
         self.order(Order { at, length, from })
     }
 
@@ -200,6 +225,14 @@ impl Stub {
     /// counter. This trap slows stops, too.
     pub fn trap_rdtsc(&mut self, is_trapped: bool) {
         self.rdtsc_order = Some(is_trapped);
+    }
+
+    /// The address at which guest code can read the [published](Self::publish) words.
+    pub const PUBLISHED: u64 = WINDOW + WORDS;
+
+    /// Sets four words that guest code can read, but not write.
+    pub fn publish(&mut self, words: [u64; 4]) {
+        self.control.publish(words);
     }
 
     fn order(&mut self, mut order: Order) -> Result<(), StubError> {
