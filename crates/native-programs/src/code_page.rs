@@ -1,19 +1,27 @@
 //! Scans a page for [sensitive](crate::sensitive) instructions.
 //!
 //! Instruction boundaries are unknown, so the page is decoded from every likely start. A false
-//! positive only costs time: the page is translated, never patched.
+//! positive only costs time: the instruction or its page is emulated.
+
+use std::collections::BTreeSet;
 
 use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic};
 use x86_dbt::Cpu;
 
-use crate::sensitive::{Encoding, classify, has_opcode};
+use crate::sensitive::{Encoding, Traps, classify, has_opcode};
 
-const PAGE: usize = 4096;
+pub(crate) const PAGE: usize = 4096;
 /// Bytes read from each adjacent page: enough for decoders at different offsets to converge.
 const MARGIN: usize = 64;
 const LENGTH: usize = PAGE + 2 * MARGIN;
 const INSTRUCTION_MAX: usize = 15;
+/// The number of instructions after a short opcode that must look like code.
+const FOLLOWERS: usize = 24;
 const NOP: u8 = 0x90;
+pub(crate) const HLT: u8 = 0xf4;
+
+/// The offsets in a page whose bytes are replaced by HLT.
+pub(crate) type Mask = BTreeSet<usize>;
 
 /// A page with the nearest bytes of its neighbours. An instruction that crosses a border needs both
 /// pages, so it is found with the one that is searched later.
@@ -30,37 +38,111 @@ impl CodePage {
         Self(bytes)
     }
 
-    /// Whether [`is_sensitive`](Self::is_sensitive) has to decode the page.
-    pub(crate) fn needs_decoding(&self, traps_cpuid: bool) -> bool {
-        has_opcode(&self.0, traps_cpuid)
+    /// Whether some offset has a sensitive instruction that is followed by plausible code. Only
+    /// then must the whole page be decoded.
+    pub(crate) fn needs_decoding(&self, traps: Traps) -> bool {
+        self.candidates(traps).any(|(instruction, encoding)| {
+            self.is_plausible(encoding, instruction.next_ip16().into())
+        })
+    }
+
+    /// The sensitive instructions at all offsets, without their prefixes.
+    fn candidates(&self, traps: Traps) -> impl Iterator<Item = (Instruction, Encoding)> {
+        const CHUNK: usize = 64;
+        // Constant lengths let the compiler unroll the filter.
+        let chunks = (0..MARGIN + PAGE).step_by(CHUNK).map(|at| at + MARGIN / 2);
+        let chunks = chunks.filter(move |&at| has_opcode(&self.0[at..][..CHUNK + 3], traps));
+        let offsets = chunks.flat_map(|at| at..at + CHUNK);
+        offsets
+            .filter(move |&at| self.0[at] == 0x0f && has_opcode(&self.0[at..][..4], traps))
+            .filter_map(move |at| {
+                let instruction = self.decoder(at).decode();
+                Some((instruction, classify(&instruction, traps)?))
+            })
+    }
+
+    /// The offsets of all sensitive opcodes, and of every instruction that would include a masked
+    /// byte. So wherever a program enters the masked page, it executes either HLT or an unchanged
+    /// instruction. `None` if an instruction of an adjacent page is involved.
+    ///
+    /// The caller replaces the bytes at the offsets `replaced` itself.
+    pub(crate) fn mask(&self, replaced: &[usize]) -> Option<Mask> {
+        let is_needed = |(found, encoding): &(Instruction, Encoding)| {
+            let (start, end) = (usize::from(found.ip16()), usize::from(found.next_ip16()));
+            *encoding != Encoding::SmallInteger
+                && end > MARGIN
+                && start < MARGIN + PAGE + INSTRUCTION_MAX
+                && !replaced.contains(&start.wrapping_sub(MARGIN))
+        };
+        let candidates = self.candidates(Traps::default()).filter(is_needed);
+        let mut pending: Vec<usize> = candidates.map(|(found, _)| found.ip16().into()).collect();
+        let mut mask = Mask::new();
+        while let Some(at) = pending.pop() {
+            // The previous page can change without this one being scanned again.
+            if !(MARGIN + INSTRUCTION_MAX..MARGIN + PAGE).contains(&at)
+                || replaced.contains(&(at - MARGIN))
+            {
+                return None;
+            }
+            if mask.insert(at - MARGIN) {
+                let includes = |&start: &usize| start + self.decoder(start).decode().len() > at;
+                pending.extend((at + 1 - INSTRUCTION_MAX..at).filter(includes));
+            }
+        }
+        Some(mask)
+    }
+
+    /// The bytes of the page, with HLT at each offset of `mask`.
+    pub(crate) fn masked(&self, mask: &Mask) -> Vec<u8> {
+        let mut bytes = self.0[MARGIN..][..PAGE].to_vec();
+        mask.iter().for_each(|&offset| bytes[offset] = HLT);
+        bytes
     }
 
     /// Whether the page must be translated. An instruction is known to begin at offset `entry`.
-    pub(crate) fn is_sensitive(&self, entry: Option<usize>, traps_cpuid: bool) -> bool {
-        if !self.needs_decoding(traps_cpuid) {
-            return false;
-        }
-        let entry = entry.map(|offset| MARGIN + offset);
-        let mut starts: Vec<_> = (0..INSTRUCTION_MAX).chain(entry).collect();
+    pub(crate) fn is_sensitive(&self, entry: Option<usize>, traps: Traps) -> bool {
+        let is_entered =
+            |entry| self.reaches_sensitive(vec![MARGIN + entry], traps, Search::ControlFlow);
+        let starts = (0..INSTRUCTION_MAX).chain(entry.map(|offset| MARGIN + offset));
+        has_opcode(&self.0, traps)
+            && (entry.is_some_and(is_entered)
+                || self.needs_decoding(traps)
+                    && self.reaches_sensitive(starts.collect(), traps, Search::WholePage))
+    }
+
+    fn reaches_sensitive(&self, mut starts: Vec<usize>, traps: Traps, search: Search) -> bool {
         let mut is_seen = [false; MARGIN + PAGE];
-        let mut instruction = Instruction::default();
+        let (mut decoder, mut instruction) = (self.decoder(0), Instruction::default());
         while let Some(mut at) = starts.pop() {
-            if is_seen.get(at) != Some(&false) {
+            if decoder.set_position(at).is_err() {
                 continue;
             }
-            let mut decoder = self.decoder(at);
-            while at < is_seen.len() && !is_seen[at] {
+            decoder.set_ip(at as u64);
+            while is_seen.get(at) == Some(&false) {
                 is_seen[at] = true;
                 decoder.decode_out(&mut instruction);
                 let end = at + instruction.len();
-                if let Some(encoding) = classify(&instruction, traps_cpuid)
+                if let Some(encoding) = classify(&instruction, traps)
                     && end > MARGIN
-                    && (encoding == Encoding::Rare || self.is_plausible(end))
+                    && (search == Search::ControlFlow || self.is_plausible(encoding, end))
                 {
                     return true;
                 }
-                if let Some(start) = other_start(&instruction) {
-                    starts.extend(usize::try_from(start));
+                let start = match search {
+                    Search::ControlFlow => Some(instruction.near_branch_target()),
+                    // Before the decoders converge, most branches are parts of other instructions.
+                    Search::WholePage if at < MARGIN / 2 => None,
+                    Search::WholePage => other_start(&instruction),
+                };
+                starts.extend(
+                    start
+                        .filter(|&start| start != 0)
+                        .and_then(|start| usize::try_from(start).ok()),
+                );
+                if search == Search::ControlFlow
+                    && (ends_flow(&instruction) || is_data(&instruction))
+                {
+                    break;
                 }
                 at = end;
             }
@@ -72,18 +154,70 @@ impl CodePage {
         Decoder::with_ip(64, &self.0[at..], at as u64, DecoderOptions::NONE)
     }
 
-    /// Whether the bytes at `at` look like code rather than data.
-    fn is_plausible(&self, at: usize) -> bool {
-        for instruction in self.decoder(at).into_iter().take(4) {
-            if is_data(&instruction) {
-                return false;
-            }
-            if instruction.flow_control() != FlowControl::Next {
+    /// Whether a sensitive opcode that ends at `end` may be code. JIT compilers keep data between
+    /// their functions, so that short opcodes occur in most of their pages.
+    fn is_plausible(&self, encoding: Encoding, end: usize) -> bool {
+        if encoding != Encoding::Common {
+            return encoding == Encoding::Rare;
+        }
+        for instruction in self.decoder(end).into_iter().take(FOLLOWERS) {
+            if instruction.ip() > (LENGTH - INSTRUCTION_MAX) as u64
+                || ends_flow(&instruction) && !is_unusual(&instruction)
+            {
                 break;
+            }
+            if is_data(&instruction) || is_unusual(&instruction) {
+                return false;
             }
         }
         true
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Search {
+    /// Follows direct branches from a known instruction, so it finds only code.
+    ControlFlow,
+    /// Decodes from every likely start, so it also decodes data.
+    WholePage,
+}
+
+/// Whether data may follow `instruction`. A call or system call may never return.
+fn ends_flow(instruction: &Instruction) -> bool {
+    instruction.mnemonic() == Mnemonic::Hlt
+        || !instruction.is_invalid()
+            && !matches!(
+                instruction.flow_control(),
+                FlowControl::Next | FlowControl::ConditionalBranch
+            )
+}
+
+/// Whether compilers never generate `instruction` for 64-bit programs.
+fn is_unusual(instruction: &Instruction) -> bool {
+    use Mnemonic as M;
+    matches!(
+        instruction.mnemonic(),
+        M::In
+            | M::Out
+            | M::Insb
+            | M::Insw
+            | M::Insd
+            | M::Outsb
+            | M::Outsw
+            | M::Outsd
+            | M::Cli
+            | M::Sti
+            | M::Retf
+            | M::Iretd
+            | M::Enter
+            | M::Xlatb
+            | M::Loope
+            | M::Loopne
+            | M::Int1
+    ) || matches!(
+        instruction.code(),
+        Code::Retnq_imm16 | Code::Adc_rm8_r8 | Code::Adc_r8_rm8 | Code::Sbb_r8_rm8
+    )
 }
 
 /// Whether `instruction` is invalid, or has the opcode 0 as padding has.
@@ -98,7 +232,7 @@ fn other_start(instruction: &Instruction) -> Option<u64> {
     } else if instruction.mnemonic() == Mnemonic::Lea && instruction.is_ip_rel_memory_operand() {
         Some(instruction.ip_rel_memory_address())
     } else {
-        Some(instruction.near_branch_target()).filter(|&target| target != 0)
+        Some(instruction.near_branch_target())
     }
 }
 
@@ -106,6 +240,10 @@ fn other_start(instruction: &Instruction) -> Option<u64> {
 mod tests {
     use super::*;
 
+    const ALL_TRAPS: Traps = Traps {
+        cpuid: true,
+        rdtsc: true,
+    };
     const MIDDLE: usize = MARGIN + 1000;
 
     fn page(at: usize, code: &[u8]) -> CodePage {
@@ -116,7 +254,9 @@ mod tests {
 
     #[test]
     fn scan_finds_instructions_across_page_boundaries() {
-        let all: [(&str, &[u8]); 10] = [
+        let all: [(&str, &[u8]); 12] = [
+            ("rdtsc", b"\x0f\x31"),
+            ("rdtscp", b"\x0f\x01\xf9"),
             ("cpuid", b"\x0f\xa2"),
             ("xgetbv", b"\x0f\x01\xd0"),
             ("xsavec64", b"\x48\x0f\xc7\x27"),
@@ -135,12 +275,15 @@ mod tests {
             {
                 let is_inside = at + code.len() > MARGIN && at < MARGIN + PAGE;
                 assert_eq!(
-                    page(at, code).is_sensitive(None, false),
+                    page(at, code).is_sensitive(None, Traps::default()),
                     is_inside,
                     "{name} at {at}"
                 );
             }
-            assert_eq!(page(MIDDLE, code).is_sensitive(None, true), name != "cpuid");
+            assert_eq!(
+                page(MIDDLE, code).is_sensitive(None, ALL_TRAPS),
+                !matches!(name, "cpuid" | "rdtsc" | "rdtscp")
+            );
         }
     }
 
@@ -153,8 +296,53 @@ mod tests {
             (".long 15", b"\x0f\0\0\0"),
         ];
         for (name, code) in all {
-            assert!(!page(MARGIN, code).is_sensitive(None, false), "{name}");
+            assert!(
+                !page(MARGIN, code).is_sensitive(None, Traps::default()),
+                "{name}"
+            );
         }
+    }
+
+    #[test]
+    fn data_of_jit_compilers_counts_only_if_it_is_reached() {
+        for data in [
+            &b"\x0f\0\0\xe8\x10\0\0"[..],
+            b"\x0f\xa2\x01\x01\x01\x01\0\0",
+        ] {
+            let page = page(MIDDLE - 1, &[b"\xc3", data].concat());
+            assert!(!page.is_sensitive(Some(0), Traps::default()));
+            assert!(page.is_sensitive(Some(MIDDLE - MARGIN), Traps::default()));
+        }
+    }
+
+    #[test]
+    fn every_offset_of_masked_page_is_hlt_or_unchanged_and_harmless() {
+        let mut seed = 1_u64;
+        for _ in 0..200 {
+            let mut code = [(); 80].map(|()| {
+                seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                seed.to_be_bytes()[0]
+            });
+            code[60..62].copy_from_slice(b"\x0f\xa2");
+            let original = page(MIDDLE, &code);
+            let mask = original.mask(&[]).unwrap();
+            let masked = page(MARGIN, &original.masked(&mask));
+            for at in (MIDDLE - 20..MIDDLE + 100).filter(|&at| masked.0[at] != HLT) {
+                let instruction = masked.decoder(at).decode();
+                let bytes = at..at + instruction.len();
+                assert_eq!(masked.0[bytes.clone()], original.0[bytes]);
+                assert_ne!(instruction.mnemonic(), Mnemonic::Cpuid);
+            }
+        }
+    }
+
+    #[test]
+    fn mask_is_minimal_and_stays_inside_page() {
+        assert_eq!(
+            page(MIDDLE, b"\x66\x0f\xa2").mask(&[]),
+            Some([1000, 1001].into())
+        );
+        assert_eq!(page(MARGIN + 3, b"\x0f\xa2").mask(&[]), None);
     }
 
     #[test]
@@ -165,8 +353,11 @@ mod tests {
             ("padding", b"\0\0\0\x0f\xa2"),
         ];
         for (name, code) in all {
-            assert!(page(MIDDLE, code).is_sensitive(None, false), "{name}");
+            assert!(
+                page(MIDDLE, code).is_sensitive(None, Traps::default()),
+                "{name}"
+            );
         }
-        assert!(page(MARGIN, b"\xb8\x0f\xa2").is_sensitive(Some(1), false));
+        assert!(page(MARGIN, b"\xb8\x0f\xa2").is_sensitive(Some(1), Traps::default()));
     }
 }

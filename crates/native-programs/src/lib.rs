@@ -7,6 +7,7 @@ mod context;
 mod cost;
 mod counters;
 mod files;
+mod host_clock;
 mod huge_pages;
 mod profiler;
 mod programs;

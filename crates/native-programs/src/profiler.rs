@@ -1,18 +1,35 @@
-//! Finds candidates for native execution: compute-bound programs that rarely enter the kernel.
+//! Measures translated programs, and finds those that would be faster natively.
 
-/// Counts the kernel entries of one program at a time, identified by its page-table root. Reuse of
-/// a root is harmless: a starting program enters the kernel so often that profiling restarts.
+use std::time::Duration;
+
+/// Compares the time of a program's translated user code with the cost of one native stop for each
+/// of its kernel entries.
+///
+/// Profiles one program at a time, identified by its page-table root. Reuse of a root is harmless:
+/// a starting program enters the kernel so often that profiling restarts.
 #[derive(Debug, Default)]
 pub(crate) struct Profiler {
     /// The page-table root of the profiled program.
     root: Option<u64>,
     /// User-mode instructions executed.
     instructions: u64,
-    calls: u64,
+    /// The time that native execution would have saved, and the cost of its stops.
+    gain: Duration,
+    loss: Duration,
     /// Consecutive runs that ended in other programs.
     missed: u32,
     /// The tick before which no other program is profiled.
     resume_at: u64,
+}
+
+/// One run of the translator that began in the profiled program.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sample {
+    /// The leading user-mode instructions, and whether a kernel entry followed them.
+    pub(crate) user: (u64, bool),
+    /// The instructions and wall-clock time of the whole run.
+    pub(crate) instructions: u64,
+    pub(crate) time: Duration,
 }
 
 impl Profiler {
@@ -21,25 +38,35 @@ impl Profiler {
         self.root
     }
 
-    /// Records a run that started in address space `root` and ended at `ticks`. The tuple holds its
-    /// leading user-mode instructions, and whether they ended in a kernel entry. Returns whether
-    /// the program has reached `threshold` with few kernel entries.
+    /// Records a run that ended at `ticks`. Returns whether the program should go native, for which
+    /// it needs at least `threshold` instructions: 0 if it has a stub.
     pub(crate) fn count(
         &mut self,
-        root: u64,
-        (instructions, has_called): (u64, bool),
+        sample: Sample,
         ticks: u64,
         threshold: u64,
+        round_trip: Duration,
     ) -> bool {
-        if self.root != Some(root) {
+        let (user, has_called) = sample.user;
+        if user == 0 {
             return false;
         }
-        self.instructions += instructions;
-        self.calls += u64::from(instructions > 0 && has_called);
-        if self.calls * CALL_DISTANCE_MIN > self.instructions + CALL_BURST * CALL_DISTANCE_MIN {
+        let picos = sample.time.as_nanos() * 1000 / u128::from(sample.instructions.max(user));
+        let picos = u64::try_from(picos).unwrap_or(u64::MAX);
+        let saved = picos.clamp(2 * NATIVE_PICOS, TRANSLATED_PICOS_MAX) - NATIVE_PICOS;
+        self.instructions += user;
+        self.gain += Duration::from_nanos(saved.saturating_mul(user) / 1000);
+        // Real stops have cold caches, and a program without a stub must also map its pages.
+        let stop = round_trip * if threshold == 0 { 3 } else { 5 };
+        self.loss += stop * u32::from(has_called);
+        let is_profitable =
+            self.instructions >= threshold && self.gain > self.loss + round_trip * GAIN_MIN;
+        if is_profitable {
+            *self = Self::default();
+        } else if self.loss > self.gain + stop * CALL_BURST {
             self.end(ticks);
         }
-        self.root.is_some() && self.instructions >= threshold
+        is_profitable
     }
 
     /// Records that a run ended in user mode in address space `root`.
@@ -61,7 +88,7 @@ impl Profiler {
         }
     }
 
-    pub(crate) fn end(&mut self, ticks: u64) {
+    fn end(&mut self, ticks: u64) {
         *self = Self {
             resume_at: ticks + PROFILE_INTERVAL,
             ..Self::default()
@@ -69,11 +96,15 @@ impl Profiler {
     }
 }
 
-/// The minimum average number of instructions between kernel entries. Compilers and interpreters
-/// have more than 250,000; etcd, which gains nothing, has 40,000.
-const CALL_DISTANCE_MIN: u64 = 100_000;
-/// The kernel entries tolerated above that average rate.
-const CALL_BURST: u64 = 8;
+/// The assumed time of a native instruction. Translated ones take 2 to 20 times as long, so the
+/// exact value hardly matters.
+const NATIVE_PICOS: u64 = 300;
+/// Longer times come from preemption by the host, or from code that is not translated yet.
+const TRANSLATED_PICOS_MAX: u64 = 10_000;
+/// The net gain after which a program goes native, in round trips.
+const GAIN_MIN: u32 = 16;
+/// The net loss after which profiling ends, in stops.
+const CALL_BURST: u32 = 16;
 const MISSED_MAX: u32 = 8;
 /// Instructions between profiling attempts, each of which intercepts several system calls.
 const PROFILE_INTERVAL: u64 = 500_000;
@@ -85,35 +116,39 @@ mod tests {
     const THRESHOLD: u64 = 1_000_000;
 
     /// The instruction count at which a program goes native, if ever, when it makes a system call
-    /// every `between` instructions.
-    fn taken(between: u64) -> Option<u64> {
+    /// every `between` instructions, which take `nanos` each.
+    fn taken(between: u64, nanos: u64, threshold: u64) -> Option<u64> {
         let mut profiler = Profiler::default();
-        profiler.observe(0x1000, PROFILE_INTERVAL);
-        let runs = (1..=2 * THRESHOLD / between).map(|run| run * between);
-        let mut runs =
-            runs.skip_while(|&ticks| !profiler.count(0x1000, (between, true), ticks, THRESHOLD));
-        runs.next()
+        profiler.observe(0x1000, 0);
+        let sample = Sample {
+            user: (between, true),
+            instructions: between,
+            time: Duration::from_nanos(between * nanos),
+        };
+        let mut runs = (1..=2 * THRESHOLD / between).map(|run| run * between);
+        runs.find(|&ticks| {
+            profiler.root().is_some()
+                && profiler.count(sample, ticks, threshold, Duration::from_micros(10))
+        })
     }
 
     #[test]
-    fn selects_only_compute_bound_programs() {
-        assert_eq!(taken(100_000), Some(THRESHOLD));
+    fn selects_programs_by_measured_time() {
+        assert_eq!(taken(100_000, 1, THRESHOLD), Some(THRESHOLD));
+        assert_eq!(taken(40_000, 1, THRESHOLD), None, "a server");
         assert_eq!(
-            taken(CALL_DISTANCE_MIN),
-            Some(THRESHOLD.next_multiple_of(CALL_DISTANCE_MIN))
+            taken(40_000, 5, THRESHOLD),
+            Some(THRESHOLD),
+            "a JIT compiler"
         );
-        assert_eq!(taken(40_000), None, "a server");
-        assert_eq!(taken(1_000), None);
+        assert_eq!(taken(1_000, 1_000, THRESHOLD), None, "a busy host");
+        assert_eq!(taken(40_000, 5, 0), Some(80_000), "a paused program");
     }
 
     #[test]
     fn switches_program_after_repeated_misses() {
         let mut profiler = Profiler::default();
         profiler.observe(0x1000, PROFILE_INTERVAL);
-        assert!(
-            !profiler.count(0x2000, (THRESHOLD, false), PROFILE_INTERVAL, THRESHOLD),
-            "not tried"
-        );
         for _ in 0..=MISSED_MAX {
             assert_eq!(profiler.root(), Some(0x1000));
             profiler.observe(0x2000, PROFILE_INTERVAL);

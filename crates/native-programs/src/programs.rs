@@ -2,26 +2,27 @@
 //! notably their system calls and page faults, runs in the emulator.
 //!
 //! A program goes native after computing for a while, and falls back to the translator if it enters
-//! its kernel too often.
+//! its kernel too often. It keeps its stub meanwhile, so it can switch for each phase of its work.
 
 mod execute;
 
 use std::time::{Duration, Instant};
 
 use pc_platform::{NativeTime, Platform};
-use user_stubs::{OneProcessor, Stub};
+use user_stubs::OneProcessor;
 use vm_memory::GuestMemoryMmap;
 use x86_dbt::{Cpu, Exit, UserContext, UserStops, UserUnfit};
 
 use crate::backoff::{Backoffs, StackPage};
 use crate::check::{Checker, Checks};
-use crate::cost::CostTracker;
+use crate::cost::{CostTracker, StopCause};
 use crate::counters::{Counters, Error};
 use crate::files::{MemoryFile, MemoryFiles};
+use crate::host_clock::HostClock;
 use crate::huge_pages::HugePages;
-use crate::profiler::Profiler;
+use crate::profiler::{Profiler, Sample};
 use crate::round_trip;
-use crate::space::AddressSpace;
+use crate::space::{AddressSpace, new_stub};
 
 /// Runs guest user code on the host CPU where that is faster than translating it.
 #[derive(Debug)]
@@ -37,6 +38,10 @@ pub struct NativePrograms {
     /// The cost of entering and leaving a stub.
     round_trip: Duration,
     has_v3: bool,
+    /// Whether the host has execute-only pages.
+    can_mask: bool,
+    /// Present if programs may read the time without a stop.
+    clock: Option<HostClock>,
     affinity: Option<OneProcessor>,
     /// The differential checker, if enabled.
     check: Option<Checker>,
@@ -72,7 +77,11 @@ impl NativePrograms {
     pub fn new(memory: Vec<MemoryFile>, has_v3: bool, after: u64) -> Result<Self, Error> {
         let files = MemoryFiles::new(memory).ok_or(Error::Memory)?;
         // Starting a stub here also detects an unsupported host early.
-        let round_trip = round_trip::measure(&mut Stub::new(&files.all())?)?;
+        let affinity = OneProcessor::here();
+        let (mut stub, masked) = new_stub(&files, true)?;
+        let round_trip = round_trip::measure(&mut stub)?;
+        let can_mask = masked.is_some_and(|masked| masked.are_unreadable(&mut stub));
+        drop(affinity);
         Ok(Self {
             files,
             after,
@@ -82,10 +91,22 @@ impl NativePrograms {
             counters: Counters::default(),
             round_trip,
             has_v3,
+            can_mask,
+            clock: None,
             affinity: None,
             check: None,
             huge_pages: None,
         })
+    }
+
+    /// Lets programs read the time without a stop, if the host has protection keys.
+    ///
+    /// The VM must have one vCPU, and a time-stamp counter of 1 GHz that [`NativeTime::pass`]
+    /// advances. Otherwise the guest's time could go backwards.
+    #[must_use]
+    pub fn with_native_clock(mut self) -> Self {
+        self.clock = is_x86_feature_detected!("bmi2").then(HostClock::new);
+        self
     }
 
     /// Statistics on native execution.
@@ -98,6 +119,9 @@ impl NativePrograms {
     /// compares the results. This is many times slower, and meant for tests.
     pub fn check(&mut self, stretches: u64) {
         self.check = Some(Checker::new(stretches));
+        // A repeated run would read another time.
+        self.clock = None;
+        self.spaces.retain(|space| !space.has_clock_patch());
     }
 
     /// The results of [`check`](Self::check).
@@ -111,6 +135,11 @@ impl NativePrograms {
     where
         P: Platform + NativeTime,
     {
+        self.run_on(cpu, platform, budget)
+    }
+
+    /// Not generic, so that it is compiled once, with this crate's optimization level.
+    fn run_on(&mut self, cpu: &mut Cpu, platform: &mut dyn NativePlatform, budget: u64) -> Exit {
         let end = cpu.ticks().saturating_add(budget);
         let started = Instant::now();
         if let Some(huge_pages) = &mut self.huge_pages {
@@ -132,24 +161,7 @@ impl NativePrograms {
             if left == 0 {
                 return Exit::Deadline;
             }
-            let root = cpu.page_table_root();
-            let exit = cpu.run(platform, left);
-            let profiled = self.profiler.root();
-            let (begun, ticks) = (cpu.began_with_user(), cpu.ticks());
-            let threshold_factor = profiled.filter(|&profiled| profiled == root);
-            let threshold_factor = threshold_factor
-                .and_then(|root| self.threshold_factor(root))
-                .unwrap_or(1);
-            if self
-                .profiler
-                .count(root, begun, ticks, self.after * threshold_factor)
-            {
-                self.profiler.end(ticks);
-                self.start_native(root);
-            }
-            if self.profiler.root() != profiled {
-                self.set_stops(cpu);
-            }
+            let exit = self.run_translated(cpu, platform, left);
             if exit != Exit::Deadline || !cpu.has_come_to_user() || platform.is_over() {
                 self.sample_program(cpu);
                 return exit;
@@ -157,10 +169,51 @@ impl NativePrograms {
         }
     }
 
-    /// The user-mode registers, if the current program should run natively now.
-    fn user_code(&mut self, cpu: &mut Cpu, platform: &mut impl NativeTime) -> Option<UserContext> {
+    /// Runs the translator, and measures the current program if it is profiled.
+    fn run_translated(&mut self, cpu: &mut Cpu, platform: &mut dyn Platform, budget: u64) -> Exit {
         let root = cpu.page_table_root();
-        let is_known = self.spaces.iter().any(|space| space.root == root);
+        if self.profiler.root() != Some(root) {
+            return cpu.run(platform, budget);
+        }
+        let (started, first) = (Instant::now(), cpu.ticks());
+        let exit = cpu.run(platform, budget);
+        let sample = Sample {
+            user: cpu.began_with_user(),
+            instructions: cpu.ticks() - first,
+            time: started.elapsed(),
+        };
+        let paused = self.spaces.iter_mut().find(|space| space.root == root);
+        let factor = self.backoff.threshold_factor(root, started).unwrap_or(1);
+        let threshold = paused
+            .as_ref()
+            .map_or_else(|| self.after.saturating_mul(factor), |_| 0);
+        if self
+            .profiler
+            .count(sample, cpu.ticks(), threshold, self.round_trip)
+        {
+            match paused {
+                Some(space) => space.resume(),
+                None => _ = self.start_native(root),
+            }
+        }
+        if self.profiler.root().is_none() {
+            self.set_stops(cpu);
+        }
+        exit
+    }
+
+    /// The page-table roots of the programs that run natively.
+    fn native_roots(&self) -> impl Iterator<Item = u64> {
+        self.spaces
+            .iter()
+            .filter(|space| !space.is_paused)
+            .map(|space| space.root)
+    }
+
+    /// The user-mode registers, if the current program should run natively now.
+    fn user_code(&mut self, cpu: &mut Cpu, platform: &mut dyn NativeTime) -> Option<UserContext> {
+        let root = cpu.page_table_root();
+        let is_known = self.native_roots().any(|native| native == root);
         if !is_known && self.after > 0 || platform.is_interrupted() || platform.is_over() {
             return None;
         }
@@ -185,7 +238,7 @@ impl NativePrograms {
     /// Reports the program in which a run ended to the profiler.
     fn sample_program(&mut self, cpu: &mut Cpu) {
         let root = cpu.page_table_root();
-        let is_known = self.spaces.iter().any(|space| space.root == root);
+        let is_known = self.native_roots().any(|native| native == root);
         if !is_known && cpu.user_context().is_ok() && self.is_eligible(cpu) {
             self.profiler.observe(root, cpu.ticks());
             self.set_stops(cpu);
@@ -197,11 +250,9 @@ impl NativePrograms {
         let root = cpu.page_table_root();
         self.backoff
             .check(root, |linear| cpu.physical_address(linear));
-        self.threshold_factor(root).is_some()
-    }
-
-    fn threshold_factor(&self, root: u64) -> Option<u64> {
-        self.backoff.threshold_factor(root, Instant::now())
+        self.backoff
+            .threshold_factor(root, Instant::now())
+            .is_some()
     }
 
     fn start_native(&mut self, root: u64) -> bool {
@@ -211,8 +262,8 @@ impl NativePrograms {
         if self.spaces.len() == SPACES_MAX {
             self.spaces.remove(0);
         }
-        let cost = CostTracker::new(self.threshold_factor(root) != Some(1));
-        match AddressSpace::new(root, &self.files, cost) {
+        let cost = CostTracker::new(self.round_trip);
+        match AddressSpace::new(root, &self.files, cost, self.can_mask) {
             Ok(space) => self.spaces.push(space),
             Err(error) => {
                 self.count_fallback(&error.to_string());
@@ -227,13 +278,32 @@ impl NativePrograms {
     /// Moves the current program back to the translator, and starts its backoff.
     fn fall_back(&mut self, cpu: &mut Cpu, reason: &str) {
         self.count_fallback(reason);
-        if let Some(space) = self.spaces.pop() {
-            let linear = cpu.registers().gpr[RSP];
-            let stack = cpu.physical_address(linear);
-            let stack = stack.map(|gpa| StackPage { linear, gpa });
-            self.backoff.add(space.root, stack, Instant::now());
+        self.spaces.pop();
+        self.start_backoff(cpu);
+        self.set_stops(cpu);
+    }
+
+    /// Moves the current program to the translator, but keeps its stub.
+    fn pause(&mut self, cpu: &mut Cpu, cause: StopCause) {
+        if let Some(space) = self.spaces.last_mut() {
+            space.is_paused = true;
+        }
+        match cause {
+            StopCause::Kernel => self.count_fallback("a kernel that is needed too often"),
+            StopCause::Emulation => {
+                self.count_fallback("instructions that are emulated too often");
+                self.start_backoff(cpu);
+            }
         }
         self.set_stops(cpu);
+    }
+
+    fn start_backoff(&mut self, cpu: &Cpu) {
+        let linear = cpu.registers().gpr[RSP];
+        let stack = cpu.physical_address(linear);
+        let stack = stack.map(|gpa| StackPage { linear, gpa });
+        self.backoff
+            .add(cpu.page_table_root(), stack, Instant::now());
     }
 
     fn count_fallback(&mut self, reason: &str) {
@@ -257,15 +327,18 @@ impl NativePrograms {
         if self.spaces.is_empty() {
             self.affinity = None;
         }
-        let roots = self.spaces.iter().map(|space| space.root);
-        let roots: Vec<_> = roots.chain(self.profiler.root()).collect();
+        let roots: Vec<_> = self.native_roots().chain(self.profiler.root()).collect();
         cpu.set_user_stops(match self.after {
             0 => UserStops::Always,
-            _ if roots.is_empty() => UserStops::Never,
+            // Paused stubs need the invalidations, too.
+            _ if roots.is_empty() && self.spaces.is_empty() => UserStops::Never,
             _ => UserStops::In(roots),
         });
     }
 }
+
+trait NativePlatform: Platform + NativeTime {}
+impl<P: Platform + NativeTime> NativePlatform for P {}
 
 const RSP: usize = 4;
 /// The time limit of `run` for native code, which does not consume the instruction budget.

@@ -1,20 +1,31 @@
 //! Instructions that do not trap in a stub, but would show or change the host's state.
 
-use iced_x86::{Instruction, Mnemonic as M};
+use iced_x86::{Instruction, Mnemonic as M, OpKind, Register};
+
+/// The instructions that a stub traps. Each trap changes a control register at every context
+/// switch, which can double the cost of a stop if the host is a virtual machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Traps {
+    pub(crate) cpuid: bool,
+    pub(crate) rdtsc: bool,
+}
 
 /// How often an instruction's encoding occurs in data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     Rare,
-    /// Occurs in small integers: 15 decodes as SLDT.
+    /// Has a two-byte opcode.
     Common,
+    /// Begins with the bytes of the integer 15.
+    SmallInteger,
 }
 
 /// `None` if `instruction` may run natively.
-pub(crate) fn classify(instruction: &Instruction, traps_cpuid: bool) -> Option<Encoding> {
+pub(crate) fn classify(instruction: &Instruction, traps: Traps) -> Option<Encoding> {
     match instruction.mnemonic() {
-        M::Cpuid if traps_cpuid => None,
-        M::Cpuid
+        M::Cpuid if traps.cpuid => None,
+        M::Rdtsc | M::Rdtscp if traps.rdtsc => None,
+        M::Rdtscp
         | M::Xgetbv
         | M::Xsave
         | M::Xsave64
@@ -34,7 +45,14 @@ pub(crate) fn classify(instruction: &Instruction, traps_cpuid: bool) -> Option<E
         | M::Vmmcall
         | M::Vmgexit
         | M::Vmfunc => Some(Encoding::Rare),
-        M::Sgdt
+        M::Sldt | M::Str
+            if instruction.op0_kind() == OpKind::Memory && !is_variable(instruction) =>
+        {
+            Some(Encoding::SmallInteger)
+        }
+        M::Cpuid
+        | M::Rdtsc
+        | M::Sgdt
         | M::Sidt
         | M::Sldt
         | M::Str
@@ -49,15 +67,27 @@ pub(crate) fn classify(instruction: &Instruction, traps_cpuid: bool) -> Option<E
     }
 }
 
+/// Whether the memory operand looks like a local or static variable.
+fn is_variable(instruction: &Instruction) -> bool {
+    matches!(
+        instruction.memory_base(),
+        Register::RSP | Register::RBP | Register::RIP
+    )
+}
+
 /// A fast filter before decoding: whether any offset of `code` may hold a sensitive opcode.
-pub(crate) fn has_opcode(code: &[u8], traps_cpuid: bool) -> bool {
+#[inline(always)]
+pub(crate) fn has_opcode(code: &[u8], traps: Traps) -> bool {
     let all = code.iter().zip(&code[1..]).zip(&code[2..]).zip(&code[3..]);
     // Without branches, so that the compiler compares many bytes at once.
     all.fold(false, |found, (((&escape, &opcode), &modrm), &next)| {
         // A small integer would be followed by data, which the search ignores anyway.
         let is_descriptor = (opcode <= 3) & (modrm | next != 0);
         let is_state = (opcode == 0xc7) | (opcode == 0xae) & (modrm < 0xc0);
-        let is_single = (opcode == 0x33) | (opcode == 0x34) | (opcode == 0xa2) & !traps_cpuid;
+        let is_single = (opcode == 0x33)
+            | (opcode == 0x34)
+            | (opcode == 0xa2) & !traps.cpuid
+            | (opcode == 0x31) & !traps.rdtsc;
         found | (escape == 0x0f) & (is_descriptor | is_state | is_single)
     })
 }
@@ -74,8 +104,11 @@ mod tests {
             for [opcode, modrm] in (0..=u16::MAX).map(u16::to_le_bytes) {
                 let code = [prefix, 0x0f, opcode, modrm, 9, 9, 9, 9, 9];
                 let instruction = Decoder::new(64, &code, DecoderOptions::NONE).decode();
-                let is_sensitive = classify(&instruction, false).is_some();
-                assert!(!is_sensitive || has_opcode(&code, false), "{code:x?}");
+                let is_sensitive = classify(&instruction, Traps::default()).is_some();
+                assert!(
+                    !is_sensitive || has_opcode(&code, Traps::default()),
+                    "{code:x?}"
+                );
             }
         }
     }

@@ -1,22 +1,28 @@
 //! A guest address space whose user code runs in a stub. The stub's mappings act as a TLB for the
 //! guest's page tables.
 
+mod clock;
 mod fault;
 mod mappings;
+mod masked;
+mod traps;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
-use user_stubs::{Stub, StubError};
+use user_stubs::{FILES_MAX, Stub, StubError};
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, PRESENT, WRITE};
 use x86_dbt::{Cpu, UserChanges};
 
 use crate::cost::CostTracker;
 use crate::files::MemoryFiles;
+use crate::sensitive::Traps;
+use clock::ClockPatch;
 pub(crate) use fault::FaultOutcome;
 use mappings::{Mappings, SEARCHED};
+use masked::MaskedPages;
 
 pub(crate) struct AddressSpace {
     /// The page-table root.
@@ -25,8 +31,6 @@ pub(crate) struct AddressSpace {
     /// Stops the stub from other threads.
     pub(crate) interrupter: Arc<dyn Fn() + Send + Sync>,
     mappings: Mappings,
-    /// Linear pages that were ever mapped for execution.
-    executed: HashSet<u64>,
     /// Regions to be compared with the page tables before the stub runs.
     stale: BTreeSet<u64>,
     all_stale: bool,
@@ -38,6 +42,13 @@ pub(crate) struct AddressSpace {
     /// When the program went native.
     pub(crate) began: Instant,
     pub(crate) cost: CostTracker,
+    /// The program is translated for now.
+    pub(crate) is_paused: bool,
+    masked: Option<MaskedPages>,
+    clock: Option<ClockPatch>,
+    traps: Traps,
+    /// The excess of stops that a trap might avoid over other stops.
+    avoidable_stops: u32,
 }
 
 impl AddressSpace {
@@ -45,14 +56,14 @@ impl AddressSpace {
         root: u64,
         files: &MemoryFiles,
         cost: CostTracker,
+        can_mask: bool,
     ) -> Result<Self, StubError> {
-        let stub = Stub::new(&files.all())?;
+        let (stub, masked) = new_stub(files, can_mask)?;
         Ok(Self {
             root,
             interrupter: Arc::new(stub.interrupter()),
             stub,
             mappings: Mappings::default(),
-            executed: HashSet::new(),
             stale: BTreeSet::new(),
             all_stale: false,
             repeated: (0, 0),
@@ -60,7 +71,19 @@ impl AddressSpace {
             entered: Instant::now(),
             began: Instant::now(),
             cost,
+            is_paused: false,
+            masked,
+            clock: None,
+            traps: Traps::default(),
+            avoidable_stops: 0,
         })
+    }
+
+    /// Returns a paused program to native execution.
+    pub(crate) fn resume(&mut self) {
+        let now = Instant::now();
+        (self.is_paused, self.awaited) = (false, None);
+        (self.began, self.entered) = (now, now);
     }
 
     /// Applies the vCPU's invalidations. `written` lists scanned code pages that were modified.
@@ -129,6 +152,22 @@ impl fmt::Debug for AddressSpace {
             .field("root", &self.root)
             .finish_non_exhaustive()
     }
+}
+
+/// Starts a stub without traps, with a file for masked pages if `can_mask` and there is room.
+pub(crate) fn new_stub(
+    files: &MemoryFiles,
+    can_mask: bool,
+) -> Result<(Stub, Option<MaskedPages>), StubError> {
+    let mut all = files.all();
+    let masked = (can_mask && all.len() < FILES_MAX)
+        .then(|| MaskedPages::new(all.len()).ok())
+        .flatten();
+    all.extend(masked.as_ref().map(MaskedPages::file));
+    let mut stub = Stub::new(&all)?;
+    stub.trap_cpuid(false);
+    stub.trap_rdtsc(false);
+    Ok((stub, masked))
 }
 
 /// Whether the guest PTE `entry` still permits every access that `mapped` allows.

@@ -4,27 +4,24 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pc_platform::{NativeTime, Platform};
 use user_stubs::{Context, Exit as StubExit, Selectors, StubError};
 use x86_dbt::{Cpu, Exit, UserContext, UserUnfit};
 
-use super::NativePrograms;
+use super::{NativePlatform, NativePrograms};
 use crate::context::{from_stub, in_order, to_stub};
-use crate::cost::{StopCause, Verdict};
+use crate::cost::StopCause;
+use crate::host_clock::{HostClock, Scale};
 use crate::space::FaultOutcome;
 
 impl NativePrograms {
     /// Runs the current program natively until it needs the emulator, then handles that stop.
     /// Returns an exit if the caller's run must end.
-    pub(super) fn enter<P>(
+    pub(super) fn enter(
         &mut self,
         cpu: &mut Cpu,
-        platform: &mut P,
+        platform: &mut dyn NativePlatform,
         user: &mut UserContext,
-    ) -> Option<Exit>
-    where
-        P: Platform + NativeTime,
-    {
+    ) -> Option<Exit> {
         let root = cpu.page_table_root();
         debug_assert!(self.spaces.last().is_some_and(|space| space.root == root));
         let mut context = to_stub(user);
@@ -37,10 +34,15 @@ impl NativePrograms {
             Some(_) => CHECKED_RUN_MAX,
             None => due.clamp(RUN_MIN, RUN_MAX),
         };
+        let clock = self.scale().map(|scale| (scale, scale.now()));
         cpu.enter_user();
-        let stop = self.run_measured(cpu, due, checked.is_some(), &mut context);
+        let stop = self
+            .set_clock(cpu, platform, clock)
+            .and_then(|()| self.run_measured(cpu, due, checked.is_some(), &mut context));
         cpu.leave_user();
-        let passed = entered.elapsed();
+        // The guest's clock must pass every time that the program may have read.
+        let read = clock.map_or(0, |(scale, start)| scale.now().saturating_sub(start));
+        let passed = entered.elapsed().max(Duration::from_nanos(read));
         self.counters.time += passed;
         // Also after an error: the program may have run and written to memory before it.
         from_stub(user, &context);
@@ -72,6 +74,7 @@ impl NativePrograms {
                 let exit = cpu.step(platform);
                 return exit.filter(|exit| *exit != Exit::Deadline);
             }
+            Ok(NativeStop::Masked) => return self.run_masked(cpu, platform),
             Ok(NativeStop::Translate) => return run_page(cpu, platform),
             Ok(NativeStop::Segments(exit, _)) => {
                 if exit == DEBUG {
@@ -79,8 +82,45 @@ impl NativePrograms {
                 }
                 self.fall_back(cpu, &UserUnfit::Segments.to_string());
             }
+            Ok(NativeStop::Unprofitable(cause)) => self.pause(cpu, cause),
             Ok(NativeStop::FallBack(reason)) => self.fall_back(cpu, reason),
             Err(error) => self.fall_back(cpu, &error.to_string()),
+        }
+        None
+    }
+
+    fn scale(&mut self) -> Option<Scale> {
+        self.clock.as_mut().and_then(HostClock::scale)
+    }
+
+    /// Gives the guest's time to a program that reads it natively.
+    fn set_clock(
+        &mut self,
+        cpu: &mut Cpu,
+        platform: &mut dyn NativePlatform,
+        clock: Option<(Scale, u64)>,
+    ) -> Result<(), StubError> {
+        let space = self.spaces.last_mut().expect(CURRENT);
+        let Some((scale, now)) = clock.filter(|_| space.has_clock_patch()) else {
+            return Ok(());
+        };
+        let guest = cpu.user_tsc(platform);
+        space.set_clock(cpu, guest, scale, now)
+    }
+
+    /// Emulates one instruction, and the masked ones that follow it.
+    fn run_masked(&mut self, cpu: &mut Cpu, platform: &mut dyn NativePlatform) -> Option<Exit> {
+        let has_clock = self.scale().is_some();
+        let space = self.spaces.last_mut().expect(CURRENT);
+        for _ in 0..STEP_BUDGET {
+            if has_clock && let Err(error) = space.patch_clock(cpu, cpu.registers().rip) {
+                self.fall_back(cpu, &error.to_string());
+                return None;
+            }
+            let exit = cpu.step(platform).filter(|exit| *exit != Exit::Deadline);
+            if exit.is_some() || !space.is_masked(cpu.registers().rip) || platform.is_over() {
+                return exit;
+            }
         }
         None
     }
@@ -93,34 +133,24 @@ impl NativePrograms {
         is_checked: bool,
         context: &mut Context,
     ) -> Result<NativeStop, StubError> {
-        if self.after == 0 {
-            return self.run_until_stop(cpu, due, is_checked, context);
-        }
-        let root = cpu.page_table_root();
-        let space = self.spaces.last_mut();
-        let started = space.and_then(|space| space.cost.start(&space.stub));
         let stop = self.run_until_stop(cpu, due, is_checked, context)?;
-        let cause = match stop {
-            NativeStop::Instruction(StubExit::PageFault { .. }) | NativeStop::CodeWritten => {
-                StopCause::Page
-            }
-            NativeStop::Instruction(_) | NativeStop::Translate => StopCause::Call,
-            _ => StopCause::None,
+        let root = cpu.page_table_root();
+        let Some(space) = self.spaces.last_mut().filter(|space| space.root == root) else {
+            return Ok(stop);
         };
-        let space = self.spaces.last_mut().filter(|space| space.root == root);
-        let verdict = space.and_then(|space| {
-            let cost = &mut space.cost;
-            let verdict = cost.stop(&space.stub, started, cause, self.round_trip)?;
-            Some((verdict, space.began.elapsed()))
-        });
-        match verdict {
-            Some((Verdict::Unprofitable, _)) => {
-                return Ok(NativeStop::FallBack("a kernel that is needed too often"));
-            }
-            Some((Verdict::Profitable, native)) => self.backoff.record_profit(root, native),
-            None => {}
-        }
-        Ok(stop)
+        self.backoff
+            .record_profit(root, space.entered - space.began);
+        let cause = match stop {
+            NativeStop::Instruction(StubExit::Exception { .. })
+            | NativeStop::Translate
+            | NativeStop::Masked
+            | NativeStop::CodeWritten => StopCause::Emulation,
+            NativeStop::Instruction(_) => StopCause::Kernel,
+            _ => return Ok(stop),
+        };
+        space.count_stop(context.rip)?;
+        let loss = space.cost.stop(cause).filter(|_| self.after > 0);
+        Ok(loss.map_or(stop, NativeStop::Unprofitable))
     }
 
     /// Runs the current stub for at most `due`, mapping pages on demand.
@@ -156,7 +186,7 @@ impl NativePrograms {
             if let Some(stop) = self.run_stub(cpu, end, context)? {
                 self.counters.exits += u64::from(matches!(
                     stop,
-                    NativeStop::Instruction(_) | NativeStop::Translate
+                    NativeStop::Instruction(_) | NativeStop::Translate | NativeStop::Masked
                 ));
                 return Ok(stop);
             }
@@ -176,14 +206,16 @@ impl NativePrograms {
         context: &mut Context,
     ) -> Result<Option<NativeStop>, StubError> {
         let space = self.spaces.last_mut().expect(CURRENT);
-        let left = end.saturating_duration_since(Instant::now()).max(RUN_MIN);
-        space.cost.enter(&mut space.stub)?;
+        let entered = Instant::now();
+        let left = end.saturating_duration_since(entered).max(RUN_MIN);
         let kicker = cpu.kicker();
         let Some(wakeup) = kicker.listen()? else {
             return Ok(Some(NativeStop::Interrupted));
         };
         let exit = space.stub.enter_unless(context, left, Some(wakeup));
+        space.cost.ran(entered.elapsed());
         kicker.ignore();
+        context.rip = space.guest_rip(context.rip);
         let exit = exit?;
         let selectors = space.stub.selectors();
         // Registers that the guest lacks would silently lose their values. The translator raises
@@ -197,6 +229,7 @@ impl NativePrograms {
                 NativeStop::FallBack("vector registers that the guest lacks")
             }
             StubExit::Time => NativeStop::Interrupted,
+            StubExit::Exception { .. } if space.is_masked(context.rip) => NativeStop::Masked,
             StubExit::SystemCall | StubExit::Exception { .. } => NativeStop::Instruction(exit),
             StubExit::PageFault { address, error } => {
                 match space.fault(cpu, &self.files, context.rip, (address, error))? {
@@ -207,6 +240,7 @@ impl NativePrograms {
                         NativeStop::Instruction(exit)
                     }
                     FaultOutcome::Translate => NativeStop::Translate,
+                    FaultOutcome::ReadOfMasked => NativeStop::Masked,
                     FaultOutcome::Unmappable => {
                         NativeStop::FallBack("pages that a stub cannot have")
                     }
@@ -234,16 +268,16 @@ impl NativePrograms {
 }
 
 /// Emulates the program until it leaves the current code page, within an instruction limit.
-fn run_page<P: Platform + NativeTime>(cpu: &mut Cpu, platform: &mut P) -> Option<Exit> {
+fn run_page(cpu: &mut Cpu, platform: &mut dyn NativePlatform) -> Option<Exit> {
     let page = |cpu: &Cpu| cpu.registers().rip / 4096;
     let here = page(cpu);
     for _ in 0..PAGE_STEPS {
-        let exit = cpu.step(platform).filter(|exit| *exit != Exit::Deadline);
+        let exit = Some(cpu.run(platform, STEP_BUDGET)).filter(|exit| *exit != Exit::Deadline);
         if exit.is_some() || page(cpu) != here || platform.is_over() {
             return exit;
         }
     }
-    // A loop, for which single steps are too slow.
+    // A loop, for which short runs are too slow.
     Some(cpu.run(platform, LOOP_BUDGET)).filter(|exit| *exit != Exit::Deadline)
 }
 
@@ -257,10 +291,14 @@ enum NativeStop {
     Trapped,
     /// The next instruction must be emulated.
     Instruction(StubExit),
+    /// The next instruction is masked, or reads a masked page.
+    Masked,
     /// The code in the current page must be emulated.
     Translate,
     /// The program loaded segments that stubs do not preserve, such as those of 32-bit code.
     Segments(StubExit, Selectors),
+    /// The program stops too often.
+    Unprofitable(StopCause),
     /// The program must fall back to the translator, for the given reason.
     FallBack(&'static str),
 }
@@ -272,10 +310,11 @@ const NON_CANONICAL_RIP: u64 = 1 << 47;
 const RUN_MAX: Duration = Duration::from_millis(4);
 const RUN_MIN: Duration = Duration::from_micros(50);
 const CHECKED_RUN_MAX: Duration = Duration::from_secs(1);
-/// The maximum number of single steps in a page that cannot run natively. Reading a clock takes
-/// about 60.
-const PAGE_STEPS: u32 = 200;
-/// The instruction budget of the translator if the program is still in the page after those steps.
+/// The number and length of short runs in a page that cannot run natively. Reading a clock takes
+/// about 60 instructions.
+const PAGE_STEPS: u32 = 4;
+const STEP_BUDGET: u64 = 80;
+/// The instruction budget of the translator if the program is still in the page after those runs.
 const LOOP_BUDGET: u64 = 200_000;
 const CURRENT: &str = "the current program has the last space";
 const KILLED: &str = "softmetal: the host process `user-stub` ended while it ran a guest program, \

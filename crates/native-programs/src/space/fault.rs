@@ -9,7 +9,7 @@ use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, WRITE};
 
 use super::mappings::{SEARCHED, index};
-use super::{AddressSpace, PAGE, REGION};
+use super::{AddressSpace, PAGE, REGION, traps};
 use crate::code_page::CodePage;
 use crate::files::MemoryFiles;
 
@@ -25,6 +25,8 @@ pub(crate) enum FaultOutcome {
     /// The code must be emulated: it has a sensitive instruction, or writes to a page still used as
     /// code.
     Translate,
+    /// The instruction must be emulated, because the stub has only a masked copy of the page.
+    ReadOfMasked,
     /// The page cannot be mapped in the stub.
     Unmappable,
 }
@@ -32,8 +34,6 @@ pub(crate) enum FaultOutcome {
 /// A fault also maps the accessed pages in the surrounding 64 KiB.
 const FAULT_AROUND_PAGES: usize = 16;
 const REPEATS_MAX: u32 = 3;
-/// The maximum number of code pages counted in the fallback cost; enough for a large compiler.
-const EXECUTED_MAX: usize = 4096;
 const INSTRUCTION_MAX: u64 = 15;
 
 impl AddressSpace {
@@ -57,6 +57,9 @@ impl AddressSpace {
         if execute && self.is_translated(page) {
             return Ok(FaultOutcome::Translate);
         }
+        if !write && !execute && self.emulates_read(page) {
+            return Ok(FaultOutcome::ReadOfMasked);
+        }
         let mut entries = [0; 512];
         cpu.user_entries(address, &mut entries);
         let entry = entries[index(page)];
@@ -74,7 +77,10 @@ impl AddressSpace {
         let code = pages.iter().filter(|(_, entry)| entry & NO_EXECUTE == 0);
         cpu.watch_user_code(&code.map(|(_, entry)| entry & ADDRESS).collect::<Vec<_>>());
         for (linear, entry) in pages {
-            self.map(cpu, files, linear, mapping(cpu, linear, entry, rip))?;
+            match entry & NO_EXECUTE {
+                0 => self.map_code(cpu, files, linear, entry & !WRITE, rip)?,
+                _ => self.map(cpu, files, linear, data_mapping(cpu, entry))?,
+            }
         }
         let is_repeated = self.mappings.get(page) == before && self.repeated.0 == address;
         self.repeated = (address, if is_repeated { self.repeated.1 + 1 } else { 0 });
@@ -120,6 +126,32 @@ impl AddressSpace {
         pages
     }
 
+    /// Maps the page at `linear` for execution, as far as its sensitive instructions allow.
+    fn map_code(
+        &mut self,
+        cpu: &Cpu,
+        files: &MemoryFiles,
+        linear: u64,
+        entry: u64,
+        rip: u64,
+    ) -> Result<(), StubError> {
+        let code = CodePage::read(cpu, linear);
+        let is_reached = (linear - INSTRUCTION_MAX..linear + PAGE).contains(&rip);
+        let start = (rip / PAGE == linear / PAGE).then_some((rip % PAGE) as usize);
+        let bits = match is_reached {
+            // Most neighbours never run.
+            false if code.needs_decoding(self.traps) => NO_EXECUTE,
+            true if code.is_sensitive(start, self.traps) => {
+                if self.map_masked(linear, entry | SEARCHED, &code)? {
+                    return Ok(());
+                }
+                SEARCHED | NO_EXECUTE | traps::needed_by(&code, start)
+            }
+            _ => SEARCHED,
+        };
+        self.map(cpu, files, linear, entry | bits)
+    }
+
     fn map(
         &mut self,
         cpu: &Cpu,
@@ -134,11 +166,11 @@ impl AddressSpace {
             write: mapping & WRITE != 0,
             execute: mapping & NO_EXECUTE == 0,
         };
-        if rights.execute && self.executed.len() < EXECUTED_MAX && self.executed.insert(linear) {
-            self.cost.add_code_page();
-        }
         if rights.write {
             cpu.ram().before_write(mapping & ADDRESS, PAGE);
+        }
+        if self.mappings.get(linear - PAGE).wrapping_add(PAGE) != mapping {
+            self.cost.add_mapping();
         }
         self.mappings.set(linear, mapping);
         self.stub.map(linear, PAGE, location, rights)
@@ -174,22 +206,10 @@ fn fault_around(at: usize, entries: &[u64; 512]) -> Range<usize> {
     near.min(first.unwrap_or(0))..(near + FAULT_AROUND_PAGES).max(last.map_or(512, |last| last + 1))
 }
 
-/// The stub's mapping for the `entry` of page `linear`: writable only if the page is dirty and has
-/// no code, executable only if it has no sensitive instruction.
-fn mapping(cpu: &Cpu, linear: u64, entry: u64, rip: u64) -> u64 {
-    if entry & NO_EXECUTE != 0 {
-        let is_writable = entry & DIRTY != 0 && !cpu.has_code(entry & ADDRESS);
-        return if is_writable { entry } else { entry & !WRITE };
-    }
-    let (code, traps_cpuid) = (CodePage::read(cpu, linear), user_stubs::hides_cpuid());
-    let is_reached = (linear - INSTRUCTION_MAX..linear + PAGE).contains(&rip);
-    if !is_reached && code.needs_decoding(traps_cpuid) {
-        // Most neighbours never run.
-        return entry & !WRITE | NO_EXECUTE;
-    }
-    let start = (rip / PAGE == linear / PAGE).then_some((rip % PAGE) as usize);
-    let is_sensitive = code.is_sensitive(start, traps_cpuid);
-    entry & !WRITE | SEARCHED | if is_sensitive { NO_EXECUTE } else { 0 }
+/// The stub's mapping for the guest's `entry`: writable only if the page is dirty and has no code.
+fn data_mapping(cpu: &Cpu, entry: u64) -> u64 {
+    let is_writable = entry & DIRTY != 0 && !cpu.has_code(entry & ADDRESS);
+    if is_writable { entry } else { entry & !WRITE }
 }
 
 #[cfg(test)]

@@ -1,0 +1,50 @@
+//! Converts the host's time-stamp counter to nanoseconds.
+
+use std::time::{Duration, Instant};
+
+/// Measures the counter's rate against the monotonic clock.
+#[derive(Debug)]
+pub(crate) struct HostClock {
+    start: (u64, Instant),
+    scale: Option<Scale>,
+}
+
+/// Nanoseconds per tick, in units of 2^-64.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Scale(pub(crate) u64);
+
+/// Long enough that preemption between reading the two clocks hardly matters.
+const CALIBRATION: Duration = Duration::from_millis(200);
+
+impl HostClock {
+    pub(crate) fn new() -> Self {
+        Self {
+            start: (read_tsc(), Instant::now()),
+            scale: None,
+        }
+    }
+
+    /// `None` during calibration, and for a counter of 1 GHz or less. The order of the reads makes
+    /// the scale err low, so the guest's clock never runs ahead of the host's.
+    pub(crate) fn scale(&mut self) -> Option<Scale> {
+        if self.scale.is_none() {
+            let time = Some(self.start.1.elapsed()).filter(|&time| time >= CALIBRATION)?;
+            let ticks = read_tsc().wrapping_sub(self.start.0);
+            let scale = (time.as_nanos() << 64).checked_div(ticks.into())?;
+            self.scale = scale.try_into().ok().map(Scale);
+        }
+        self.scale
+    }
+}
+
+impl Scale {
+    /// The host's counter in nanoseconds.
+    pub(crate) fn now(self) -> u64 {
+        ((u128::from(read_tsc()) * u128::from(self.0)) >> 64) as u64
+    }
+}
+
+fn read_tsc() -> u64 {
+    // SAFETY: every x86-64 processor has RDTSC, which accesses no memory.
+    unsafe { std::arch::x86_64::_rdtsc() }
+}

@@ -1,0 +1,167 @@
+//! Runs a page with sensitive instructions natively, from a copy in which they are
+//! [masked](CodePage::mask) by HLT.
+//!
+//! The copy is execute-only, so programs cannot see it: a load faults, and is emulated on the
+//! guest's own bytes. Hosts need protection keys for that.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::FileExt;
+use std::time::Duration;
+
+use rustix::fs::{MemfdFlags, memfd_create};
+use user_stubs::{Context, Exit, Stub, StubError};
+
+use super::{AddressSpace, PAGE};
+use crate::code_page::{CodePage, Mask};
+
+/// A software PTE bit: the stub maps a masked copy instead of the page.
+pub(super) const MASKED: u64 = 1 << 52;
+/// The number of copies for one stub. Further pages are translated.
+const COPIES_MAX: usize = 1024;
+/// The number of emulated loads after which a page is mapped as data. As many stops for its code
+/// have it masked again.
+const READS_MAX: u32 = 64;
+/// For tests: imitates a host without protection keys.
+const DISABLE_VARIABLE: &str = "NATIVE_PROGRAMS_NO_MASKS";
+
+/// The copies of one stub, by linear address. The file's first page is for trampolines.
+pub(crate) struct MaskedPages {
+    file: File,
+    /// The number of `file` in the stub.
+    number: usize,
+    copies: HashMap<u64, MaskedPage>,
+}
+
+struct MaskedPage {
+    offset: u64,
+    mask: Mask,
+    reads: u32,
+    is_data: bool,
+}
+
+impl MaskedPages {
+    pub(super) fn new(number: usize) -> io::Result<Self> {
+        Ok(Self {
+            file: memfd_create("masked code", MemfdFlags::CLOEXEC)?.into(),
+            number,
+            copies: HashMap::new(),
+        })
+    }
+
+    pub(super) fn file(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+
+    /// Tests in an unused `stub` whether the host denies loads from execute-only pages.
+    pub(crate) fn are_unreadable(&self, stub: &mut Stub) -> bool {
+        const AT: u64 = 0x40_0000;
+        // mov al, [rip]; hlt
+        const CODE: &[u8] = b"\x8a\x05\0\0\0\0\xf4";
+        let mut context = Context {
+            rip: AT,
+            ..Context::default()
+        };
+        std::env::var_os(DISABLE_VARIABLE).is_none_or(|value| value != "1")
+            && self.file.write_all_at(CODE, 0).is_ok()
+            && stub.map_execute_only(AT, PAGE, (self.number, 0)).is_ok()
+            && matches!(
+                stub.enter(&mut context, Duration::from_secs(10)),
+                Ok(Exit::PageFault { address, .. }) if address == AT + 6
+            )
+    }
+
+    /// Writes a masked copy of `code`, and returns its file and offset.
+    fn store(&mut self, linear: u64, code: &CodePage) -> Option<(usize, u64)> {
+        let (offset, reads) = match self.copies.get(&linear) {
+            Some(copy) if !copy.is_data => (copy.offset, copy.reads),
+            None if self.copies.len() < COPIES_MAX => ((self.copies.len() as u64 + 1) * PAGE, 0),
+            _ => return None,
+        };
+        let mask = code.mask(&[]).filter(|mask| !mask.is_empty())?;
+        self.file.write_all_at(&code.masked(&mask), offset).ok()?;
+        self.copies.insert(
+            linear,
+            MaskedPage {
+                offset,
+                mask,
+                reads,
+                is_data: false,
+            },
+        );
+        Some((self.number, offset))
+    }
+
+    /// Overwrites the existing copy of `page`, and returns the location of its `trampolines`.
+    pub(super) fn replace(
+        &mut self,
+        page: u64,
+        bytes: &[u8],
+        mask: Mask,
+        trampolines: &[u8],
+    ) -> io::Result<(usize, u64)> {
+        let copy = self.copies.get_mut(&page).ok_or(io::ErrorKind::NotFound)?;
+        copy.mask = mask;
+        self.file.write_all_at(bytes, copy.offset)?;
+        self.file.write_all_at(trampolines, 0)?;
+        Ok((self.number, 0))
+    }
+}
+
+impl AddressSpace {
+    /// Maps a masked copy of `code` at `linear`; returns whether that is possible.
+    pub(super) fn map_masked(
+        &mut self,
+        linear: u64,
+        mapping: u64,
+        code: &CodePage,
+    ) -> Result<bool, StubError> {
+        if self
+            .clock
+            .as_ref()
+            .is_some_and(|patch| patch.page == linear)
+        {
+            self.remove_clock_patch()?;
+        }
+        let Some(location) = self.masked.as_mut().and_then(|all| all.store(linear, code)) else {
+            return Ok(false);
+        };
+        self.mappings.set(linear, mapping | MASKED);
+        self.stub.map_execute_only(linear, PAGE, location)?;
+        Ok(true)
+    }
+
+    /// Whether the stub has HLT at `rip` instead of the guest's instruction.
+    pub(crate) fn is_masked(&self, rip: u64) -> bool {
+        let copy = || self.masked.as_ref()?.copies.get(&(rip - rip % PAGE));
+        self.mappings.get(rip) & MASKED != 0
+            && copy().is_some_and(|copy| copy.mask.contains(&((rip % PAGE) as usize)))
+    }
+
+    /// Counts a load from `page`; returns whether the page is masked, and should stay so.
+    pub(super) fn emulates_read(&mut self, page: u64) -> bool {
+        self.mappings.get(page) & MASKED != 0
+            && (self.masked.as_mut())
+                .and_then(|all| all.copies.get_mut(&page))
+                .is_some_and(|copy| {
+                    copy.reads += 1;
+                    copy.is_data = copy.reads >= READS_MAX;
+                    !copy.is_data
+                })
+    }
+
+    /// Counts a stop in `page`; returns whether the page is data, and should be masked again.
+    pub(super) fn is_code_again(&mut self, page: u64) -> bool {
+        let copy = self
+            .masked
+            .as_mut()
+            .and_then(|all| all.copies.get_mut(&page));
+        copy.filter(|copy| copy.is_data).is_some_and(|copy| {
+            copy.reads -= 1;
+            copy.is_data = copy.reads > 0;
+            !copy.is_data
+        })
+    }
+}
