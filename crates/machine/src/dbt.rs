@@ -209,6 +209,17 @@ impl DbtEngine {
         Ok(self.with_cpuid(cpuid)?)
     }
 
+    /// Makes vCPUs with [x86-64-v3](Self::with_x86_64_v3) report a CPU model that libraries
+    /// recognize. Call before the first run. Snapshots do not store this setting.
+    ///
+    /// # Errors
+    ///
+    /// If executable memory cannot be allocated.
+    pub fn with_epyc_model(self) -> Result<Self, EngineError> {
+        let cpuid = self.cpuid.clone().with_epyc_model();
+        self.with_cpuid(cpuid)
+    }
+
     /// Enables native execution: after `after` instructions (0: immediately), a CPU-bound guest
     /// program moves to a sandboxed host process; see [`user_stubs`](crate::user_stubs). Time is
     /// then no longer counted in instructions, so runs are not deterministic. Call before the first
@@ -230,7 +241,7 @@ impl DbtEngine {
         match &mut self.workers {
             Some(workers) => workers.run_natively(plan, direct),
             None if self.processors.cpus().count() > 1 => return Err(DirectError::Processors),
-            None => self.direct = Some(direct),
+            None => self.direct = Some(direct.with_native_clock()),
         }
         Ok(self)
     }

@@ -49,7 +49,11 @@ pub(crate) fn choose(
     {
         bail!("--clusters needs --engine kvm, and one vCPU: the emulator has no exits to save");
     }
+    if config.processor.perf_map.is_some() && config.processor.engine == EngineArg::Kvm {
+        bail!("--perf-map needs the dbt engine: on KVM, use `perf kvm`");
+    }
     let only_dbt = config.processor.svm
+        || config.processor.perf_map.is_some()
         || config.processor.vmx
         || config.processor.v3
         || matches!(config.processor.direct_choice, Some(DirectArg::After(_)))
@@ -155,6 +159,9 @@ pub(crate) fn processors(
     start: &StartState,
     chipset: Chipset,
 ) -> anyhow::Result<DbtEngine> {
+    if let Some(symbols) = &processor.perf_map {
+        crate::perf_map::start(symbols)?;
+    }
     let engine = DbtEngine::with_processors(processor.cpus, ram, start, chipset, model(processor))?;
     if processor.svm && processor.cpu == CpuArg::MaxIntel {
         bail!("--svm needs an AMD CPU: use --vmx with --cpu max-intel");
@@ -164,10 +171,10 @@ pub(crate) fn processors(
         (_, true) => engine.with_vmx()?,
         _ => engine,
     };
-    Ok(if processor.v3 {
-        engine.with_x86_64_v3()?
-    } else {
-        engine
+    Ok(match (processor.v3, processor.is_epyc) {
+        (true, true) => engine.with_x86_64_v3()?.with_epyc_model()?,
+        (true, false) => engine.with_x86_64_v3()?,
+        (false, _) => engine,
     })
 }
 

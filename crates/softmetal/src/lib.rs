@@ -22,6 +22,7 @@ mod media;
 mod native;
 mod os_text;
 mod payload;
+mod perf_map;
 mod qemu;
 mod races;
 mod recording;

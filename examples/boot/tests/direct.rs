@@ -10,6 +10,7 @@ use test_support::{require, skip};
 use crate::common::{RunOutput, TempFile, boot, compile, run};
 
 const NO_CPUID_FAULT: &str = "USER_STUBS_NO_CPUID_FAULT";
+const NO_MASKS: &str = "NATIVE_PROGRAMS_NO_MASKS";
 
 /// The value in a row of `--counters`.
 fn counter(ended: &RunOutput, label: &str) -> u64 {

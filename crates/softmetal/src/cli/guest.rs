@@ -37,7 +37,7 @@ const RUN: Spec = Spec {
     rare: "user expect timeout_code verbose counters initrd module firmware option_rom \
         write_initrd no_unpack disk root host_tools forward net_tap plant_dma console balloon \
         screen sound qmp test_device engine svm vmx direct clusters machine icount turns check \
-        save restore record replay until gdb share_protocol",
+        save restore record replay until gdb perf_map share_protocol",
 };
 
 const COUNT: Spec = Spec {

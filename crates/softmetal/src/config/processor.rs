@@ -76,6 +76,13 @@ pub(crate) struct CpuArgs {
     /// Run the translator and the interpreter in lockstep, and compare them.
     #[arg(long, value_enum)]
     pub(crate) check: Option<Check>,
+    /// Write /tmp/perf-PID.map, so that `perf report` on the host names translated code. SYMBOLS
+    /// is the guest's System.map, or a copy of its /proc/kallsyms.
+    #[arg(long, value_name = "SYMBOLS", num_args = 0..=1, require_equals = true)]
+    pub(crate) perf_map: Option<Vec<std::path::PathBuf>>,
+    /// Whether vCPUs with x86-64-v3 report a CPU model that libraries recognize.
+    #[arg(skip)]
+    pub(crate) is_epyc: bool,
     /// The milliseconds after which programs run natively, if they do.
     #[arg(skip)]
     pub(crate) direct: Option<u64>,

@@ -44,6 +44,10 @@ impl Config {
     fn with_native_execution(mut self) -> Result<Self> {
         self.processor.direct_choice = native::requested(&self)?;
         self.processor.direct = native::threshold_ms(&self)?;
+        // Snapshots and runs that repeat keep the model of earlier releases.
+        let uses_snapshot = self.state.save.is_some() || self.state.restore.is_some();
+        self.processor.is_epyc =
+            self.processor.direct.is_some() && !uses_snapshot && !self.program.warm;
         Ok(self)
     }
 

@@ -26,7 +26,18 @@ fn default_command_line(config: &Config) -> String {
     let remapping = config.devices.iommu.map(IommuArg::kernel_parameter);
     // Linux would otherwise remove its 9,000 LOCK prefixes, and then put them back.
     let processors = starts_aps_late(config).then_some("maxcpus=1 noreplace-smp");
-    let parts = [remapping, processors, config.payload.append.as_deref()];
+    // Host programs are the user's own, and hardening a kernel against them slows translated
+    // code. Runs that repeat keep the arguments of earlier releases.
+    let is_lean = config.processor.direct.is_some()
+        && config.storage.host_tools
+        && config.payload.boots_debians_kernel();
+    let lean = is_lean.then_some("mitigations=off init_on_alloc=0 randomize_kstack_offset=off");
+    let parts = [
+        remapping,
+        processors,
+        lean,
+        config.payload.append.as_deref(),
+    ];
     let parts = parts.into_iter().flatten();
     parts.fold(ours, |line, part| format!("{line} {part}"))
 }

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 
 use test_support::{require, skip};
 
-use super::{NO_CPUID_FAULT, counter};
+use super::{NO_CPUID_FAULT, NO_MASKS, counter};
 use crate::common::{RunOutput, TempFile};
 
 /// Runs with CPUID faulting; as many follow without it.
@@ -35,7 +35,8 @@ fn assert_output_of_host(tool: &str, source: &TempFile, script: &str) {
                 "-ec",
                 &repeated,
             ])
-            .env(NO_CPUID_FAULT, no_fault));
+            .env(NO_CPUID_FAULT, no_fault)
+            .env(NO_MASKS, no_fault));
         assert_eq!(
             guest.out,
             host.out.repeat(RUNS),

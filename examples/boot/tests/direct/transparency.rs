@@ -2,7 +2,7 @@
 
 use test_support::{require, skip};
 
-use super::{NO_CPUID_FAULT, counter, pin_to_last_cpu};
+use super::{NO_CPUID_FAULT, NO_MASKS, counter, pin_to_last_cpu};
 use crate::common::{RunOutput, TempFile, boot, compile, run};
 
 #[test]
@@ -37,6 +37,7 @@ fn native_programs_see_unpatched_code_and_vcpu() {
         }
         let native: RunOutput = command
             .env(NO_CPUID_FAULT, no_fault)
+            .env(NO_MASKS, no_fault)
             .output()
             .unwrap()
             .into();
@@ -50,6 +51,52 @@ fn native_programs_see_unpatched_code_and_vcpu() {
         );
         assert!(counter(&native, "system calls and exceptions") > 100);
     }
+}
+
+/// One boot also checks the CPU model and the perf map of a native run.
+#[test]
+#[ignore = "system test"]
+fn clock_is_monotonic_and_needs_no_stops() {
+    let given = TempFile::new("clock.c", include_bytes!("clock.c"));
+    require!(program "apt-get");
+    require!("avx2", is_x86_feature_detected!("avx2"));
+    if compile(&given, &["-O1", "-static"]).is_none() {
+        return;
+    }
+    let script =
+        "./program; grep 'cpu family' /proc/cpuinfo; dmesg | grep -c 'unchecked MSR'; true";
+    let directory = given.dir().to_str().unwrap();
+    let ended = run(&[
+        "--direct=0",
+        "--x86-64-v3",
+        "--perf-map",
+        "--counters",
+        "--share",
+        directory,
+        "--run",
+        script,
+    ]);
+    if ended.errors.contains("does not let a stub process") {
+        return skip("native-execution", &ended.errors);
+    }
+    let expected = "backwards 0, stands still 0, changed 0\nforbidden\ncpu family\t: 25\n0\n";
+    assert_eq!(ended.out, expected, "{}", ended.errors);
+    // Without protection keys, each of the 100,000 reads is a stop.
+    let has_keys = std::fs::read_to_string("/proc/cpuinfo")
+        .unwrap()
+        .contains(" ospke");
+    let stops = counter(&ended, "system calls and exceptions");
+    assert!(stops < 30_000 || !has_keys, "{stops}");
+
+    let map = ended
+        .errors
+        .lines()
+        .find_map(|line| line.strip_prefix("perf:"))
+        .unwrap()
+        .trim();
+    let names = std::fs::read_to_string(map).unwrap();
+    std::fs::remove_file(map).unwrap();
+    assert!(names.matches(" guest:0xffffffff").count() > 10_000);
 }
 
 /// Each page is the guest's zero page, and so needs a mapping of its own. Pages are counted in a
