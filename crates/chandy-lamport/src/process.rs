@@ -141,6 +141,7 @@ impl<M: Clone> Process<M> {
     /// # Errors
     ///
     /// An error that no correct peer or driver causes; the input then has no effect.
+    #[inline(always)] // Callers pass a known kind of input, so only one arm remains.
     pub fn step(&mut self, now: Time, input: Input<M>) -> Result<(), StepError> {
         self.now = self.now.max(now);
         match input {
