@@ -128,8 +128,12 @@ impl Directory {
             wire::SETLK | wire::SETLKW => self.lock(request)?,
             wire::OPENDIR => {
                 self.nodes.readable(node, FileType::Directory)?;
-                // Linux then opens directories without a request, and caches their entries.
-                return Err(Errno::NOSYS);
+                if self.access == Access::Static {
+                    // Linux then opens directories without a request, and caches their entries.
+                    return Err(Errno::NOSYS);
+                }
+                // Directory handles are stateless: each READDIR carries its offset.
+                put(reply, &[0, 0], &[]);
             }
             wire::READDIR | wire::READDIRPLUS => self.list(request, reply)?,
             // Linux waits for its dirty pages only as long as SYNCFS succeeds.
@@ -140,7 +144,7 @@ impl Directory {
             wire::GETXATTR | wire::LISTXATTR => self.read_xattr(request, reply)?,
             wire::IOCTL => return Err(Errno::NOTTY),
             wire::SETATTR => {
-                self.own_change(node, |this| this.set_attributes(node, fields, reply))?
+                self.own_change(node, |this| this.set_attributes(node, fields, reply))?;
             }
             wire::CREATE | wire::TMPFILE => self.writable()?.create(request, reply)?,
             wire::WRITE => self.own_change(node, |this| this.write(fields, reply))?,

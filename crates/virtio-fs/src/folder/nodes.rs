@@ -221,8 +221,8 @@ impl Nodes {
         self.take_cached(id);
     }
 
-    /// Keeps a file reachable that is about to lose its name. The guest opens directories and pipes
-    /// without a request, and may still use them.
+    /// Keeps a file reachable that is about to lose its name. Only regular files have handles, so
+    /// the guest may still be using any other.
     pub(super) fn before_unlink(&mut self, status: &Statx) {
         if !host::kind(status).is_file()
             && let Some(&id) = self.by_identity.get(&identity(status))

@@ -156,10 +156,12 @@ impl Directory {
         if !host::kind(status).is_file() {
             return Err(Errno::INVAL);
         }
-        if flags != OFlags::RDONLY {
-            self.writable()?.owners.hide_set_id_bits(file, status)?;
+        if flags == OFlags::RDONLY {
+            return host::reopen(file, flags);
         }
-        host::reopen(file, flags)
+        let owners = &mut self.writable()?.owners;
+        let file = host::reopen(file, flags)?;
+        owners.hide_set_id_bits(&file, status).map(|()| file)
     }
 
     /// CREATE and TMPFILE.
