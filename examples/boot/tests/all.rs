@@ -22,6 +22,7 @@ mod races;
 mod real_qemu;
 mod saved;
 mod screen;
+mod shares;
 mod snapshots;
 mod tap;
 mod terminal;

@@ -25,11 +25,11 @@ fn virtio_fs_matches_9p_and_caches_lookups() {
     let expected = String::from_utf8(expected.stdout).unwrap();
     let given = TempFile::new("script", format!("{LOOK}\n{COUNT}").as_bytes());
     let share = ["--share", given.dir().to_str().unwrap(), "--host-tools"];
-    for (direct, kind, requests) in [
-        ("--direct=off", "9p", 400..u32::MAX),
+    for (option, kind, requests) in [
+        ("--share-protocol=9p", "9p", 400..u32::MAX),
         ("--direct", "virtiofs", 0..40),
     ] {
-        let ended = run(&[&share[..], &[direct, "--run", "sh script"]].concat());
+        let ended = run(&[&share[..], &[option, "--run", "sh script"]].concat());
         if ended.errors.contains("does not let a stub process") {
             return skip("native-execution", &ended.errors);
         }

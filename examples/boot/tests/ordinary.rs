@@ -172,6 +172,17 @@ fn user_on_6_12() {
 
 #[test]
 #[ignore = "system test"]
+fn user_over_9p() {
+    for kernel in ["6.1", "6.12"] {
+        if let Some(project) = Project::new(false, kernel) {
+            let options = ["-k", kernel, "--share-protocol=9p"];
+            project.compare(&options, GUEST_ROOT, GUEST_ROOT_OUTPUT);
+        }
+    }
+}
+
+#[test]
+#[ignore = "system test"]
 fn user_option_keeps_caller_identity() {
     if let Some(project) = Project::new(false, "6.1") {
         let name = project.run(&[], "id -un || id -u").0.out;

@@ -1,0 +1,99 @@
+//! Shared directories over virtio-fs, with a host that uses them too. Skipped without apt.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, Stdio};
+
+use linux_guests::{Flavour, debian};
+use rustix::fs::{FlockOperation, flock};
+use rustix::process::{Pid, Signal, kill_process};
+use test_support::require;
+
+use crate::common::{RunOutput, TempFile, compile};
+
+/// A directory with the probe, and a command that runs it in a guest after the shell's `limits`.
+fn probe(kernel: &str, limits: &str) -> Option<(TempFile, Command)> {
+    require!(program "apt-get");
+    let files = debian::obtain_version(kernel, Flavour::Full, None);
+    require!("debian-packages", files).module_index().unwrap();
+    let source = TempFile::new("probe.c", include_bytes!("shares/probe.c"));
+    compile(&source, &[])?;
+    let mut command = Command::new("bash");
+    command
+        .args(["-c", &format!("{limits}; exec \"$@\""), "bash"])
+        .args([env!("CARGO_BIN_EXE_boot"), "--engine=dbt", "--timeout=300"])
+        .args(["-k", kernel, "--", "./program"])
+        .current_dir(source.dir());
+    Some((source, command))
+}
+
+fn host_and_guest_agree(kernel: &str) {
+    let Some((source, mut command)) = probe(kernel, "ulimit -n 200") else {
+        return;
+    };
+    let path = |name| source.dir().join(name);
+    for name in ["rewritten", "replaced", "log", "mapped", "viewed"] {
+        fs::write(path(name), "old").unwrap();
+    }
+    let lock = File::create(path("lock")).unwrap();
+    flock(&lock, FlockOperation::LockExclusive).unwrap();
+    let mut guest = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut input = guest.stdin.take().unwrap();
+    let mut requests = BufReader::new(guest.stdout.take().unwrap()).lines();
+
+    assert_eq!(requests.next().unwrap().unwrap(), "change");
+    for name in ["rewritten", "replacement", "log", "created", "viewed"] {
+        fs::write(path(name), "newer").unwrap();
+    }
+    fs::rename(path("replacement"), path("replaced")).unwrap();
+    input.write_all(b"\n").unwrap();
+    flock(&lock, FlockOperation::Unlock).unwrap();
+
+    assert_eq!(requests.next().unwrap().unwrap(), "terminate");
+    assert!(flock(&lock, FlockOperation::NonBlockingLockShared).is_err());
+    kill_process(Pid::from_child(&guest), Signal::TERM).unwrap();
+    assert_eq!(guest.wait().unwrap().signal(), Some(Signal::TERM.as_raw()));
+
+    assert_eq!(fs::read_to_string(path("mapped")).unwrap(), "new");
+    assert_eq!(fs::read_to_string(path("log")).unwrap(), "newer guest");
+    let dated = fs::metadata(path("dated")).unwrap();
+    assert_eq!(
+        (dated.size(), dated.mtime(), dated.mtime_nsec()),
+        (5000, 1000, 500_000_000)
+    );
+}
+
+#[test]
+#[ignore = "system test"]
+fn host_and_guest_agree_on_6_1() {
+    host_and_guest_agree("6.1");
+}
+
+#[test]
+#[ignore = "system test"]
+fn host_and_guest_agree_on_6_12() {
+    host_and_guest_agree("6.12");
+}
+
+#[test]
+#[ignore = "system test"]
+fn failed_write_back_fails_the_run() {
+    // The host refuses writes beyond 2 GiB.
+    let Some((source, mut command)) = probe("6.1", "trap '' XFSZ; ulimit -f 2097152") else {
+        return;
+    };
+    let mapped = File::create(source.dir().join("mapped")).unwrap();
+    mapped.set_len(4 << 30).unwrap();
+    let ended = RunOutput::from(command.arg("far").output().unwrap());
+    assert_eq!(ended.code, Some(1), "{ended:?}");
+    assert!(
+        ended.errors.contains("lost data: a mapped file in"),
+        "{ended:?}"
+    );
+}
