@@ -90,7 +90,8 @@ fn is_default(config: &Config) -> bool {
     runs_host_programs
         && config.state.save.is_none()
         && is_usual
-        && !decide(config.processor.engine).kvm
+        // Snapshots use KVM only if the user asks for it.
+&& (config.program.warm || !decide(config.processor.engine).kvm)
         && has_stubs()
 }
 

@@ -40,6 +40,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
             cache::keep_newest(&dir, SNAPSHOTS_MAX);
         }
     }
+    machine::x86_dbt::warm_up(HEAP);
     log::debug!("restoring {}", path.display());
     let mut restored = config.clone();
     restored.state.restore = Some(path);
@@ -121,6 +122,8 @@ fn size_and_mtime(metadata: &Metadata) -> String {
     format!("{} {}", metadata.len(), changed.as_nanos())
 }
 
+/// The approximate heap size for the decoded code of a short command.
+const HEAP: usize = 16 << 20;
 const SLICE: Duration = Duration::from_millis(10);
 /// The most cached snapshots, of about 70 MiB each.
 const SNAPSHOTS_MAX: usize = 6;

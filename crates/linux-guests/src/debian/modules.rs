@@ -146,8 +146,10 @@ pub(crate) fn dependencies(module: &[u8]) -> Vec<String> {
 
 /// All values of `field` in the module's modinfo.
 pub(crate) fn information(module: &[u8], field: &str) -> Vec<String> {
-    let strings = module.split(|&byte| byte == 0);
-    let values = strings.filter_map(|text| text.strip_prefix(field.as_bytes())?.strip_prefix(b"="));
+    let prefix = format!("{field}=");
+    let values = memchr::memmem::find_iter(module, &prefix)
+        .filter(|&at| at == 0 || module[at - 1] == 0)
+        .filter_map(|at| module[at + prefix.len()..].split(|&byte| byte == 0).next());
     values
         .map(|value| String::from_utf8_lossy(value).into_owned())
         .collect()
