@@ -2,21 +2,28 @@
 
 use std::collections::VecDeque;
 
-use virtio_net::virtqueue::vm_memory::GuestAddress;
+use virtio_net::virtqueue::vm_memory::{Bytes, GuestAddress};
 use virtio_net::virtqueue::{Notify, Segment, Serve};
-use virtio_net::{Cable, VirtioNet};
+use virtio_net::{Cable, NetFeatures, VirtioNet};
 
-use crate::common::{BUFFERS, Machine, frame, memory};
+use crate::common::{BUFFERS, Machine, assert_checksums, frame, header, memory, tcp4};
 
 #[derive(Default)]
 struct Ends {
     sent: Vec<(usize, u64)>,
+    last_sent: Vec<u8>,
+    accepts_large_tcp: bool,
     waiting: VecDeque<Vec<u8>>,
 }
 
 impl Cable for Ends {
     fn send(&mut self, frame: &[u8], now: u64) {
         self.sent.push((frame.len(), now));
+        self.last_sent = frame.to_vec();
+    }
+
+    fn accepts_large_tcp(&self) -> bool {
+        self.accepts_large_tcp
     }
 
     fn waiting(&self) -> &VecDeque<Vec<u8>> {
@@ -75,4 +82,30 @@ fn transmit_reaches_backend() {
     );
     // There is no such pair.
     assert_eq!(serve(&mut machine, 9, &mut cable), Notify::Idle);
+}
+
+#[test]
+fn large_tcp_packet_stays_whole_if_the_backend_accepts_it() {
+    let memory = memory();
+    let mut machine = Machine::new(&memory, &[NetFeatures::CSUM, NetFeatures::HOST_TSO4]);
+    let packet = [&header(1, 1, 1000, 34, 16)[..], &tcp4(60_001)].concat();
+    let (address, length) = (GuestAddress(BUFFERS), packet.len().try_into().unwrap());
+    memory.write_slice(&packet, address).unwrap();
+    for (accepts_large_tcp, frames, last_payload) in [(false, 61, 1), (true, 1, 60_001)] {
+        let mut cable = Ends {
+            accepts_large_tcp,
+            ..Ends::default()
+        };
+        machine
+            .driver
+            .add(&[Segment { address, length }], &[])
+            .unwrap();
+        let _ = machine.driver.publish().unwrap();
+        let _ = serve(&mut machine, 1, &mut cable);
+        assert_eq!(
+            (cable.sent.len(), cable.last_sent.len()),
+            (frames, 54 + last_payload)
+        );
+        assert_checksums(&cable.last_sent);
+    }
 }

@@ -181,7 +181,8 @@ fn is_over(socket: &tcp::Socket<'_>) -> bool {
 const POLL_NS: u64 = 50_000;
 const POLL_EACH_NS: u64 = 1_000;
 /// Linux limits a packet to half of the window, so packets of 64 KiB need more than 128 KiB.
-const RECEIVE_BUFFER: usize = 192 << 10;
+/// This is the largest window with a scale of 2.
+const RECEIVE_BUFFER: usize = 0xffff << 2;
 const SEND_BUFFER: usize = (64 << 10) - 1;
 /// Lets a local peer's response carry the ACK, which saves the guest an interrupt.
 const ACK_DELAY: Duration = Duration::from_micros(500);
