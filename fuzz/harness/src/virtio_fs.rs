@@ -38,7 +38,7 @@ const REQUESTS: [(&str, u32, &[Field]); 18] = [
     ("node created", 8, &[MODE, Bytes(12), Name]),
     ("directory created", 9, &[MODE, Bytes(4), Name]),
     ("file removed", 10, &[Name]),
-    ("file linked", 13, &[Node, Name]),
+    ("file linked", 13, &[Word(&[2, 3]), Bytes(4), Name]),
     ("file opened", 14, &[FLAGS, CHOICE]),
     ("file read", 15, &[Handle, Size, Size]),
     ("file written", 16, &[Handle, Size, Word(&[1, 9]), CHOICE, Bytes(8), FLAGS, Bytes(13)]),
@@ -64,7 +64,12 @@ pub fn virtio_fs(data: &[u8]) -> Reached {
             0 => Box::new(ReadOnlyFolder::open(share).expect("a directory")),
             _ => Box::new(Directory::open(share, is_read_only).expect("a directory")),
         };
-        let protected = ["../secret", ".", "a", "b"].map(|name| share.join(name));
+        let protected = [
+            share.with_file_name("secret"),
+            share.into(),
+            share.join("a"),
+            share.join("b"),
+        ];
         let protected = &protected[..if is_read_only { 4 } else { 1 }];
         let before: Vec<_> = protected.iter().map(|path| attributes(path)).collect();
         // The end of the input is the end of the run.

@@ -103,7 +103,7 @@ targets! {
     virtio_balloon,
     virtio_blk,
     virtio_console,
-    virtio_fs: 128,
+    virtio_fs: 256,
     virtio_gpu,
     virtio_net,
     virtio_scsi,
