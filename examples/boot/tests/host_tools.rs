@@ -13,7 +13,7 @@ cat /bin/sh /bin/ls | cksum";
 /// Prints the file system, then the number of interrupts for 200 opens and 200 missing names.
 const COUNT: &str = "awk '$2 == \"/\" { kind = $3 } END { print kind }' /proc/mounts
 interrupts() { awk '/virtio/ { sum += $2 } END { print sum }' /proc/interrupts; }
-cd /; all=$(seq 200); interrupts > /dev/null; before=$(interrupts)
+cd /; PATH=/usr/bin:/bin; all=$(seq 200); interrupts > /dev/null; before=$(interrupts)
 for _ in $all; do true < /etc/passwd; [ -e /usr/no-such-file ]; done
 echo $(($(interrupts) - before))";
 
