@@ -82,16 +82,27 @@ fn the_configuration_has_the_tag_and_one_queue_for_requests() {
 fn postponed_request_completes_after_later_ones() {
     let (memory, mut device) = (testing::memory(0x1_0000), VirtioFs::new("tag").unwrap());
     let (mut driver, mut queue) = testing::ends(&memory, 1 << 32, 8, 0x1000);
-    let store = |at, opcode| memory.write_slice(&request(40, opcode, b""), GuestAddress(at)).unwrap();
+    let store = |at, opcode| {
+        memory
+            .write_slice(&request(40, opcode, b""), GuestAddress(at))
+            .unwrap()
+    };
     for (at, opcode) in [(0x8000, RETRY.into()), (0x8100, 2)] {
         store(at, opcode);
-        driver.add(&[segment(at, 40)], &[segment(at + 64, 64)]).unwrap();
+        driver
+            .add(&[segment(at, 40)], &[segment(at + 64, 64)])
+            .unwrap();
     }
     let _ = driver.publish().unwrap();
     let mut serve = |device: &mut VirtioFs| {
         let now = Serve::<Echo>::next_deadline(device).unwrap_or(0);
-        let _ = device.serve(1, &mut queue, &memory, &mut Echo, now).unwrap();
-        (driver.take_used().unwrap().map(|used| used.written), device.wants(&Echo))
+        let _ = device
+            .serve(1, &mut queue, &memory, &mut Echo, now)
+            .unwrap();
+        (
+            driver.take_used().unwrap().map(|used| used.written),
+            device.wants(&Echo),
+        )
     };
     assert_eq!(serve(&mut device), (Some(16), 0b10));
     assert_eq!(serve(&mut device), (None, 0b10));
