@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
+use linux_guests::initramfs::READY;
 use linux_guests::output::say;
 use linux_guests::{cache, debian};
 use machine::{Engine, Stop};
@@ -27,7 +28,11 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
     waiting.program.awaits_commands = true;
     waiting.state.save = Some(PathBuf::new());
     let files = payload::files(&waiting)?;
-    let start = payload::with_initramfs(config, &files, |disk| disk.start())?;
+    let mut start = payload::with_initramfs(config, &files, |disk| disk.start())?;
+    if config.program.quiet && config.program.streams == Some(StreamsArg::Terminal) {
+        // The console stays hidden until this line, which the guest printed before the snapshot.
+        start.insert_str(0, &format!("echo '{READY}'\n"));
+    }
     let dir = cache::directory()?.join("warm");
     fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
     let path = dir.join(snapshot_name(&waiting, &files)?);

@@ -61,6 +61,23 @@ fn signal_restores_terminal_mode() {
     }
 }
 
+#[test]
+#[ignore = "system test"]
+fn warm_run_shows_output() {
+    require!(program "apt-get");
+    let (mut user, terminal) = terminal();
+    let mut child = boot(&["--warm", "--", "echo", "visible"])
+        .stdin(terminal.try_clone().unwrap())
+        .stdout(terminal)
+        .spawn()
+        .unwrap();
+    let mut output = String::new();
+    // The read ends with EIO when the program closes the terminal.
+    let _ = user.read_to_string(&mut output);
+    assert_eq!(child.wait().unwrap().code(), Some(0));
+    assert!(output.contains("visible"), "{output:?}");
+}
+
 /// No guest process can receive Ctrl-C yet.
 #[test]
 #[ignore = "system test"]
