@@ -111,7 +111,7 @@ fn snapshot_name(config: &Config, files: &debian::Files) -> Result<String> {
     sum.update(initramfs);
     // A counting guest sees other inode numbers.
     sum.update([u8::from(config.count.count)]);
-    // Native execution may change the CPU model.
+    // Native execution changes the kernel's arguments.
     sum.update([u8::from(config.processor.direct.is_some())]);
     for package in payload::packages(&config.payload)? {
         sum.update(format!("{}\n", package.display()));
