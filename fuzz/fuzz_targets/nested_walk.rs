@@ -1,3 +1,5 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| fuzz_harness::nested_walk(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| {
+    fuzz_harness::nested_walk(data);
+});

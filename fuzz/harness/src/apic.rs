@@ -5,32 +5,63 @@ use ::apic::{
 };
 use arbitrary::{Result, Unstructured};
 
+use crate::Reached;
+use crate::damage::one_in;
 use crate::hostile_state::hostile;
+
+const GOALS: &[&str] = &[
+    "interrupt accepted",
+    "I/O APIC interrupt",
+    "timer expired",
+    "forged state restored",
+];
 
 struct Interrupts {
     lapics: [LocalApic; 2],
     ioapic: IoApic,
     now: u64,
+    /// Forging is slow, so few inputs do it.
+    forges_state: bool,
 }
 
 /// Drives the APICs with `data`.
-pub fn apic(data: &[u8]) {
-    let mut u = Unstructured::new(data);
-    let version = if data.len().is_multiple_of(2) {
-        IoApicVersion::V11
-    } else {
-        IoApicVersion::V20
-    };
-    let mut interrupts = Interrupts {
-        lapics: [LocalApic::new(config(0)), LocalApic::new(config(1))],
-        ioapic: IoApic::new(2, version),
-        now: 0,
-    };
-    // Running out of data ends the run.
-    while !u.is_empty() && interrupts.step(&mut u).is_ok() {}
+pub fn apic(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, run)
 }
 
-fn config(id: u32) -> LocalApicConfig {
+fn run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    let mut interrupts = Interrupts {
+        lapics: [LocalApic::new(config(0)), LocalApic::new(config(1))],
+        ioapic: IoApic::new(2, *u.choose(&[IoApicVersion::V11, IoApicVersion::V20])?),
+        now: 0,
+        forges_state: one_in(u, 4)?,
+    };
+    if !one_in(u, 8)? {
+        interrupts.lapics = [0, 1].map(enabled_lapic);
+        // Unmask each pin; odd ones are level-triggered.
+        for pin in 0..24 {
+            interrupts.ioapic.write(0, &[0x10 + 2 * pin, 0, 0, 0]);
+            interrupts
+                .ioapic
+                .write(0x10, &[0x20 + 8 * pin, pin << 7, 0, 0]);
+        }
+    }
+    while !u.is_empty() {
+        interrupts.step(u, reached)?;
+    }
+    Ok(())
+}
+
+/// An enabled local APIC with a periodic timer.
+pub(crate) fn enabled_lapic(id: u32) -> LocalApic {
+    let mut lapic = LocalApic::new(config(id));
+    for (offset, value) in [(0xf0, 0x1ff_u32), (0x320, 0x2_0040), (0x380, 1_000_000)] {
+        assert!(lapic.write(offset, &value.to_le_bytes()).is_none());
+    }
+    lapic
+}
+
+pub(crate) fn config(id: u32) -> LocalApicConfig {
     LocalApicConfig {
         id,
         bootstrap: id == 0,
@@ -43,7 +74,7 @@ fn config(id: u32) -> LocalApicConfig {
 }
 
 impl Interrupts {
-    fn step(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
+    fn step(&mut self, u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         let who = u.choose_index(2)?;
         match u.int_in_range(0..=9)? {
             0..=1 => self.access_page(u, who)?,
@@ -53,12 +84,16 @@ impl Interrupts {
                 .ioapic
                 .set_line(u.int_in_range(0..=23)?, u.arbitrary()?),
             6 => self.lapics[who].set_lint(u.choose_index(2)?, u.arbitrary()?),
-            7 => self.pass(u, who)?,
+            7 => self.pass(u, who, reached)?,
             8 => self.signal(u)?,
-            _ => self.restore(u, who)?,
+            _ if self.forges_state => self.restore(u, who, reached)?,
+            _ => {
+                let end_of_interrupt = self.lapics[who].write(0xb0, &[0; 4]);
+                self.route(end_of_interrupt, who);
+            }
         }
-        self.settle();
-        self.check(who);
+        self.settle(reached);
+        self.check(who, reached);
         Ok(())
     }
 
@@ -111,8 +146,9 @@ impl Interrupts {
         Ok(())
     }
 
-    fn pass(&mut self, u: &mut Unstructured<'_>, who: usize) -> Result<()> {
+    fn pass(&mut self, u: &mut Unstructured<'_>, who: usize, reached: &mut Reached) -> Result<()> {
         let deadline = self.lapics[who].next_deadline().filter(|_| !u.is_empty());
+        reached.add("timer expired", deadline.is_some());
         self.now = match deadline {
             Some(deadline) => self.now.max(deadline),
             None => self.now.saturating_add(u.arbitrary::<u32>()?.into()),
@@ -139,13 +175,19 @@ impl Interrupts {
         Ok(())
     }
 
-    fn restore(&mut self, u: &mut Unstructured<'_>, who: usize) -> Result<()> {
+    fn restore(
+        &mut self,
+        u: &mut Unstructured<'_>,
+        who: usize,
+        reached: &mut Reached,
+    ) -> Result<()> {
         if u.arbitrary()? {
             let state = hostile(u, &self.lapics[who].state())?;
             let id = u32::try_from(who).expect("two of them");
             let restored = state.and_then(|state| LocalApic::restore(config(id), state).ok());
             if let Some(lapic) = restored {
                 self.lapics[who] = lapic;
+                reached.add("forged state restored", true);
             }
         } else {
             let state = hostile(u, &self.ioapic.state())?;
@@ -168,7 +210,7 @@ impl Interrupts {
         assert!(deliver(message, &mut self.lapics, sender) <= 2);
     }
 
-    fn settle(&mut self) {
+    fn settle(&mut self, reached: &mut Reached) {
         let Self { lapics, ioapic, .. } = self;
         // The MSI writes used for interrupt remapping must match the direct messages.
         let (mut writes, mut messages) = (Vec::new(), Vec::new());
@@ -181,16 +223,18 @@ impl Interrupts {
             deliver(message, lapics, None) > 0
         });
         assert_eq!(writes, messages);
+        reached.add("I/O APIC interrupt", !messages.is_empty());
         ioapic.send_pending(|_| panic!("each pin sends once until something happens"));
     }
 
     /// Checks that a pending vector exceeds the vCPU's priority, and enters service when accepted.
-    fn check(&mut self, who: usize) {
+    fn check(&mut self, who: usize, reached: &mut Reached) {
         let lapic = &mut self.lapics[who];
         let before = lapic.processor_priority();
         if let Some(::apic::Pending::Vector(vector)) = lapic.acknowledge() {
             assert!(vector >= 16 && vector & 0xf0 > before & 0xf0);
             assert_eq!(lapic.processor_priority(), vector & 0xf0);
+            reached.add("interrupt accepted", true);
         }
         lapic.take_nmi();
         lapic.take_init();

@@ -5,7 +5,8 @@ use linearizability::{
     versioned_register_history, versioned_registers,
 };
 
-use crate::histories::compare_checkers;
+use crate::Reached;
+use crate::histories::{GOALS, compare_checkers, generate};
 
 /// Parts of lines as `raft-kv clients` prints them.
 const LINES: [&str; 16] = [
@@ -47,9 +48,9 @@ const EVENTS: [&str; 16] = [
     ":value 3}\n",
 ];
 
-/// Parses `data` in each history format: once raw, and twice mapped to keywords by each byte's high
-/// nibble.
-pub fn client_histories(data: &[u8]) {
+/// Parses `data` in each history format: raw, mapped to keywords, and as a generated history.
+pub fn client_histories(data: &[u8]) -> Reached {
+    let mut reached = Reached::new(GOALS);
     let raw = String::from_utf8_lossy(data);
     let choose = |words: [&str; 16]| -> String {
         let chosen = data.iter().map(|byte| words[usize::from(byte >> 4)]);
@@ -60,20 +61,34 @@ pub fn client_histories(data: &[u8]) {
         initial: initial.clone(),
     };
     let versioned = VersionedRegister { initial };
-    for text in [raw.into_owned(), choose(LINES), choose(EVENTS)] {
+    let generated = generate(data, |process, is_call, is_write, value| {
+        match (is_call, is_write) {
+            (true, true) => format!("{process} :invoke write a {value}\n"),
+            (true, false) => format!("{process} :invoke read a\n"),
+            (false, true) => format!("{process} :ok\n"),
+            (false, false) => format!("{process} :ok {value}\n"),
+        }
+    });
+    for text in [
+        raw.into_owned(),
+        choose(LINES),
+        choose(EVENTS),
+        generated.unwrap_or_default(),
+    ] {
         // The wrong format may give an error or another verdict, but must not panic.
         let _ = form(&text);
         if let Ok(history) = nullable_register_history(&text) {
-            compare_checkers(&register, &history);
+            compare_checkers(&register, &history, &mut reached);
         }
         for history in nullable_registers(&text).into_iter().flatten() {
-            compare_checkers(&register, &history.1);
+            compare_checkers(&register, &history.1, &mut reached);
         }
         if let Ok(history) = versioned_register_history(&text) {
-            compare_checkers(&versioned, &history);
+            compare_checkers(&versioned, &history, &mut reached);
         }
         for history in versioned_registers(&text).into_iter().flatten() {
-            compare_checkers(&versioned, &history.1);
+            compare_checkers(&versioned, &history.1, &mut reached);
         }
     }
+    reached
 }

@@ -11,9 +11,10 @@ where
 {
     let mut value = serde_json::to_value(state).expect("a state is plain data");
     for _ in 0..u.int_in_range(0..=4)? {
-        let count = leaves(&mut value).len();
-        let chosen = u.choose_index(count.max(1))?;
-        if let Some(leaf) = leaves(&mut value).into_iter().nth(chosen) {
+        let mut leaves = Vec::new();
+        collect_leaves(&mut value, &mut leaves);
+        let chosen = u.choose_index(leaves.len().max(1))?;
+        if let Some(leaf) = leaves.get_mut(chosen) {
             replace(u, leaf)?;
         }
     }
@@ -31,16 +32,19 @@ where
     Ok(())
 }
 
-fn leaves(value: &mut Value) -> Vec<&mut Value> {
-    if value.as_array().is_some_and(|items| !items.is_empty()) {
-        let items = value.as_array_mut().expect("just seen");
-        return items.iter_mut().flat_map(leaves).collect();
+fn collect_leaves<'a>(value: &'a mut Value, leaves: &mut Vec<&'a mut Value>) {
+    if value.as_array().is_some_and(Vec::is_empty) {
+        return leaves.push(value);
     }
-    if value.is_object() {
-        let fields = value.as_object_mut().expect("just seen");
-        return fields.values_mut().flat_map(leaves).collect();
+    match value {
+        Value::Array(items) => items
+            .iter_mut()
+            .for_each(|item| collect_leaves(item, leaves)),
+        Value::Object(fields) => fields
+            .values_mut()
+            .for_each(|field| collect_leaves(field, leaves)),
+        _ => leaves.push(value),
     }
-    vec![value]
 }
 
 fn replace(u: &mut Unstructured<'_>, leaf: &mut Value) -> Result<()> {

@@ -1,28 +1,39 @@
-//! Fills memory with a few repeated page-table entries, so that walks go deep, loop and leave RAM.
+//! Fills memory with repeated page-table entries, so that walks go deep, loop and leave RAM.
 
 use arbitrary::{Result, Unstructured};
-use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
-/// Bytes of memory.
-pub(crate) const SIZE: usize = 0x1_0000;
+use crate::damage::{damaged, one_in};
+use crate::memory::Memory;
 
-/// Scatters `entries`, which must not be empty, over memory; `which` seeds the placement.
-pub(crate) fn scatter(entries: &[u64], mut which: u64) -> GuestMemoryMmap {
-    let memory = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), SIZE)]).expect("64 KiB");
-    for at in (0..SIZE as u64).step_by(8) {
-        which = which
-            .wrapping_mul(6364136223846793005)
-            .wrapping_add(1442695040888963407);
-        let number = usize::try_from(which >> 40).expect("24 bits");
-        let entry = entries[number % entries.len()];
-        memory
-            .write_obj(entry, GuestAddress(at))
-            .expect("in the memory");
+const PAGES: u64 = 16;
+
+/// Tables whose entries have `flags`, except for a few damaged ones and large pages.
+pub(crate) fn tables(u: &mut Unstructured<'_>, flags: u64) -> Result<Memory> {
+    let mut entries = [0; 32];
+    for entry in &mut entries {
+        *entry = u.int_in_range(0..=PAGES - 1)? << 12 | flags;
     }
-    memory
+    while !u.is_empty() && !one_in(u, 4)? {
+        let entry = u.choose_iter(&mut entries)?;
+        *entry = match u.int_in_range(0..=3_u8)? {
+            0 => flags | 0x80,
+            1 => *entry ^ u64::from(u.arbitrary::<u8>()?),
+            _ => damaged(u, *entry)?,
+        };
+    }
+    let memory = Memory::zeroed();
+    for (page, pair) in (0..).zip(entries.map(u64::to_le_bytes).chunks(2)) {
+        memory.set_bytes(page << 12, &pair.as_flattened().repeat(256));
+    }
+    Ok(memory)
 }
 
 /// A page in memory, or the one just beyond.
-pub(crate) fn near(input: &mut Unstructured<'_>) -> Result<u64> {
-    Ok(input.int_in_range(0..=SIZE as u64 / 4096)? << 12)
+pub(crate) fn near(u: &mut Unstructured<'_>) -> Result<u64> {
+    Ok(u.int_in_range(0..=PAGES)? << 12)
+}
+
+/// An address of any width.
+pub(crate) fn address(u: &mut Unstructured<'_>) -> Result<u64> {
+    Ok(u.arbitrary::<u64>()? >> u.int_in_range(0..=63_u8)?)
 }

@@ -16,15 +16,18 @@ use machine::{
 };
 use virtio_net::NetFeatures;
 
+use crate::Reached;
+
+const GOALS: &[&str] = &["forged state ran", "state refused"];
+
 const RAM: u64 = 4 << 20;
 /// VM configurations: one vCPU with virtio-net, or two with an IOMMU, an e1000 and the test
 /// devices.
 const KINDS: u8 = 2;
 
-/// Restores snapshots mutated by `data`, and resumes them.
-pub fn machine_state(data: &[u8]) {
-    // The end of the input is the end of the run.
-    let _ = restore_all(&mut Unstructured::new(data));
+/// Restores a snapshot mutated by `data`, and resumes it.
+pub fn machine_state(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, restore)
 }
 
 thread_local! {
@@ -33,7 +36,7 @@ thread_local! {
     static MACHINES: RefCell<BTreeMap<u8, (Machine, SavedState)>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-fn restore_all(u: &mut Unstructured<'_>) -> Result<()> {
+fn restore(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let kind = u.int_in_range(0..=KINDS - 1)?;
     MACHINES.with_borrow_mut(|machines| {
         let (machine, good) = machines.entry(kind).or_insert_with(|| {
@@ -43,14 +46,15 @@ fn restore_all(u: &mut Unstructured<'_>) -> Result<()> {
                 .expect("a machine between two instructions");
             (machine, good)
         });
-        while !u.is_empty() {
-            // A valid snapshot must restore from any VM state.
-            machine.restore_state(good).expect("as it was saved");
-            let bytes = change::changed(u, &good.bytes())?;
-            let forged = SavedState::from_bytes(&bytes);
-            if forged.is_ok_and(|state| machine.restore_state(&state).is_ok()) {
-                exercise_vm(machine, u)?;
-            }
+        // A valid snapshot must restore from any VM state.
+        machine.restore_state(good).expect("as it was saved");
+        let bytes = change::changed(u, &good.bytes())?;
+        let forged = SavedState::from_bytes(&bytes);
+        if forged.is_ok_and(|state| machine.restore_state(&state).is_ok()) {
+            reached.add("forged state ran", true);
+            exercise_vm(machine, u)?;
+        } else {
+            reached.add("state refused", true);
         }
         Ok(())
     })

@@ -5,7 +5,7 @@ use std::ops::Deref;
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
-const BYTES: usize = 0x1_0000;
+pub(crate) const BYTES: usize = 0x1_0000;
 
 thread_local! {
     static UNUSED: RefCell<Vec<GuestMemoryMmap>> = const { RefCell::new(Vec::new()) };
@@ -17,9 +17,7 @@ pub(crate) struct Memory(GuestMemoryMmap);
 impl Memory {
     pub(crate) fn zeroed() -> Self {
         let memory = UNUSED.with_borrow_mut(Vec::pop).unwrap_or_else(|| {
-            // Freeing a large block raises glibc's trim threshold. Otherwise the heap shrinks
-            // after each input, and the next device pays for page faults, too.
-            drop(std::hint::black_box(vec![0_u8; 4 << 20]));
+            keep_heap();
             GuestMemoryMmap::from_ranges(&[(GuestAddress(0), BYTES)]).expect("a small mapping")
         });
         let memory = Self(memory);
@@ -53,4 +51,10 @@ impl Drop for Memory {
     fn drop(&mut self) {
         UNUSED.with_borrow_mut(|unused| unused.push(self.0.clone()));
     }
+}
+
+/// Raises glibc's trim threshold by freeing a large block. Otherwise the heap shrinks after each
+/// input, and the next one pays for page faults.
+pub(crate) fn keep_heap() {
+    drop(std::hint::black_box(vec![0_u8; 4 << 20]));
 }

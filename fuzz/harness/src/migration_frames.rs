@@ -6,6 +6,12 @@ use ::live_migration::{
     Accepts, BATCH_PAGES_MAX, Config, Destination, DestinationAction, DestinationEvent, Layout,
     Message, PageBatch, PageSet, Source, SourceAction, SourceEvent, SourcePhase,
 };
+use arbitrary::{Result, Unstructured};
+
+use crate::Reached;
+use crate::damage::{damage_bytes, one_in};
+
+const GOALS: &[&str] = &["page decoded", "source paused", "destination loaded"];
 
 const LAYOUT: Layout = Layout {
     pages: 1000,
@@ -13,27 +19,76 @@ const LAYOUT: Layout = Layout {
     machine: 0,
 };
 
-/// Reads `data` as a channel, and once more as the payloads of frames that are sound.
-pub fn migration_frames(data: &[u8]) {
-    channel(data);
-    let mut framed = Vec::new();
+/// Sends both ends the messages of a migration, which `data` reorders and damages.
+pub fn migration_frames(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, run)
+}
+
+fn run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    // Batch 0 with one raw page and two zero pages: the data, the runs, its number, the runs' length.
+    let mut batch = [
+        &[7; 64][..],
+        &[3, 1 << 2 | 1, 0, 2 << 2],
+        &[0; 4],
+        &[4, 0, 0, 0],
+    ]
+    .concat();
+    damage_bytes(u, &mut batch)?;
     let mut writer = FrameWriter::new(1);
-    for payload in data.split(|&byte| byte == 0xa5) {
-        payload_of(Kind::Message, payload);
-        payload_of(Kind::Pages, payload);
-        framed.extend_from_slice(&writer.header(Kind::Message, payload));
-        framed.extend_from_slice(payload);
+    let mut stream = [&writer.header(Kind::Pages, &batch)[..], &batch].concat();
+    let config = u.choose_iter([Config::POST_COPY, Config::AUTOMATIC])?;
+    let to_source = [
+        Message::Ack {
+            batch: 0,
+            bytes: 64,
+        },
+        Message::Prepared,
+        Message::Running,
+        Message::Request(5),
+    ];
+    let to_destination = [
+        Message::Switch,
+        Message::State(Vec::new()),
+        Message::Load { pages: 0 },
+        Message::Commit,
+    ];
+    let (to_source, to_destination) = (payloads(u, &to_source)?, payloads(u, &to_destination)?);
+    for payload in to_source.iter().chain(&to_destination) {
+        message(payload);
+        stream.extend(writer.header(Kind::Message, payload));
+        stream.extend(payload);
     }
-    channel(&framed);
-    let messages = || data.split(|&byte| byte == 0xa5).map(Message::decode);
-    source(messages().flatten());
-    destination(messages().flatten());
+    damage_bytes(u, &mut stream)?;
+    channel(&stream, reached);
+    let decode = |payload: &Vec<u8>| Message::decode(payload).ok();
+    source(config, to_source.iter().filter_map(decode), reached);
+    destination(to_destination.iter().filter_map(decode), reached);
+    Ok(())
+}
+
+/// Encodes `script`, with repeated messages and arbitrary bytes in between.
+fn payloads(u: &mut Unstructured<'_>, script: &[Message]) -> Result<Vec<Vec<u8>>> {
+    let mut payloads = Vec::new();
+    for message in script {
+        while one_in(u, 4)? {
+            let length = u.int_in_range(0..=80)?;
+            payloads.push(if u.arbitrary()? {
+                u.choose(script)?.encode()
+            } else {
+                u.bytes(length.min(u.len()))?.to_vec()
+            });
+        }
+        let mut payload = message.encode();
+        damage_bytes(u, &mut payload)?;
+        payloads.push(payload);
+    }
+    Ok(payloads)
 }
 
 /// Feeds arbitrary messages to a source. Its guest must be running unless it was handed over or is
 /// being migrated.
-fn source(messages: impl Iterator<Item = Message>) {
-    let mut source = Source::new(Config::AUTOMATIC, LAYOUT, 1).expect("sound");
+fn source(config: Config, messages: impl Iterator<Item = Message>, reached: &mut Reached) {
+    let mut source = Source::new(config, LAYOUT, 1).expect("sound");
     let mut runs = true;
     let accept = Message::Accept(Holds::Nothing);
     for message in std::iter::once(accept).chain(messages) {
@@ -50,6 +105,7 @@ fn source(messages: impl Iterator<Item = Message>) {
                     SourceAction::ReadDirty => events.push(SourceEvent::Dirty(dirty)),
                     SourceAction::Pause => {
                         runs = false;
+                        reached.add("source paused", true);
                         events.push(SourceEvent::Paused { dirty, state });
                     }
                     SourceAction::Resume => runs = true,
@@ -65,7 +121,7 @@ fn source(messages: impl Iterator<Item = Message>) {
 }
 
 /// Feeds arbitrary messages to a destination.
-fn destination(messages: impl Iterator<Item = Message>) {
+fn destination(messages: impl Iterator<Item = Message>, reached: &mut Reached) {
     let source = Source::new(Config::POST_COPY, LAYOUT, 1).expect("sound");
     let mut destination = Destination::new(Accepts::new(LAYOUT));
     let (mut epoch, mut connected) = (0, false);
@@ -83,7 +139,10 @@ fn destination(messages: impl Iterator<Item = Message>) {
         while let Some(event) = events.pop() {
             for action in destination.step(event, 0) {
                 match action {
-                    DestinationAction::Load(_) => events.push(DestinationEvent::Loaded(true)),
+                    DestinationAction::Load(_) => {
+                        reached.add("destination loaded", true);
+                        events.push(DestinationEvent::Loaded(true));
+                    }
                     DestinationAction::Discard => events.push(DestinationEvent::Fault(9)),
                     DestinationAction::Close(_) => connected = false,
                     _ => {}
@@ -93,19 +152,19 @@ fn destination(messages: impl Iterator<Item = Message>) {
     }
 }
 
-fn channel(mut data: &[u8]) {
+fn channel(mut data: &[u8], reached: &mut Reached) {
     let mut reader = FrameReader::new();
     while let Ok(true) = reader.take(&mut data) {
         let frame = reader.frame().expect("whole");
         assert!(frame.payload.len() <= PAYLOAD_MAX);
-        payload_of(frame.kind, frame.payload);
+        payload_of(frame.kind, frame.payload, reached);
     }
 }
 
-fn payload_of(kind: Kind, payload: &[u8]) {
+fn payload_of(kind: Kind, payload: &[u8], reached: &mut Reached) {
     match kind {
         Kind::Message => message(payload),
-        Kind::Pages => pages(payload),
+        Kind::Pages => pages(payload, reached),
     }
 }
 
@@ -121,7 +180,7 @@ fn message(payload: &[u8]) {
     }
 }
 
-fn pages(payload: &[u8]) {
+fn pages(payload: &[u8], reached: &mut Reached) {
     let Ok(batch) = PageBatch::parse(payload, &LAYOUT) else {
         return;
     };
@@ -131,6 +190,7 @@ fn pages(payload: &[u8]) {
         let mut scratch = [1; 64];
         if let Ok(content) = record.content(&mut scratch, |old| old.fill(2)) {
             assert_eq!(content.len(), 64);
+            reached.add("page decoded", true);
         }
         count += 1;
     }

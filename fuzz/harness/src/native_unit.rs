@@ -4,29 +4,40 @@ use arbitrary::{Result, Unstructured};
 use iced_x86::{Decoder, DecoderOptions};
 use x86_dbt::native::{FSW_B, FSW_ES, FxState, MXCSR_MASK, NativeIo, NativeOutcome, NativeUnit};
 
+use crate::Reached;
+
+const GOALS: &[&str] = &["instruction executed", "exception pending"];
+
 /// Decodes `data` as instructions of any mode and executes those that are native.
 ///
 /// # Panics
 ///
 /// When a state breaks an invariant of [`FxState`], a refused instruction changed it, or two
 /// executions from one state differ.
-pub fn native_unit(data: &[u8]) {
-    let _ = run(&mut Unstructured::new(data));
+pub fn native_unit(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, run)
 }
 
-fn run(u: &mut Unstructured<'_>) -> Result<()> {
+fn run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let mut unit = NativeUnit::with_budget(BUDGET).expect("the host gives executable memory");
-    let mut state = arbitrary_state(u)?;
+    // The registers would use up a short input, so they come from a seed.
+    let mut values = [0; 1024];
+    fastrand::Rng::with_seed(u.arbitrary()?).fill(&mut values);
+    let mask = *u.choose(&[0xff, 0x81, 0])?;
+    values[16..].iter_mut().for_each(|byte| *byte &= mask);
+    let values = &mut Unstructured::new(&values);
+    let mut state = arbitrary_state(values)?;
     let mut io = NativeIo::new();
-    u.fill_buffer(&mut io.memory)?;
+    values.fill_buffer(&mut io.memory)?;
+    io.gpr = values.arbitrary()?;
     let bitness = u.choose(&[16, 32, 64]).copied()?;
-    for _ in 0..INSTRUCTIONS_MAX {
+    while !u.is_empty() {
         let bytes = arbitrary_bytes(u)?;
         let instruction = Decoder::new(bitness, &bytes, DecoderOptions::NONE).decode();
         let Ok(op) = unit.prepare(&instruction) else {
             continue;
         };
-        io.gpr = u.arbitrary()?;
+
         io.eflags = u.arbitrary()?;
         io.real_mode = u.arbitrary()?;
         let (mut again, mut io_again) = (state.clone(), io.clone());
@@ -40,6 +51,11 @@ fn run(u: &mut Unstructured<'_>) -> Result<()> {
         assert_eq!(state, again, "{bytes:02x?}");
         assert_eq!(io.memory, io_again.memory, "{bytes:02x?}");
         check(outcome, &before, &state);
+        reached.add(
+            "instruction executed",
+            matches!(outcome, NativeOutcome::Done { .. }),
+        );
+        reached.add("exception pending", outcome == NativeOutcome::Pending);
     }
     Ok(())
 }
@@ -68,7 +84,7 @@ fn check(outcome: NativeOutcome, before: &FxState, after: &FxState) {
 
 /// Generates instruction bytes, biased towards the x87, MMX and SSE opcode maps.
 fn arbitrary_bytes(u: &mut Unstructured<'_>) -> Result<[u8; 15]> {
-    let mut bytes: [u8; 15] = u.arbitrary()?;
+    let mut bytes = [0; 15];
     let escapes: [&[u8]; 7] = [
         &[],
         &[0x0f],
@@ -80,6 +96,7 @@ fn arbitrary_bytes(u: &mut Unstructured<'_>) -> Result<[u8; 15]> {
     ];
     let escape = u.choose(&escapes)?;
     bytes[..escape.len()].copy_from_slice(escape);
+    u.fill_buffer(&mut bytes[escape.len()..][..3])?;
     if escape.is_empty() {
         bytes[0] = 0xd8 | bytes[0] & 7;
     }
@@ -92,7 +109,7 @@ fn arbitrary_state(u: &mut Unstructured<'_>) -> Result<FxState> {
     state.set_fsw(u.arbitrary()?);
     state.set_ftw_abridged(u.arbitrary()?);
     // A value with a reserved bit is refused, and the state stays valid.
-    let _ = state.set_mxcsr(u.arbitrary()?);
+    let _ = state.set_mxcsr(u.int_in_range(0..=0x1_0fff)?);
     for i in 0..8 {
         state.set_st(i, u.arbitrary()?);
     }
@@ -104,4 +121,3 @@ fn arbitrary_state(u: &mut Unstructured<'_>) -> Result<FxState> {
 
 /// A small code cache, so that long inputs force a flush.
 const BUDGET: usize = 4096;
-const INSTRUCTIONS_MAX: usize = 64;

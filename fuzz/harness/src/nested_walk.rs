@@ -9,25 +9,40 @@ use guest_paging::vm_memory::GuestMemoryMmap;
 use guest_paging::x86::{Access, AccessKind, Context, Processor, Registers, Vendor};
 use guest_paging::{Gpa, Gva, PinnedMemory, ept};
 
-use crate::hostile_tables::{near, scatter};
+use crate::Reached;
+use crate::hostile_tables::{address, near, tables};
+
+const GOALS: &[&str] = &[
+    "translated through three stages",
+    "walk failed",
+    "composed entry filled",
+    "violation reflected",
+];
 
 /// Reads tables, their roots and accesses from `data`, in this order.
-pub fn nested_walk(data: &[u8]) {
-    // Running out of data ends the run.
-    let _ = walk_all(&mut Unstructured::new(data));
+pub fn nested_walk(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, walk_all)
 }
 
-fn walk_all(input: &mut Unstructured<'_>) -> Result<()> {
-    let memory = memory(input)?;
+fn walk_all(input: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    let memory = tables(input, 7)?;
     let guest = guest(input)?;
     let (upper, lower) = (ept(input)?, ept(input)?);
     let mut composed = ComposedEpt::new(8);
-    for _ in 0..ACCESSES_MAX {
-        let gva = Gva(input.arbitrary::<u64>()? & 0x7fff_ffff_ffff);
+    for _ in 0..input.int_in_range(1..=ACCESSES_MAX)? {
+        let gva = Gva(address(input)? & 0x7fff_ffff_ffff);
         let access = *input.choose(&Access::ALL)?;
-        compare(&memory, &guest, &upper, &lower, gva, access);
-        let gpa = Gpa(input.arbitrary::<u64>()? & 0xffff_ffff_ffff);
-        compose(&memory, &mut composed, &upper, &lower, gpa, access.kind);
+        compare(&memory, &guest, &upper, &lower, gva, access, reached);
+        let gpa = Gpa(address(input)? & 0xffff_ffff_ffff);
+        compose(
+            &memory,
+            &mut composed,
+            &upper,
+            &lower,
+            gpa,
+            access.kind,
+            reached,
+        );
     }
     Ok(())
 }
@@ -40,6 +55,7 @@ fn compare(
     lower: &ept::Context,
     gva: Gva,
     access: Access,
+    reached: &mut Reached,
 ) {
     let pinned = PinnedMemory::new(memory).expect("one aligned region");
     let silent = Stage::new(2, lower, Ground::new(&pinned, 2), ()).probing();
@@ -51,6 +67,8 @@ fn compare(
     let found: std::result::Result<Nested, Failure> =
         nested::probe(&traced, guest, gva, access, &mut &trace);
     assert_eq!(found, expected, "with an observer");
+    reached.add("translated through three stages", found.is_ok());
+    reached.add("walk failed", found.is_err());
     let references = trace.take().len();
     assert!(references < 5 * 5 * 5, "{references} references");
     let marking = Stage::new(2, lower, Ground::new(&pinned, 2), ());
@@ -72,6 +90,7 @@ fn compose(
     lower: &ept::Context,
     gpa: Gpa,
     kind: AccessKind,
+    reached: &mut Reached,
 ) {
     let access = StageAccess {
         kind,
@@ -84,6 +103,11 @@ fn compose(
     let outcome = composed.violation(&pinned, lower, upper, gpa, access);
     let hardware = ept::Context::new(&CAPABILITIES, ComposedEpt::eptp(upper));
     let found = ept::walk(&*composed, &hardware, gpa, access, &mut ());
+    reached.add("composed entry filled", matches!(outcome, Composed::Filled));
+    reached.add(
+        "violation reflected",
+        matches!(outcome, Composed::Reflect(_)),
+    );
     match outcome {
         Composed::Filled => {
             let probing = Stage::new(2, lower, Ground::new(&pinned, 2), ()).probing();
@@ -122,14 +146,6 @@ fn ept(input: &mut Unstructured<'_>) -> Result<ept::Context> {
     ))
 }
 
-/// A few entries, each repeated over the memory.
-fn memory(input: &mut Unstructured<'_>) -> Result<GuestMemoryMmap> {
-    let entries = (0..input.int_in_range(1..=16)?)
-        .map(|_| Ok(near(input)? | input.arbitrary::<u64>()? & 0xfff))
-        .collect::<Result<Vec<u64>>>()?;
-    Ok(scatter(&entries, input.arbitrary()?))
-}
-
 const CAPABILITIES: ept::Capabilities = ept::Capabilities {
     maxphyaddr: 40,
     execute_only: true,
@@ -137,4 +153,4 @@ const CAPABILITIES: ept::Capabilities = ept::Capabilities {
     gib_pages: true,
     mode_based_execute: false,
 };
-const ACCESSES_MAX: usize = 16;
+const ACCESSES_MAX: usize = 8;

@@ -1,96 +1,85 @@
-//! Hostile paging structures: the walker must agree with the model of `guest-paging`'s tests, and
-//! with itself on every way that it has to an answer.
+//! Walks damaged page tables of each x86 format. Every path through the walker must agree with the
+//! reference model.
 
 use arbitrary::{Result, Unstructured};
-use guest_paging::x86::{Access, Pdptes, Processor, Registers, Vendor};
-
+use guest_paging::SearchedMemory;
+use guest_paging::vm_memory::GuestMemoryMmap;
+use guest_paging::x86::{self, Access, Pdptes};
 use paging_model::arena::{self, REGIONS, Random};
-use paging_model::model::{Image, WalkRequest};
+use paging_model::model::{Image, Outcome, WalkRequest};
 
-/// Reads a processor, its registers, paging structures and accesses from `data`, in this order.
-pub fn page_walk(data: &[u8]) {
-    // An input that ends early has said all that it had to say.
-    let _ = walk_all(&mut Unstructured::new(data));
+use crate::Reached;
+use crate::damage::rarely_damaged;
+use crate::memory::keep_heap;
+
+const GOALS: &[&str] = &[
+    "small page",
+    "large page",
+    "page fault",
+    "table outside RAM",
+];
+
+/// CR4, EFER and a generator of mostly valid entries.
+type Format = (u64, u64, fn(&mut Random) -> u64);
+const FORMATS: [Format; 4] = [
+    (0x20, 0x400, arena::entry_64),
+    (0x1020, 0x400, arena::entry_64),
+    (0x20, 0, arena::entry_pae),
+    (0, 0, arena::entries_32),
+];
+
+thread_local! {
+    static MEMORY: GuestMemoryMmap = {
+        keep_heap();
+        arena::memory(&arena::image(&mut Random(0), |_| 0))
+    };
 }
 
-fn walk_all(input: &mut Unstructured<'_>) -> Result<()> {
-    let processor = processor(input)?;
-    let registers = registers(input)?;
-    let mut image = image(input)?;
-    let memory = arena::memory(&image);
-    for _ in 0..ACCESSES_MAX {
+/// Reads a processor, its page tables and accesses from `data`.
+pub fn page_walk(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, walk_all)
+}
+
+fn walk_all(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    let random = &mut Random(u.arbitrary()?);
+    let (cr4, efer, entry) = *u.choose(&FORMATS)?;
+    let processor = arena::processor(random);
+    let mut registers = arena::registers(random, cr4, efer);
+    let mut image = Image(Vec::new());
+    for (base, size) in REGIONS {
+        let mut bytes = Vec::with_capacity(size);
+        while bytes.len() < size {
+            let entries = rarely_damaged(u, [(); 2].map(|()| entry(random)))?;
+            bytes.extend(entries.map(u64::to_le_bytes).as_flattened().repeat(256));
+        }
+        image.0.push((base, bytes));
+    }
+    arena::plant_pdptes(random, &mut image, registers.cr3 & !31, u64::MAX);
+    let memory = MEMORY.with(Clone::clone);
+    if u.arbitrary()? {
+        arena::store(&memory, &image);
+        let loaded = x86::load_pdptes(&SearchedMemory(&memory), &processor, registers.cr3);
+        registers.pdptes = Pdptes::Latched(rarely_damaged(u, loaded.unwrap_or_default())?);
+    }
+    [registers.cr0, registers.cr3, registers.cr4, registers.efer] = rarely_damaged(
+        u,
+        [registers.cr0, registers.cr3, registers.cr4, registers.efer],
+    )?;
+    for _ in 0..u.int_in_range(1..=4_u8)? {
         let request = WalkRequest {
             processor,
             registers,
-            gva: input.arbitrary()?,
-            access: *input.choose(&Access::ALL)?,
-            marking: input.arbitrary()?,
+            gva: u.arbitrary()?,
+            access: *u.choose(&Access::ALL)?,
+            marking: u.arbitrary()?,
         };
-        arena::compare(&memory, &mut image, &request);
+        let goal = match arena::compare(&memory, &mut image, &request) {
+            Outcome::Mapped(page) if page.size == 4096 => "small page",
+            Outcome::Mapped(_) => "large page",
+            Outcome::PageFault { .. } => "page fault",
+            Outcome::Absent { .. } => "table outside RAM",
+        };
+        reached.add(goal, true);
     }
     Ok(())
 }
-
-fn processor(input: &mut Unstructured<'_>) -> Result<Processor> {
-    Ok(Processor {
-        vendor: *input.choose(&[Vendor::Intel, Vendor::Amd])?,
-        maxphyaddr: input.int_in_range(32..=52)?,
-        gib_pages: input.arbitrary()?,
-        pse36: input.arbitrary()?,
-    })
-}
-
-fn registers(input: &mut Unstructured<'_>) -> Result<Registers> {
-    let pdptes = if input.arbitrary()? {
-        Pdptes::Latched(input.arbitrary()?)
-    } else {
-        Pdptes::Memory
-    };
-    Ok(Registers {
-        cr0: input.arbitrary()?,
-        cr3: near(input)?,
-        cr4: input.arbitrary()?,
-        efer: input.arbitrary()?,
-        pkru: input.arbitrary()?,
-        pkrs: input.arbitrary()?,
-        pdptes,
-    })
-}
-
-/// Tables as a few entries, each repeated over the memory: random words rarely lead anywhere, and a
-/// walk may come by any index.
-fn image(input: &mut Unstructured<'_>) -> Result<Image> {
-    let count = input.int_in_range(1..=ENTRIES_MAX)?;
-    let entries = (0..count)
-        .map(|_| entry(input))
-        .collect::<Result<Vec<_>>>()?;
-    let mut which = Random(input.arbitrary()?);
-    let one = |which: &mut Random| usize::try_from(which.below(count as u64)).expect("below count");
-    Ok(arena::image(&mut which, |which| entries[one(which)]))
-}
-
-fn entry(input: &mut Unstructured<'_>) -> Result<u64> {
-    let flags: u64 = input.arbitrary()?;
-    Ok(match input.int_in_range(0..=3)? {
-        // As it comes.
-        0 => flags,
-        // A table or page in memory, with any flags.
-        1 => near(input)? & !0xfff | flags & 0xfff,
-        // The same, permitting nearly everything.
-        2 => near(input)? & !0xfff | flags & 0xfe0 | 7,
-        // Two 32-bit entries of that kind.
-        _ => {
-            let (low, high) = (near(input)? & !0xfff, near(input)? & !0xfff);
-            low | 7 | flags & 0xfe0 | (high | 7 | flags >> 32 & 0xfe0) << 32
-        }
-    })
-}
-
-/// An address in memory or just beside it.
-fn near(input: &mut Unstructured<'_>) -> Result<u64> {
-    let (base, size) = *input.choose(&REGIONS)?;
-    Ok(base + input.int_in_range(0..=size as u64 + 0xfff)?)
-}
-
-const ENTRIES_MAX: usize = 24;
-const ACCESSES_MAX: usize = 16;

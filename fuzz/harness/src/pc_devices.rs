@@ -7,7 +7,35 @@ use pc_devices::{
     SECTOR, SystemControlA, TestDevice, TimerWidth,
 };
 
+use crate::Reached;
+use crate::damage::one_in;
 use crate::hostile_state::hostile;
+
+const GOALS: &[&str] = &[
+    "interrupt acknowledged",
+    "deadline reached",
+    "disk data read",
+];
+
+/// Initializes both PICs, starts the PIT and the RTC's periodic interrupt, and reads two sectors.
+const SETUP: [(u16, u8); 16] = [
+    (0x20, 0x11),
+    (0x21, 0x20),
+    (0x21, 4),
+    (0x21, 1),
+    (0xa0, 0x11),
+    (0xa1, 0x28),
+    (0xa1, 2),
+    (0xa1, 1),
+    (0x43, 0x34),
+    (0x40, 0),
+    (0x40, 0x10),
+    (0x70, 0x0b),
+    (0x71, 0x42),
+    (0x1f6, 0xe0),
+    (0x1f2, 2),
+    (0x1f7, 0x20),
+];
 
 struct Devices {
     pic: I8259Pair,
@@ -25,7 +53,8 @@ struct Devices {
 }
 
 /// Drives all devices with `data`.
-pub fn pc_devices(data: &[u8]) {
+pub fn pc_devices(data: &[u8]) -> Reached {
+    let mut reached = Reached::new(GOALS);
     let mut u = Unstructured::new(data);
     let mut devices = Devices {
         pic: I8259Pair::new(),
@@ -41,27 +70,40 @@ pub fn pc_devices(data: &[u8]) {
         test: TestDevice::new(),
         now: 0,
     };
+    for (port, value) in SETUP {
+        devices.write_port(port, &[value]);
+    }
     // Running out of data ends the run.
-    while !u.is_empty() && devices.step(&mut u).is_ok() {}
+    while !u.is_empty() && devices.step(&mut u, &mut reached).is_ok() {}
+    reached
 }
 
 impl Devices {
-    fn step(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
+    fn step(&mut self, u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         match u.int_in_range(0..=9)? {
             0..=3 => self.write(u)?,
-            4..=5 => self.read(u)?,
-            6 => self.pass(u)?,
+            4..=5 => self.read(u, reached)?,
+            6 => self.pass(u, reached)?,
             7 => self.pic.set_line(u.int_in_range(0..=15)?, u.arbitrary()?),
-            8 => self.host(u)?,
-            _ => self.restore(u)?,
+            8 => self.host(u, reached)?,
+            _ if one_in(u, 4)? => self.restore(u)?,
+            _ => self.write_port(0x20, &[0x20]), // end of interrupt
         }
         Ok(())
     }
 
     fn write(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let port = port(u)?;
-        let length = u.int_in_range(0..=8)?;
-        let data = u.bytes(length)?;
+        let length = if u.arbitrary()? {
+            u.int_in_range(0..=8)?
+        } else {
+            1
+        };
+        self.write_port(port, u.bytes(length)?);
+        Ok(())
+    }
+
+    fn write_port(&mut self, port: u16, data: &[u8]) {
         self.pic.write(port, data);
         self.pit.write(port, data);
         self.rtc.write(port, data);
@@ -73,10 +115,9 @@ impl Devices {
         self.disk.write(port, data);
         self.fw_cfg.write(port, data);
         self.test.write(port, data);
-        Ok(())
     }
 
-    fn read(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
+    fn read(&mut self, u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         let port = port(u)?;
         let mut data = vec![0; u.int_in_range(0..=8)?];
         self.pic.read(port, &mut data);
@@ -87,6 +128,7 @@ impl Devices {
         self.port_92.read(port, &mut data);
         self.reset.read(port, &mut data);
         self.disk.read(port, &mut data);
+        reached.add("disk data read", port == 0x1f0 && data.contains(&0x5a));
         self.fw_cfg.read(port, &mut data);
         self.test.read(port, &mut data);
         Ok(())
@@ -94,13 +136,17 @@ impl Devices {
 
     /// Changes the clock, possibly to the next deadline, and checks that no deadline is left
     /// overdue.
-    fn pass(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
+    fn pass(&mut self, u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         let earliest = self.deadlines().into_iter().flatten().min();
         self.now = match (earliest, u.int_in_range(0..=3)?) {
             (Some(deadline), 0..=1) => self.now.max(deadline),
             (_, 3) => u.arbitrary()?,
             _ => self.now.saturating_add(u.arbitrary::<u32>()?.into()),
         };
+        reached.add(
+            "deadline reached",
+            earliest.is_some_and(|deadline| deadline <= self.now),
+        );
         self.advance();
         // Past 2^62 ns (146 years) times saturate.
         if self.now < 1 << 62 && self.is_on_time() {
@@ -136,7 +182,7 @@ impl Devices {
             && self.kbc.state().now <= self.now
     }
 
-    fn host(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
+    fn host(&mut self, u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         match u.int_in_range(0..=4)? {
             0 => drop(self.kbc.key(u.bytes(2)?)),
             1 => self
@@ -144,7 +190,10 @@ impl Devices {
                 .move_mouse(u.arbitrary()?, u.arbitrary()?, u.arbitrary()?),
             2 => self.pm.press(Button::Power),
             3 => drop(self.console.take_output()),
-            _ => drop(self.pic.intr().then(|| self.pic.acknowledge())),
+            _ => reached.add(
+                "interrupt acknowledged",
+                self.pic.intr().then(|| self.pic.acknowledge()).is_some(),
+            ),
         }
         let _ = self.kbc.take_reset() | self.port_92.take_reset() | self.reset.take_reset();
         self.pm.take_sleep();

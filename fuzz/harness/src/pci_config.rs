@@ -5,7 +5,10 @@ use pci_config::{
     BarKind, Bdf, Bus, ConfigMechanism1, ConfigSpace, Header, InterruptPin, Msi, MsixTable,
 };
 
-use crate::hostile_state::hostile;
+use crate::Reached;
+use crate::damage::{damage_bytes, one_in};
+
+const GOALS: &[&str] = &["MSI sent", "MSI-X sent"];
 
 struct Pci {
     mechanism: ConfigMechanism1,
@@ -16,11 +19,13 @@ struct Pci {
 }
 
 /// Drives configuration space with `data`.
-pub fn pci_config(data: &[u8]) {
+pub fn pci_config(data: &[u8]) -> Reached {
+    let mut reached = Reached::new(GOALS);
     let mut u = Unstructured::new(data);
     let mut pci = build();
     // Running out of data ends the run.
-    while !u.is_empty() && pci.step(&mut u).is_ok() {}
+    while !u.is_empty() && pci.step(&mut u, &mut reached).is_ok() {}
+    reached
 }
 
 fn build() -> Pci {
@@ -44,7 +49,17 @@ fn build() -> Pci {
         .expect("free");
     space.set_interrupt_pin(InterruptPin::B);
     let msi = Msi::add(&mut space, 32).expect("room");
-    let msix = MsixTable::add(&mut space, 70, 0, 0, 0x800).expect("room");
+    let mut msix = MsixTable::add(&mut space, 70, 0, 0, 0x800).expect("room");
+    // Enable bus mastering and both capabilities, and unmask every second MSI-X vector.
+    space.write(4, &[7]);
+    let mut capability = space.u16(0x34);
+    while capability != 0 {
+        space.write(capability + 2, &[0x51, 0x80]);
+        capability = space.u16(capability.into()) >> 8;
+    }
+    for vector in (0..70).step_by(2) {
+        msix.write_table(16 * vector + 12, &[0; 4]);
+    }
     let bdf = Bdf::new(0, 3, 0).expect("in range");
     let mut bus = Bus::default();
     bus.insert(bdf, space).expect("free");
@@ -58,12 +73,12 @@ fn build() -> Pci {
 }
 
 impl Pci {
-    fn step(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
+    fn step(&mut self, u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         match u.int_in_range(0..=7)? {
             0..=3 => self.access(u)?,
             4 => self.access_table(u)?,
-            5..=6 => self.raise(u)?,
-            _ => self.restore(u)?,
+            7 if one_in(u, 4)? => self.restore(u)?,
+            _ => self.raise(u, reached)?,
         }
         self.check();
         Ok(())
@@ -96,7 +111,7 @@ impl Pci {
         Ok(())
     }
 
-    fn raise(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
+    fn raise(&mut self, u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         let vector = u.int_in_range(0..=69u8)?;
         let Self {
             bus,
@@ -106,8 +121,8 @@ impl Pci {
             ..
         } = self;
         let space = bus.function_mut(*bdf).expect("inserted");
-        msi.raise(space, vector);
-        msix.raise(space, vector.into());
+        reached.add("MSI sent", msi.raise(space, vector).is_some());
+        reached.add("MSI-X sent", msix.raise(space, vector.into()).is_some());
         for _ in 0..=32 {
             if msi.next_unmasked(space).is_none() {
                 break;
@@ -124,12 +139,18 @@ impl Pci {
 
     fn restore(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let space = self.bus.function_mut(self.bdf).expect("inserted");
-        if let Some(state) = hostile(u, &space.state())? {
-            let _ = space.restore(&state);
+        let mut state = space.state();
+        *u.choose_iter(&mut state.bytes)? ^= u.arbitrary::<u8>()?;
+        damage_bytes(u, &mut state.bytes)?;
+        let _ = space.restore(&state);
+        let mut state = self.msix.state();
+        *u.choose_iter(&mut state.entries)? = u.arbitrary()?;
+        *u.choose_iter(&mut state.pending)? = u.arbitrary()?;
+        if one_in(u, 4)? {
+            state.entries.resize(u.int_in_range(69..=71)?, [0; 4]);
+            state.pending.resize(u.int_in_range(1..=3)?, 0);
         }
-        if let Some(state) = hostile(u, &self.msix.state())? {
-            let _ = self.msix.restore(state);
-        }
+        let _ = self.msix.restore(state);
         Ok(())
     }
 

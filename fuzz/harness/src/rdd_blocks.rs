@@ -2,14 +2,19 @@
 
 use std::path::PathBuf;
 
-use arbitrary::Unstructured;
+use arbitrary::{Result, Unstructured};
 use rdd::{RunReader, decode, encode};
+
+use crate::Reached;
+use crate::damage::damage_bytes;
+
+const GOALS: &[&str] = &["run read", "damaged run refused"];
 
 type Element = (u64, (String, Option<Vec<u8>>));
 
 /// Decodes `data` as it is, after a header with the right checksum, and a good block with one
 /// change.
-pub fn rdd_blocks(data: &[u8]) {
+pub fn rdd_blocks(data: &[u8]) -> Reached {
     read(data);
     // Bytes encode as themselves, so this wraps `data` in a valid block, to decode as another type.
     let mut framed = encode(data);
@@ -17,17 +22,32 @@ pub fn rdd_blocks(data: &[u8]) {
         assert_eq!(decode::<u8>(&framed).as_deref(), Ok(data));
     }
     read(&framed);
-    let mut changes = Unstructured::new(data);
-    let (Ok(at), Ok(bit)) = (changes.arbitrary::<usize>(), changes.int_in_range(0..=7u8)) else {
-        return;
-    };
-    let at = at % framed.len();
-    framed[at] ^= 1 << bit;
+    let at = data.iter().map(|&byte| usize::from(byte)).sum::<usize>() % (8 * framed.len());
+    framed[at / 8] ^= 1 << (at % 8);
     assert!(decode::<u8>(&framed).is_err(), "a changed block was read");
-    let Ok(values) = changes.arbitrary::<Vec<Element>>() else {
-        return;
-    };
-    assert_eq!(decode(&encode(&values)).as_ref(), Ok(&values));
+    Reached::collect(GOALS, data, read_run)
+}
+
+/// A damaged run may end early, but must yield no other values.
+fn read_run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    let changes = &mut Unstructured::new(u.bytes(16)?);
+    let blocks: [Vec<Element>; 2] = u.arbitrary()?;
+    let mut file = Vec::new();
+    for values in &blocks {
+        let block = encode(values);
+        assert_eq!(decode(&block).as_ref(), Ok(values));
+        file.extend(u32::try_from(block.len()).expect("short").to_le_bytes());
+        file.extend(block);
+    }
+    let is_damaged = damage_bytes(changes, &mut file)?;
+    let found: Vec<Element> = RunReader::new(&file[..], PathBuf::new())
+        .map_while(Result::ok)
+        .collect();
+    let expected = blocks.concat();
+    assert!(found == expected || is_damaged && expected.starts_with(&found));
+    reached.add("run read", !found.is_empty());
+    reached.add("damaged run refused", found != expected);
+    Ok(())
 }
 
 fn read(bytes: &[u8]) {

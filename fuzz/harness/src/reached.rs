@@ -1,5 +1,7 @@
 //! The report that shows whether a target reaches the code that it is meant to test.
 
+use arbitrary::{Result, Unstructured};
+
 /// How often one input reached each goal of a target.
 #[derive(Debug)]
 pub struct Reached(Vec<(&'static str, u64)>);
@@ -8,6 +10,18 @@ impl Reached {
     /// Declares all goals in advance, so that a missed goal is reported with a count of 0.
     pub(crate) fn new(goals: &[&'static str]) -> Self {
         Self(goals.iter().map(|&goal| (goal, 0)).collect())
+    }
+
+    /// Runs `body` on `data`, and returns the goals that it counted.
+    pub(crate) fn collect(
+        goals: &[&'static str],
+        data: &[u8],
+        body: fn(&mut Unstructured<'_>, &mut Self) -> Result<()>,
+    ) -> Self {
+        let mut reached = Self::new(goals);
+        // The only error is the end of the input.
+        let _ = body(&mut Unstructured::new(data), &mut reached);
+        reached
     }
 
     /// Adds a number or a `bool` to the count of `goal`.

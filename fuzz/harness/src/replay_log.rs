@@ -3,24 +3,28 @@
 use arbitrary::{Result, Unstructured};
 use vm_replay::{Event, Header, Pos, Recorder, Replayer};
 
+use crate::Reached;
+
+const GOALS: &[&str] = &["event replayed", "damage detected"];
+
 /// Plays `data` as a log, then one that a recorder made and `data` changes.
-pub fn replay_log(data: &[u8]) {
+pub fn replay_log(data: &[u8]) -> Reached {
     replay_all(data);
-    let _ = change(&mut Unstructured::new(data));
+    Reached::collect(GOALS, data, change)
 }
 
-fn change(u: &mut Unstructured<'_>) -> Result<()> {
+fn change(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let mut recorder = Recorder::new(&Header {
         ns_per_tick: u.arbitrary()?,
         ..Header::default()
     });
     let (mut pos, mut log) = (Pos::default(), Vec::new());
-    for _ in 0..u.int_in_range(0..=20)? {
+    for _ in 0..u.int_in_range(0..=12)? {
         pos.ticks = pos
             .ticks
             .saturating_add(u.arbitrary::<u64>()? >> u.int_in_range(0..=63)?);
         pos.ns = pos.ns.saturating_add(u.arbitrary::<u32>()?.into());
-        let length = u.int_in_range(0..=40)?;
+        let length = u.int_in_range(0..=20)?.min(u.len());
         let bytes = u.bytes(length)?;
         match u.int_in_range(0..=5)? {
             0 => recorder.record(pos, &Event::Input { port: 0, bytes }),
@@ -41,12 +45,15 @@ fn change(u: &mut Unstructured<'_>) -> Result<()> {
     log.extend(recorder.take());
     let events = recorder.mark().events;
     assert_eq!(replay_all(&log), events, "what was recorded is played");
+    reached.add("event replayed", events);
     follow(u, &log)?;
     let length = u.int_in_range(0..=log.len())?;
     assert!(replay_all(&log[..length]) <= events);
     let at = u.choose_index(log.len())?;
     log[at] ^= u.int_in_range(1..=255)?;
-    assert!(replay_all(&log) <= events);
+    let replayed = replay_all(&log);
+    assert!(replayed <= events);
+    reached.add("damage detected", replayed < events);
     follow(u, &log)
 }
 

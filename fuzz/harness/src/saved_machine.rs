@@ -3,29 +3,42 @@
 use arbitrary::{Result, Unstructured};
 use vm_snapshot::{Fill, Limits, Memory, PAGE, Section, Snapshot, SnapshotId, Writer, seal};
 
+use crate::Reached;
+
+const GOALS: &[&str] = &["forged file read", "forged file refused"];
+
 const PAGES: u64 = 8;
 
 /// Reads `data` as a file, then files that a writer made and `data` changes.
-pub fn saved_machine(data: &[u8]) {
+pub fn saved_machine(data: &[u8]) -> Reached {
     read_all(data, &[]);
     let mut sealed = data.to_vec();
     seal(&mut sealed);
     read_all(&sealed, data);
-    let _ = change(&mut Unstructured::new(data));
+    Reached::collect(GOALS, data, change)
 }
 
-fn change(u: &mut Unstructured<'_>) -> Result<()> {
+fn change(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let (id, parent) = write(u, None)?;
     let (_, mut file) = write(u, Some(id))?;
     assert!(read_all(&file, &parent), "what was written can be read");
+    let valid = file.clone();
     while !u.is_empty() {
         // Bias mutations towards the index at the end of the file.
         let from_end = if u.ratio(7, 8)? { 512 } else { file.len() };
         let at = file.len() - u.int_in_range(1..=from_end.min(file.len()))?;
         file[at] = u.arbitrary()?;
-        if u.ratio(1, 4)? {
+        if u.arbitrary()? {
             seal(&mut file);
-            read_all(&file, &parent);
+            reached.add(
+                if read_all(&file, &parent) {
+                    "forged file read"
+                } else {
+                    "forged file refused"
+                },
+                true,
+            );
+            file.clone_from(&valid);
         }
     }
     Ok(())
@@ -35,7 +48,7 @@ fn write(u: &mut Unstructured<'_>, parent: Option<SnapshotId>) -> Result<(Snapsh
     let mut writer = Writer::new(Vec::new(), u.arbitrary()?, parent).expect("to memory");
     for instance in 0..u.int_in_range(0..=3)? {
         let section = Section::new("device", u.arbitrary()?).with_instance(instance);
-        let length = u.int_in_range(0..=40)?;
+        let length = u.int_in_range(0..=16)?;
         let written = writer.section(section, u.bytes(length)?);
         written.expect("each has a number of its own");
     }

@@ -4,13 +4,16 @@ use arbitrary::{Result, Unstructured};
 use guest_paging::shadow::{Config, RootPolicy, SyncPolicy, WritePolicy};
 use paging_model::shadow_world::{FRAMES, Mode, World};
 
+use crate::Reached;
+
+const GOALS: &[&str] = &["entry filled", "guest fault", "write emulated"];
+
 /// Reads policies, then events, from `data`.
-pub fn shadow(data: &[u8]) {
-    // An input that ends early has said all that it had to say.
-    let _ = run(&mut Unstructured::new(data));
+pub fn shadow(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, run)
 }
 
-fn run(input: &mut Unstructured<'_>) -> Result<()> {
+fn run(input: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let roots = input.int_in_range(0..=3)?;
     let config = Config {
         roots: match roots {
@@ -36,6 +39,9 @@ fn run(input: &mut Unstructured<'_>) -> Result<()> {
             Some(Err(violation)) => panic!("step {step}: {violation}"),
         }
     }
+    reached.add("entry filled", world.events.filled);
+    reached.add("guest fault", world.events.faults);
+    reached.add("write emulated", world.events.emulated);
     Ok(())
 }
 

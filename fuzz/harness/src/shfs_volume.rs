@@ -8,16 +8,20 @@ use arbitrary::{Result, Unstructured};
 use shfs::{BLOCK, Device, Key, SECTOR, Store};
 use siphasher::sip::SipHasher24;
 
+use crate::Reached;
+
+const GOALS: &[&str] = &["file read", "volume changed"];
+
 /// Opens `data` as a volume, then one whose entries `data` forges; reads, changes and reads it
 /// again.
-pub fn shfs_volume(data: &[u8]) {
+pub fn shfs_volume(data: &[u8]) -> Reached {
     if let Ok(mut store) = Store::open(Memory(data.to_vec())) {
         read(&mut store);
     }
-    let _ = forged(&mut Unstructured::new(data));
+    Reached::collect(GOALS, data, forged)
 }
 
-fn forged(u: &mut Unstructured<'_>) -> Result<()> {
+fn forged(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let buckets = u.int_in_range(1..=2)?;
     let memory = Memory(vec![0; BLOCKS * BLOCK]);
     let mut store = Store::make(memory, buckets, SEED).expect("it has room");
@@ -49,6 +53,8 @@ fn forged(u: &mut Unstructured<'_>) -> Result<()> {
             expected.remove(name);
             store.remove(Key::Name(name)).is_ok()
         };
+        reached.add("file read", !before.is_empty());
+        reached.add("volume changed", changed);
         let expected = if changed { expected } else { before };
         assert_eq!(read(&mut store), expected, "{name}, changed: {changed}");
     }

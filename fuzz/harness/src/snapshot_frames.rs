@@ -1,12 +1,19 @@
 //! Wire messages of a connection, hostile and damaged.
 
+use arbitrary::{Result, Unstructured};
 use chandy_lamport::Wire;
 use chandy_lamport::frame::{FrameError, decode, encode};
+
+use crate::Reached;
+use crate::damage::damage_bytes;
+use crate::snapshot_process::wire;
+
+const GOALS: &[&str] = &["data frame", "control frame", "frame refused"];
 
 const BODY_MAX: usize = 1_000;
 
 /// Reads `data` as a stream of frames, and as the message of a good frame with one change.
-pub fn snapshot_frames(data: &[u8]) {
+pub fn snapshot_frames(data: &[u8]) -> Reached {
     let mut rest = data;
     while let Ok(Some((_, length))) = decode(rest, BODY_MAX) {
         assert!(length > 0, "a frame takes something");
@@ -30,4 +37,40 @@ pub fn snapshot_frames(data: &[u8]) {
         ),
         "a changed frame was read: {changed:?}"
     );
+    Reached::collect(GOALS, data, round_trips)
+}
+
+fn round_trips(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    while !u.is_empty() {
+        let (sent, expected, goal) = match wire(u)? {
+            Wire::Data { colour, message } => {
+                let message = u.bytes(usize::from(message % 8))?;
+                (
+                    Wire::Data { colour, message },
+                    Wire::Data {
+                        colour,
+                        message: message.to_vec(),
+                    },
+                    "data frame",
+                )
+            }
+            Wire::Marker { id, marker } => (
+                Wire::Marker { id, marker },
+                Wire::Marker { id, marker },
+                "control frame",
+            ),
+            Wire::End => (Wire::End, Wire::End, "control frame"),
+        };
+        let mut frame = Vec::new();
+        encode(&sent, &mut frame);
+        let is_damaged = damage_bytes(u, &mut frame)?;
+        if let Ok(Some((found, _))) = decode(&frame, BODY_MAX) {
+            assert_eq!(found, expected);
+            reached.add(goal, true);
+        } else {
+            assert!(is_damaged);
+            reached.add("frame refused", true);
+        }
+    }
+    Ok(())
 }

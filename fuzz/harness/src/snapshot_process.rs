@@ -7,15 +7,21 @@ use chandy_lamport::{
     Edge, Input, Marker, Options, Output, Place, Process, Protocol, SnapshotId, Wire,
 };
 
-const STEPS_MAX: usize = 300;
+use crate::Reached;
+
+const GOALS: &[&str] = &[
+    "message delivered",
+    "message recorded",
+    "snapshot complete",
+    "input refused",
+];
 
 /// Any inputs in any order: no panic, and what comes out makes sense in itself.
-pub fn snapshot_process(data: &[u8]) {
-    // The end of the input is the end of the run.
-    let _ended = drive_process(&mut Unstructured::new(data)).is_err();
+pub fn snapshot_process(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, drive_process)
 }
 
-fn drive_process(u: &mut Unstructured<'_>) -> Result<()> {
+fn drive_process(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let protocol = *u.choose(&[
         Protocol::ChandyLamport,
         Protocol::Aligned,
@@ -49,13 +55,20 @@ fn drive_process(u: &mut Unstructured<'_>) -> Result<()> {
         Process::restore(options, edges, outputs, recorded).expect("a shape that fits");
     let mut taken = BTreeSet::new();
     let mut now = 0;
-    for _ in 0..STEPS_MAX {
+    while !u.is_empty() {
         now += u.int_in_range(0..=2)?;
-        if process.step(now, input(u)?).is_err() {
+        if process.step(now, input(u, inputs.max(outputs))?).is_err() {
             assert_eq!(process.outputs().count(), 0, "a refused input does nothing");
+            reached.add("input refused", true);
         }
         for output in process.outputs().collect::<Vec<_>>() {
             check(&output, &mut taken);
+            reached.add(
+                "message delivered",
+                matches!(output, Output::Deliver { .. }),
+            );
+            reached.add("message recorded", matches!(output, Output::Record { .. }));
+            reached.add("snapshot complete", matches!(output, Output::Complete(_)));
         }
         assert!(process.under_way().count() <= 3, "snapshots are bounded");
         for from in 0..inputs {
@@ -88,8 +101,8 @@ fn id(u: &mut Unstructured<'_>) -> Result<SnapshotId> {
     }))
 }
 
-fn input(u: &mut Unstructured<'_>) -> Result<Input<u8>> {
-    let channel = u.int_in_range(0..=3)?;
+fn input(u: &mut Unstructured<'_>, channels: usize) -> Result<Input<u8>> {
+    let channel = u.int_in_range(0..=8 * channels)? / 8;
     Ok(match u.int_in_range(0..=11)? {
         0 => Input::Initiate(id(u)?),
         1 => Input::Abort(id(u)?),
@@ -109,7 +122,7 @@ fn input(u: &mut Unstructured<'_>) -> Result<Input<u8>> {
     })
 }
 
-fn wire(u: &mut Unstructured<'_>) -> Result<Wire<u8>> {
+pub(crate) fn wire(u: &mut Unstructured<'_>) -> Result<Wire<u8>> {
     let id = id(u)?;
     let marker = match u.int_in_range(0..=7)? {
         0 | 1 => Marker::InTurn,

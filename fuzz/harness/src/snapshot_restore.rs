@@ -3,12 +3,20 @@
 use arbitrary::{Result, Unstructured};
 use chandy_lamport::{
     File, KeyGroups, Keyed, Manifest, MemoryStorage, Part, Schedule, SnapshotId, Storage, Task,
-    recover,
+    recover, savepoint,
 };
+
+use crate::Reached;
+
+const GOALS: &[&str] = &[
+    "newest snapshot restored",
+    "older snapshot restored",
+    "savepoint restored",
+];
 
 /// Parses `data` directly, then uses it to corrupt a storage. A restore may only yield a snapshot
 /// that was written.
-pub fn snapshot_restore(data: &[u8]) {
+pub fn snapshot_restore(data: &[u8]) -> Reached {
     if let Ok(manifest) = Manifest::from_bytes(data) {
         let again = Manifest::from_bytes(&manifest.to_bytes());
         assert_eq!(again, Ok(manifest));
@@ -17,12 +25,16 @@ pub fn snapshot_restore(data: &[u8]) {
     for magic in [b"CLKS\x03", b"CLKS\x04"] {
         let _refused = state().load(&[magic, data].concat()).is_err();
     }
-    let _ended = damage(&mut Unstructured::new(data)).is_err();
+    Reached::collect(GOALS, data, damage)
 }
 
-fn damage(u: &mut Unstructured<'_>) -> Result<()> {
+fn damage(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let mut storage = MemoryStorage::default();
     let written: Vec<_> = (1..=3).map(|id| write(&mut storage, id)).collect();
+    let has_savepoint = u.arbitrary()?;
+    if has_savepoint {
+        savepoint::create(&mut storage, "kept").expect("a valid snapshot");
+    }
     let names = storage.names().unwrap_or_default();
     let changes = u.int_in_range(0..=4)?;
     for _ in 0..changes {
@@ -61,6 +73,28 @@ fn damage(u: &mut Unstructured<'_>) -> Result<()> {
         }
         assert_eq!(state.get(&manifest.id), Some(&manifest.id));
         assert_eq!(state.len(), usize::try_from(manifest.id).unwrap_or(0));
+        reached.add(
+            if manifest.id == 3 {
+                "newest snapshot restored"
+            } else {
+                "older snapshot restored"
+            },
+            true,
+        );
+    }
+    if let Ok(id) = savepoint::restore(&mut storage, "kept") {
+        let Ok(recovered) = recover(&storage, &Schedule::every(1));
+        let manifest = recovered.manifest.expect("the restored savepoint");
+        assert_eq!(manifest.id, id.0);
+        assert!(
+            manifest
+                .files()
+                .map(|file| file.checksum)
+                .eq(written[2].files().map(|file| file.checksum))
+        );
+        reached.add("savepoint restored", true);
+    } else {
+        assert!(!has_savepoint || changes > 0);
     }
     Ok(())
 }

@@ -5,16 +5,30 @@ use pci_config::{
     BarKind, Bdf, Bus, ConfigSpace, Ecam, Header, PhysicalFunction, SriovConfig, add_express,
 };
 
+use crate::Reached;
+
+const GOALS: &[&str] = &["VF BAR enabled", "VFs disabled"];
+
 /// Drives a physical function with `data`.
-pub fn sriov(data: &[u8]) {
+pub fn sriov(data: &[u8]) -> Reached {
+    let mut reached = Reached::new(GOALS);
     let mut u = Unstructured::new(data);
     let own = Bdf::from_requester_id(8);
     let mut bus = Bus::default();
     bus.insert(own, function()).expect("free");
+    // NumVFs, then VF Enable and VF Memory Space Enable.
+    for (register, value) in [(0x110, 3), (0x108, 9)] {
+        Ecam::new(1).write(&mut bus, 8 << 12 | register, &[value, 0]);
+    }
     // Running out of data ends the run.
     while !u.is_empty() && step(&mut bus, &mut u).is_ok() {
-        check(bus.function_mut(own).expect("there"), own);
+        check(bus.function_mut(own).expect("there"), own, &mut reached);
     }
+    let state = bus.function_mut(own).expect("there").state();
+    let mut fresh = function();
+    fresh.restore(&state).expect("a state that was reached");
+    assert_eq!(fresh.state(), state);
+    reached
 }
 
 fn function() -> PhysicalFunction {
@@ -67,8 +81,8 @@ fn step(bus: &mut Bus<PhysicalFunction>, u: &mut Unstructured<'_>) -> Result<()>
     Ok(())
 }
 
-/// Checks that the enabled VFs match the registers, BARs do not overlap, and the state restores.
-fn check(function: &PhysicalFunction, own: Bdf) {
+/// Checks that the enabled VFs match the registers, and that their BARs do not overlap.
+fn check(function: &PhysicalFunction, own: Bdf, reached: &mut Reached) {
     let state = function.state();
     let enabled = function.enabled();
     let expected = if state.control & 1 != 0 {
@@ -86,12 +100,11 @@ fn check(function: &PhysicalFunction, own: Bdf) {
         for index in [0, 1] {
             if let Some(bar) = function.virtual_bar(number, index) {
                 assert!(bar.address.is_multiple_of(bar.size) && bar.size >= 0x1000);
+                reached.add("VF BAR enabled", bar.enabled);
             }
         }
     }
-    let mut fresh = self::function();
-    fresh.restore(&state).expect("a state that was reached");
-    assert_eq!(fresh.state(), state);
+    reached.add("VFs disabled", enabled == 0);
 }
 
 const TOTAL: u16 = 9;

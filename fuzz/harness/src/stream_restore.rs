@@ -8,17 +8,25 @@ use chandy_lamport::{
 };
 use dataflow::{Generator, Job, Local, Output, Poll, Program, Shared, Source, TaskError, Windows};
 
+use crate::Reached;
+
+const GOALS: &[&str] = &["job resumed", "snapshot refused"];
+
 /// Damages cursors, prepared output, state and recorded messages of a snapshot that was taken on
 /// the way, and lets the job go on from it: to its end, or to an error. Where nothing was damaged
 /// the output is that of a run without a snapshot.
-pub fn stream_restore(data: &[u8]) {
+pub fn stream_restore(data: &[u8]) -> Reached {
+    let mut reached = Reached::new(GOALS);
     static TAKEN: OnceLock<Taken> = OnceLock::new();
     let mut taken = TAKEN.get_or_init(Taken::new).clone();
     let damaged = taken.damage(&mut Unstructured::new(data)).unwrap_or(true);
     let written = taken.resume_job();
+    reached.add("job resumed", written.is_ok());
+    reached.add("snapshot refused", written.is_err());
     if !damaged {
         assert_eq!(written.expect("a snapshot as it was"), expected());
     }
+    reached
 }
 
 #[derive(Clone)]
@@ -57,7 +65,7 @@ impl Taken {
 
     /// Corrupts the snapshot; returns whether anything may have changed.
     fn damage(&mut self, u: &mut Unstructured<'_>) -> Result<bool> {
-        let changes = u.int_in_range(0..=4)?;
+        let changes = *u.choose(&[0, 0, 1, 2, 4])?;
         for _ in 0..changes {
             let at = u.choose_index(self.manifest.parts.len())?;
             let part = &mut self.manifest.parts[at].1;

@@ -7,21 +7,25 @@ use std::fmt::Debug;
 use arbitrary::{Result, Unstructured};
 use guest_paging::arm::{self, Granule, Registers, Stage as ArmStage};
 use guest_paging::nested::{self, Cause, Ground, GuestPaging, Stage, Structures, Trace};
+use guest_paging::tlb::StageCache;
 use guest_paging::vm_memory::GuestMemoryMmap;
 use guest_paging::x86::{self, Access, AccessKind, Processor, Vendor};
 use guest_paging::{Gpa, Gva, Paging, PinnedMemory, npt, vtd};
 
-use crate::hostile_tables::{near, scatter};
+use crate::Reached;
+use crate::hostile_tables::{address, near, tables};
+
+const GOALS: &[&str] = &["Arm translation", "VT-d translation", "NPT translation"];
 
 /// Reads tables, a pair of stages and accesses from `data`, in this order.
-pub fn two_stages(data: &[u8]) {
-    // Running out of data ends the run.
-    let _ = walk_all(&mut Unstructured::new(data));
+pub fn two_stages(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, walk_all)
 }
 
-fn walk_all(input: &mut Unstructured<'_>) -> Result<()> {
-    let memory = memory(input)?;
+fn walk_all(input: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let sort: u8 = input.int_in_range(0..=2)?;
+    // On Arm: valid, accessed, and readable in both stages.
+    let memory = tables(input, if sort == 0 { 0x443 } else { 7 })?;
     match sort {
         0 => {
             let (upper, lower) = (arm_stage(input, true)?, arm_stage(input, false)?);
@@ -30,34 +34,45 @@ fn walk_all(input: &mut Unstructured<'_>) -> Result<()> {
                     kind: *input.choose(&KINDS)?,
                     el0: input.arbitrary()?,
                 };
-                compare(&memory, &upper, &lower, input.arbitrary()?, access);
+                reached.add(
+                    "Arm translation",
+                    compare(&memory, &upper, &lower, address(input)?, access),
+                );
             }
         }
         1 => {
             let (upper, lower) = (first_stage(input)?, second_stage(input)?);
             for _ in 0..ACCESSES_MAX {
                 let access = *input.choose(&Access::ALL)?;
-                compare(&memory, &upper, &lower, gva(input)?, access);
+                reached.add(
+                    "VT-d translation",
+                    compare(&memory, &upper, &lower, gva(input)?, access),
+                );
             }
         }
         _ => {
             let (upper, lower) = (first_stage(input)?, nested_page_tables(input)?);
             for _ in 0..ACCESSES_MAX {
                 let access = *input.choose(&Access::ALL)?;
-                compare(&memory, &upper, &lower, gva(input)?, access);
+                reached.add(
+                    "NPT translation",
+                    compare(&memory, &upper, &lower, gva(input)?, access),
+                );
             }
         }
     }
     Ok(())
 }
 
+/// Returns whether the address has a translation.
 fn compare<C, S>(
     memory: &GuestMemoryMmap,
     upper: &C,
     lower: &S,
     input: C::Input,
     access: <C as Paging>::Access,
-) where
+) -> bool
+where
     C: GuestPaging<Input: Copy, Translation: Debug + PartialEq>,
     Cause: From<C::Fault>,
     S: Structures,
@@ -69,11 +84,19 @@ fn compare<C, S>(
     let traced = Stage::new(1, lower, Ground::new(&pinned, 1), &trace).probing();
     let found = nested::probe(&traced, upper, input, access, &mut &trace);
     assert_eq!(found, expected, "with an observer");
+    let cache = StageCache::new(lower, 4);
+    let cached = Stage::new(1, &cache, Ground::new(&pinned, 1), ()).probing();
+    assert_eq!(
+        nested::probe(&cached, upper, input, access, &mut ()),
+        expected,
+        "with a cache"
+    );
     let references = trace.take().len();
     assert!(references < 6 * 6, "{references} references");
     // Setting A/D bits may alter entries that another table aliases, so only check termination.
     let marking = Stage::new(1, lower, Ground::new(&pinned, 1), ());
     let _end = nested::walk(&marking, upper, input, access, &mut ());
+    found.is_ok()
 }
 
 fn arm_stage(input: &mut Unstructured<'_>, first: bool) -> Result<arm::Context> {
@@ -143,18 +166,7 @@ fn nested_page_tables(input: &mut Unstructured<'_>) -> Result<npt::Context> {
 }
 
 fn gva(input: &mut Unstructured<'_>) -> Result<Gva> {
-    Ok(Gva(input.arbitrary::<u64>()? & 0x7fff_ffff_ffff))
-}
-
-/// A few entries, each repeated over the memory.
-fn memory(input: &mut Unstructured<'_>) -> Result<GuestMemoryMmap> {
-    let entries = (0..input.int_in_range(1..=16)?)
-        .map(|_| {
-            let high = input.arbitrary::<u64>()? & 0xfff << 52;
-            Ok(near(input)? | input.arbitrary::<u64>()? & 0xfff | high)
-        })
-        .collect::<Result<Vec<u64>>>()?;
-    Ok(scatter(&entries, input.arbitrary()?))
+    Ok(Gva(address(input)? & 0x7fff_ffff_ffff))
 }
 
 const KINDS: [AccessKind; 3] = [AccessKind::Read, AccessKind::Write, AccessKind::Fetch];

@@ -2,27 +2,39 @@
 
 use arbitrary::{Arbitrary, Result, Unstructured};
 use vfio_user_protocol::{
-    Device, Effect, Header, InterruptAction, IrqInfo, Kind, Outcome, RegionInfo, Reply, Request,
-    Server, Version,
+    Access, Device, Direction, DmaMap, Effect, Header, InterruptAction, IrqInfo, Kind, Outcome,
+    RegionInfo, Reply, Request, Server, SetIrqs, Version,
 };
 
+use crate::Reached;
+use crate::damage::{damage_bytes, one_in, rarely_damaged};
+
+const GOALS: &[&str] = &[
+    "memory mapped",
+    "region accessed",
+    "interrupts changed",
+    "request refused",
+];
+
 /// Feeds a session whatever the data says.
-pub fn vfio_user_messages(data: &[u8]) {
-    // Data that runs out ends the run.
-    let _ = run(&mut Unstructured::new(data));
+pub fn vfio_user_messages(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, run)
 }
 
-fn run(u: &mut Unstructured<'_>) -> Result<()> {
+fn run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let _ = Header::decode(u.arbitrary()?);
     let mut server: Server<u8> = Server::new(device());
     if u.ratio(7, 8)? {
         let version = Request::Version(Version::ours(4));
-        step(&mut server, &version.encode(0, true), 0, u)?;
+        step(&mut server, &version.encode(0, true), 0, u, reached)?;
     }
     while !u.is_empty() {
-        let message = message(u)?;
-        let descriptors = u.int_in_range(0..=3)?;
-        step(&mut server, &message, descriptors, u)?;
+        let (message, descriptors) = if one_in(u, 4)? {
+            (message(u)?, u.int_in_range(0..=3)?)
+        } else {
+            request(u)?
+        };
+        step(&mut server, &message, descriptors, u, reached)?;
         if u.ratio(1, 64)? {
             server.disconnect();
         }
@@ -50,6 +62,64 @@ fn device() -> Device {
         irqs: (0..3).map(irq).collect(),
         resets: true,
     }
+}
+
+/// A valid request, possibly damaged, and its number of file descriptors.
+fn request(u: &mut Unstructured<'_>) -> Result<(Vec<u8>, usize)> {
+    let index = u.int_in_range(0..=3)?;
+    let [address, size, offset] = rarely_damaged(u, [u64::from(index) << 12, 0x1000, 0])?;
+    let access = Access {
+        region: index,
+        offset,
+        count: 4,
+    };
+    let set_irqs = |flags, bools| {
+        Request::SetIrqs(SetIrqs {
+            index,
+            start: 0,
+            count: 1,
+            flags,
+            bools,
+        })
+    };
+    let action = *u.choose(&[SetIrqs::MASK, SetIrqs::UNMASK, SetIrqs::TRIGGER])?;
+    let (request, descriptors) = match u.int_in_range(0..=6_u8)? {
+        0 => (
+            Request::DmaMap(DmaMap {
+                direction: Direction {
+                    read: u.arbitrary()?,
+                    write: true,
+                },
+                offset,
+                address,
+                size,
+            }),
+            1,
+        ),
+        1 => (
+            Request::DmaUnmap {
+                all: false,
+                address,
+                size,
+            },
+            0,
+        ),
+        2 => (Request::RegionRead(access), 0),
+        3 => (Request::RegionWrite(access, vec![0; 4]), 0),
+        4 => (set_irqs(SetIrqs::EVENTFD | SetIrqs::TRIGGER, vec![]), 1),
+        5 => (set_irqs(SetIrqs::BOOL | action, vec![1]), 0),
+        _ => (set_irqs(SetIrqs::NONE | action, vec![]), 0),
+    };
+    let message = request.encode(0, true);
+    let (header, payload) = message.split_first_chunk().expect("a header");
+    let mut payload = payload.to_vec();
+    damage_bytes(u, &mut payload)?;
+    Ok((
+        Header::decode(*header)
+            .expect("as encoded")
+            .message(&payload),
+        descriptors,
+    ))
 }
 
 /// A command of some kind with bytes that may fit it: small numbers are likelier than they would be
@@ -88,6 +158,7 @@ fn step(
     message: &[u8],
     descriptors: usize,
     u: &mut Unstructured<'_>,
+    reached: &mut Reached,
 ) -> Result<()> {
     let (head, payload) = message.split_first_chunk().expect("a header");
     let header = Header::decode(*head).expect("as encoded");
@@ -98,8 +169,18 @@ fn step(
             assert_eq!(answer.is_some(), wanted);
             assert_ne!(error.errno(), 0);
             assert!(server.dma().eq(before), "nothing has changed");
+            reached.add("request refused", true);
         }
         Ok(Outcome { effect, answer }) => {
+            reached.add("memory mapped", matches!(effect, Effect::Map(..)));
+            reached.add(
+                "region accessed",
+                matches!(effect, Effect::Read(_) | Effect::Write(..)),
+            );
+            reached.add(
+                "interrupts changed",
+                matches!(effect, Effect::Interrupts(_)),
+            );
             let fails = u.ratio(1, 8)?;
             let result = match effect {
                 _ if fails => Err(5),

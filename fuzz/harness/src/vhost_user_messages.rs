@@ -2,51 +2,117 @@
 
 use arbitrary::{Result, Unstructured};
 use vhost_user::{
-    Backend, Code, Effect, Header, PAYLOAD_MAX, REGIONS_MAX, Request, RingSetup, SessionError,
+    Backend, Code, Effect, Header, PAYLOAD_MAX, REGIONS_MAX, Region, Request, RingSetup,
+    SessionError, VringAddresses,
 };
 
+use crate::Reached;
+use crate::damage::{one_in, rarely_damaged};
+
+const GOALS: &[&str] = &[
+    "memory mapped",
+    "ring started",
+    "ring stopped",
+    "request refused",
+];
+
 /// Feeds messages made of `data` to a session; descriptors are numbers.
-pub fn vhost_user_messages(data: &[u8]) {
-    let mut u = Unstructured::new(data);
-    let mut session = Backend::new(4, u64::MAX);
-    while !u.is_empty() {
-        if step(&mut u, &mut session).is_err() {
-            break;
-        }
-    }
+pub fn vhost_user_messages(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, run)
 }
 
-fn step(u: &mut Unstructured<'_>, session: &mut Backend<u8>) -> Result<()> {
+/// Starts and stops rings, with arbitrary messages in between.
+fn run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    let mut session = Backend::new(4, u64::MAX);
+    while !u.is_empty() {
+        let number = u.int_in_range(0..=4)?;
+        let ring = u32::from(number);
+        let [
+            guest_address,
+            size,
+            user_address,
+            descriptors,
+            driver,
+            device,
+        ] = rarely_damaged(u, [0, 0x4000, 0x8000, 0x8000, 0x9000, 0xa000])?;
+        for request in [
+            Request::SetOwner,
+            Request::SetFeatures(1 << 32),
+            Request::SetMemoryTable(vec![Region {
+                guest_address,
+                size,
+                user_address,
+                file_offset: 0,
+            }]),
+            Request::SetVringSize { ring, size: 8 },
+            Request::SetVringAddresses(VringAddresses {
+                ring,
+                flags: 0,
+                descriptors,
+                device,
+                driver,
+                log: 0,
+            }),
+            Request::SetVringBase { ring, base: 0 },
+            Request::SetVringKick {
+                ring: number,
+                has_fd: true,
+            },
+            Request::VringBase {
+                ring: u.int_in_range(0..=3)?,
+            },
+        ] {
+            while one_in(u, 4)? {
+                step(u, &mut session, reached)?;
+            }
+            handle(&mut session, request, u.arbitrary()?, reached);
+        }
+    }
+    Ok(())
+}
+
+fn step(u: &mut Unstructured<'_>, session: &mut Backend<u8>, reached: &mut Reached) -> Result<()> {
     let Ok(header) = Header::decode(header(u)?) else {
         return Ok(());
     };
     assert!(header.size <= PAYLOAD_MAX);
     let mut payload = vec![0; header.size];
     fill(u, &mut payload)?;
-    let descriptors = u.int_in_range(0..=REGIONS_MAX + 1)?;
+    let descriptors = u.int_in_range(0..=REGIONS_MAX + 1)? >> u.int_in_range(0..=4_u8)?;
     let Ok(request) = Request::decode(&header, &payload, descriptors) else {
         return Ok(());
     };
-    let again = decode(&request.encode(header.needs_reply), descriptors);
+    handle(session, request, header.needs_reply, reached);
+    Ok(())
+}
+
+fn handle(session: &mut Backend<u8>, request: Request, needs_reply: bool, reached: &mut Reached) {
+    let descriptors = request.descriptors();
+    let again = decode(&request.encode(needs_reply), descriptors);
     assert_eq!(again.as_ref(), Ok(&request));
     let answers = request.has_answer();
     let numbered = (0..).take(descriptors).collect();
     let features = session.features();
-    match session.handle(request, header.needs_reply, numbered) {
+    match session.handle(request, needs_reply, numbered) {
         Ok(outcome) => {
             let stops = matches!(outcome.effect, Effect::Stop { .. });
             assert!(outcome.answer.message(true).is_some() || !answers || stops);
             check(session, &outcome.effect);
+            reached.add("ring stopped", stops);
+            reached.add(
+                "ring started",
+                matches!(outcome.effect, Effect::Start { .. }),
+            );
+            reached.add("memory mapped", matches!(outcome.effect, Effect::Map(_)));
         }
         Err(SessionError::NotOffered { .. }) => assert_eq!(session.features(), features),
-        Err(_) => {}
+        Err(_) => reached.add("request refused", true),
     }
     for ring in 0..4 {
         if let Ok(setup) = session.ring(ring) {
             assert_in_memory(session, &setup);
         }
     }
-    Ok(())
 }
 
 /// Often a header that gets past the first checks.

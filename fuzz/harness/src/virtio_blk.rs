@@ -6,19 +6,22 @@ use ::virtio_blk::virtqueue::{Segment, testing};
 use ::virtio_blk::{BlkConfig, BlkFeatures, VirtioBlk};
 use arbitrary::{Result, Unstructured};
 
+use crate::Reached;
+use crate::memory::Memory;
+
+const GOALS: &[&str] = &["data read", "disk changed", "request failed"];
+
 /// Buffers lie here; the rings above them.
-const BUFFERS: usize = 0x8000;
-const MEMORY: usize = 0x1_0000;
+const BUFFERS: usize = 0x2000;
 const SECTORS: u64 = 16;
 
 /// Drives a device with `data`.
-pub fn virtio_blk(data: &[u8]) {
-    let mut u = Unstructured::new(data);
-    let _ = drive(&mut u);
+pub fn virtio_blk(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, drive)
 }
 
-fn drive(u: &mut Unstructured<'_>) -> Result<()> {
-    let memory = testing::memory(MEMORY);
+fn drive(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    let memory = &*Memory::zeroed();
     let mut config = BlkConfig::new(SECTORS);
     config.read_only = u.ratio(1, 8)?;
     config.serial = "fuzz".into();
@@ -27,7 +30,7 @@ fn drive(u: &mut Unstructured<'_>) -> Result<()> {
     let mut blk = VirtioBlk::new(config.clone());
     let chosen = BlkFeatures(u.arbitrary::<u64>()? & blk.offered().0);
     assert!(blk.negotiate(chosen.with(BlkFeatures::VERSION_1)));
-    let (mut driver, mut queue) = testing::ends(&memory, blk.features().0, 16, 0x9000);
+    let (mut driver, mut queue) = testing::ends(memory, blk.features().0, 16, 0x9000);
     let mut disk = vec![0x5a; 16 * 512];
     let mut model = Model {
         disk: disk.clone(),
@@ -37,7 +40,7 @@ fn drive(u: &mut Unstructured<'_>) -> Result<()> {
     while !u.is_empty() {
         let kind = *u.choose(&[0, 1, 4, 8, 11, 13, 3_u32])?;
         let (readable, writable) = buffers(u, kind)?;
-        write_request(u, &memory, kind, &readable)?;
+        write_request(u, memory, kind, &readable)?;
         let mut before = vec![0; BUFFERS];
         let start = GuestAddress(0);
         memory.read_slice(&mut before, start).expect("in memory");
@@ -46,12 +49,14 @@ fn drive(u: &mut Unstructured<'_>) -> Result<()> {
         }
         let _ = driver.publish().expect("in memory");
         let _ = blk
-            .process(&mut queue, &memory, &mut disk)
+            .process(&mut queue, memory, &mut disk)
             .expect("a sound chain");
         let used = driver.take_used().expect("sound").expect("one");
         let mut after = vec![0; BUFFERS];
         memory.read_slice(&mut after, start).expect("in memory");
-        model.check(&readable, &writable, &before, &after, used.written);
+        reached.add("disk changed", model.disk != disk);
+        reached.add("data read", used.written > 512);
+        model.check(&readable, &writable, &before, &after, used.written, reached);
         assert!(model.disk == disk, "the disk is what the requests say");
     }
     Ok(())
@@ -115,7 +120,7 @@ fn write_request(
     }
     // Data that is new each time.
     let salt: u8 = u.arbitrary()?;
-    bytes.extend((0..2_000).map(|at: u16| salt ^ at.to_le_bytes()[0]));
+    bytes.extend((0..25).map(|at| salt ^ at).collect::<Vec<_>>().repeat(80));
     let mut rest = bytes.as_slice();
     for segment in readable {
         let length = usize::try_from(segment.length).unwrap_or(usize::MAX);
@@ -152,6 +157,7 @@ impl Model {
         before: &[u8],
         after: &[u8],
         written: u32,
+        reached: &mut Reached,
     ) {
         let places: Vec<_> = writable.iter().flat_map(addresses).collect();
         let Some((status_place, data_places)) = places.split_last() else {
@@ -161,6 +167,7 @@ impl Model {
         let given = readable.iter().flat_map(addresses);
         let given: Vec<_> = given.map(|at| before.get(at).copied()).collect();
         let (status, data) = self.outcome(&given, data_places.len());
+        reached.add("request failed", status != 0);
         let mut expected = before.to_vec();
         // A read that fails in the middle leaves what it had written, and the driver knows that it
         // failed.

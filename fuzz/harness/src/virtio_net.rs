@@ -6,38 +6,51 @@ use ::virtio_net::virtqueue::{DeviceQueue, DriverQueue, Notify, QueueError, Segm
 use ::virtio_net::{Joiner, NetFeatures, Offload, PACKET_MAX, VirtioNet};
 use arbitrary::{Result, Unstructured};
 
-const MEMORY: usize = 0x4_0000;
+use crate::Reached;
+use crate::damage::{config_offset, damage_bytes, one_in};
+use crate::memory::{BYTES, Memory};
+
+const GOALS: &[&str] = &[
+    "frame sent",
+    "packet segmented",
+    "frame received",
+    "command answered",
+];
+
 const PAIRS: u16 = 2;
 const QUEUES: usize = 5;
 
 /// Drives a device with `data`.
-pub fn virtio_net(data: &[u8]) {
-    let mut u = Unstructured::new(data);
-    let _ = drive(&mut u);
+pub fn virtio_net(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, drive)
 }
 
-fn drive(u: &mut Unstructured<'_>) -> Result<()> {
-    let memory = testing::memory(MEMORY);
+fn drive(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    let memory = &*Memory::zeroed();
     let mut net = VirtioNet::with_pairs([2, 0, 0, 0, 0, 1], NetFeatures::ALL, PAIRS);
     let chosen = NetFeatures(u.arbitrary::<u64>()? & net.offered().0);
     if !net.negotiate(NetFeatures(chosen.0 | NetFeatures::VERSION_1.0)) {
-        return Ok(());
+        assert!(net.negotiate(net.offered()));
     }
     let bases = (1..=QUEUES).map(|number| 0x1000 * number as u64);
-    let ends = bases.map(|base| testing::ends(&memory, net.features().0, 8, base));
+    let ends = bases.map(|base| testing::ends(memory, net.features().0, 8, base));
     let (mut drivers, mut queues): (Vec<_>, Vec<_>) = ends.unzip();
     let mut sent = Vec::new();
     while !u.is_empty() {
         let index = u.int_in_range(0..=QUEUES - 1)?;
-        add(u, &memory, &mut drivers[index])?;
+        if one_in(u, 8)? {
+            add(u, memory, &mut drivers[index])?;
+        } else {
+            add_valid(u, memory, &mut drivers[index], index)?;
+        }
         let pair = u16::try_from(index / 2).expect("few");
         let queue = &mut queues[index];
         let _ = match index {
-            4 => net.control(queue, &memory),
-            0 | 2 => receive(u, &mut net, pair, queue, &memory, &sent)?,
+            4 => net.control(queue, memory),
+            0 | 2 => receive(u, &mut net, pair, queue, memory, &sent)?,
             _ => {
                 sent.clear();
-                net.transmit_on(pair, queue, &memory, &mut |frame| {
+                net.transmit_on(pair, queue, memory, &mut |frame| {
                     assert!(frame.len() <= PACKET_MAX);
                     if sent.len() < 64 {
                         sent.push(frame.to_vec());
@@ -45,11 +58,21 @@ fn drive(u: &mut Unstructured<'_>) -> Result<()> {
                 })
             }
         };
+        reached.add("frame sent", !sent.is_empty());
+        reached.add("packet segmented", sent.len() > 1);
         while let Ok(Some(used)) = drivers[index].take_used() {
             assert!(used.id < 8);
+            reached.add(
+                if index == 4 {
+                    "command answered"
+                } else {
+                    "frame received"
+                },
+                used.written,
+            );
         }
         let mut config = vec![0; u.int_in_range(0..=20)?];
-        net.read_config(u.arbitrary()?, &mut config);
+        net.read_config(config_offset(u)?, &mut config);
     }
     for pair in 0..PAIRS {
         net.put_back_on(pair, &mut queues[usize::from(2 * pair)]);
@@ -86,6 +109,56 @@ fn receive(
     Ok(received.and_then(|_| Ok(net.flush_receive(queue)?)))
 }
 
+/// Adds a chain that suits queue `index`. Its contents may be damaged.
+fn add_valid(
+    u: &mut Unstructured<'_>,
+    memory: &GuestMemoryMmap,
+    driver: &mut DriverQueue<TestRing<'_>>,
+    index: usize,
+) -> Result<()> {
+    let mut bytes = match index {
+        0 | 2 => Vec::new(),
+        // Promiscuous mode, the MAC table, the MAC address, a VLAN, the number of queue pairs.
+        4 => u
+            .choose::<&[u8]>(&[
+                b"\0\0\x01",
+                b"\x01\0\0\0\0\0\0\0\0\0",
+                b"\x01\x01\x02abcde",
+                b"\x02\0\x05\0",
+                b"\x04\0\x02\0",
+            ])?
+            .to_vec(),
+        _ => [
+            // Checksum offload, and possibly TCP segmentation into 32 bytes.
+            &[1, u.int_in_range(0..=1)?, 54, 0, 32, 0, 34, 0, 16, 0, 0, 0][..],
+            b"\x02\0\0\0\0\x01\x02\0\0\0\0\x02\x08\0",
+            b"\x45\0\0\x78\0\x01\x40\0\x40\x06\0\0\x0a\0\0\x02\x0a\0\0\x01",
+            b"\x10\0\0\x50\0\0\0\x01\0\0\0\x01\x50\x10\x10\0\0\0\0\0",
+            &[7; 80],
+        ]
+        .concat(),
+    };
+    damage_bytes(u, &mut bytes)?;
+    let readable = [Segment {
+        address: GuestAddress(0x8000),
+        length: u32::try_from(bytes.len()).expect("short"),
+    }];
+    let writable = [Segment {
+        address: GuestAddress(0x9000),
+        length: 1600,
+    }];
+    memory
+        .write_slice(&bytes, readable[0].address)
+        .expect("in memory");
+    let _ = match index {
+        0 | 2 => driver.add(&[], &writable),
+        4 => driver.add(&readable, &writable),
+        _ => driver.add(&readable, &[]),
+    };
+    let _ = driver.publish();
+    Ok(())
+}
+
 fn add(
     u: &mut Unstructured<'_>,
     memory: &GuestMemoryMmap,
@@ -93,7 +166,7 @@ fn add(
 ) -> Result<()> {
     let mut segments = Vec::new();
     for _ in 0..u.int_in_range(1..=4)? {
-        let address = u64::from(u.arbitrary::<u32>()?) % (MEMORY as u64 + 64);
+        let address = u64::from(u.arbitrary::<u32>()?) % (BYTES as u64 + 64);
         let length = 1 + u32::from(u.arbitrary::<u16>()? >> u.int_in_range(0..=15)?);
         let address = GuestAddress(address);
         segments.push(Segment { address, length });

@@ -6,7 +6,11 @@ use ::virtio_scsi::virtqueue::{Segment, testing};
 use ::virtio_scsi::{SECTOR, ScsiDisk, ScsiFeatures, VirtioScsi};
 use arbitrary::{Result, Unstructured};
 
-const MEMORY: usize = 0x1_0000;
+use crate::Reached;
+use crate::memory::Memory;
+
+const GOALS: &[&str] = &["data read", "disk changed", "command refused"];
+
 const REQUEST: u64 = 0;
 const GIVEN: u64 = 0x1000;
 const RESPONSE: u64 = 0x4000;
@@ -15,16 +19,15 @@ const SECTORS: usize = 16;
 const LENGTHS: (u32, u32) = (51, 108);
 
 /// Drives a device with `data`.
-pub fn virtio_scsi(data: &[u8]) {
-    let mut u = Unstructured::new(data);
-    let _ = drive(&mut u);
+pub fn virtio_scsi(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, drive)
 }
 
-fn drive(u: &mut Unstructured<'_>) -> Result<()> {
-    let memory = testing::memory(MEMORY);
+fn drive(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    let memory = &*Memory::zeroed();
     let mut scsi = VirtioScsi::new(vec![ScsiDisk::new(SECTORS as u64)]);
     assert!(scsi.negotiate(ScsiFeatures::VERSION_1));
-    let (mut driver, mut queue) = testing::ends(&memory, scsi.features().0, 16, 0x9000);
+    let (mut driver, mut queue) = testing::ends(memory, scsi.features().0, 16, 0x9000);
     let mut disks = [vec![0x5a; SECTORS * SECTOR]];
     let mut model = disks[0].clone();
     while !u.is_empty() {
@@ -51,7 +54,7 @@ fn drive(u: &mut Unstructured<'_>) -> Result<()> {
         let _ = driver.publish().expect("in memory");
         let index = if u.ratio(1, 16)? { 0 } else { 2 };
         let _ = scsi
-            .process(index, &mut queue, &memory, &mut disks)
+            .process(index, &mut queue, memory, &mut disks)
             .expect("a sound chain");
         let used = driver.take_used().expect("sound").expect("one");
         if index == 0 {
@@ -63,6 +66,9 @@ fn drive(u: &mut Unstructured<'_>) -> Result<()> {
             .read_slice(&mut response, address)
             .expect("in memory");
         let is_good = (response[10], response[11]) == (0, 0);
+        reached.add("disk changed", model != disks[0]);
+        reached.add("data read", response.len() >= 108 + SECTOR);
+        reached.add("command refused", !is_good);
         let expected = apply(&mut model, &command, &data, room.into());
         if let Some(expected) = expected {
             assert_eq!(is_good, expected.is_some(), "{command:x?}");
@@ -76,17 +82,20 @@ fn drive(u: &mut Unstructured<'_>) -> Result<()> {
 
 /// A command of 10 or 16 bytes, nearly right.
 fn command(u: &mut Unstructured<'_>) -> Result<[u8; 16]> {
-    let mut command: [u8; 16] = u.arbitrary()?;
+    let mut command = [0; 16];
     if u.ratio(1, 8)? {
+        command = u.arbitrary()?;
         // Writes of other lengths than the model knows.
         if matches!(command[0], 0x0a | 0xaa | 0x8a | 0x93) {
             command[0] = 0;
         }
         return Ok(command);
     }
-    command = [0; 16];
     command[0] = *u.choose(&[0x28, 0x2a, 0x41, 0x12, 0x15, 0x1a, 0x25, 0x35, 0x42, 0xa0])?;
-    command[4] = u.int_in_range(0..=40)?;
+    // An allocation length, or a part of the block address that is beyond the disk.
+    if command[0] < 0x20 || u.ratio(1, 8)? {
+        command[4] = u.int_in_range(0..=40)?;
+    }
     command[5] = u.int_in_range(0..=17)?;
     command[8] = u.int_in_range(0..=4)?;
     Ok(command)

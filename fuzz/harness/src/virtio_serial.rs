@@ -7,17 +7,24 @@ use ::virtio_console::virtqueue::{Segment, Serve, VirtioDevice, testing};
 use ::virtio_console::{Port, SerialFeatures, Terminal, VirtioSerial};
 use arbitrary::{Result, Unstructured};
 
+use crate::Reached;
+use crate::memory::Memory;
+
+const GOALS: &[&str] = &["control message received", "input received", "output shown"];
+
 /// A host-side client that connects, disconnects and sends input.
 #[derive(Default)]
 struct Peer {
     typed: VecDeque<u8>,
     is_there: bool,
     has_room: bool,
+    has_shown: bool,
 }
 
 impl Terminal for Peer {
     fn show(&mut self, text: &[u8]) {
         assert!(self.has_room && !text.is_empty());
+        self.has_shown = true;
     }
 
     fn has_input(&self) -> bool {
@@ -38,21 +45,34 @@ impl Terminal for Peer {
 }
 
 /// Drives a device with `data`.
-pub fn virtio_serial(data: &[u8]) {
-    // The end of the input is the end of the run.
-    let _ended = drive(&mut Unstructured::new(data)).is_err();
+pub fn virtio_serial(data: &[u8]) -> Reached {
+    Reached::collect(GOALS, data, drive)
 }
 
-fn drive(u: &mut Unstructured<'_>) -> Result<()> {
-    let memory = testing::memory(MEMORY);
+fn drive(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    let memory = &*Memory::zeroed();
     let ports = [Port::console(0), Port::named(1, "one")];
     let mut device = VirtioSerial::new(ports).expect("two numbers");
     let mut peers = vec![Peer::default(), Peer::default()];
     let features = SerialFeatures::VERSION_1.with(SerialFeatures::MULTIPORT);
     assert!(device.negotiate(features.0));
     let bases = (1..=QUEUES).map(|number| 0x1000 * number as u64);
-    let ends = bases.map(|base| testing::ends(&memory, features.0, 8, base));
+    let ends = bases.map(|base| testing::ends(memory, features.0, 8, base));
     let mut queues: Vec<_> = ends.collect();
+    // DEVICE_READY, then PORT_READY and PORT_OPEN for each port.
+    for (port, event) in [(0, 0), (0, 3), (1, 3), (0, 6), (1, 6)] {
+        let (address, (driver, queue)) = (GuestAddress(0x8000), &mut queues[3]);
+        memory
+            .write_slice(&[port, 0, 0, 0, event, 0, 1, 0], address)
+            .expect("in memory");
+        driver
+            .add(&[Segment { address, length: 8 }], &[])
+            .expect("there is room");
+        let _ = driver.publish().expect("in memory");
+        let _ = device
+            .serve(3, queue, memory, &mut peers, 0)
+            .expect("a valid chain");
+    }
     while !u.is_empty() {
         let index = u.int_in_range(0..=QUEUES - 1)?;
         // Bias towards nearly valid control messages.
@@ -73,17 +93,25 @@ fn drive(u: &mut Unstructured<'_>) -> Result<()> {
         peer.typed.extend(u.bytes(length as usize % 5)?);
         [peer.is_there, peer.has_room] = u.arbitrary()?;
         let number = u16::try_from(index).expect("few");
-        let _ = device.serve(number, queue, &memory, &mut peers, 0);
+        let _ = device.serve(number, queue, memory, &mut peers, 0);
         while let Ok(Some(used)) = queues[index].0.take_used() {
             assert!(used.id < 8);
+            reached.add(
+                if index == 2 {
+                    "control message received"
+                } else {
+                    "input received"
+                },
+                used.written,
+            );
         }
         assert_eq!(device.wants(&peers) >> QUEUES, 0, "there are no more");
         let state = device.state();
         device.restore(state.clone()).expect("its own state");
         assert_eq!(device.state(), state);
     }
+    reached.add("output shown", peers.iter().any(|peer| peer.has_shown));
     Ok(())
 }
 
-const MEMORY: usize = 0x1_0000;
 const QUEUES: usize = 6;

@@ -1,0 +1,9 @@
+//! The guests, devices and vCPUs that the targets of the software processor share.
+
+mod devices;
+pub(crate) mod guest;
+pub(crate) mod hypervisor;
+mod program;
+pub(crate) mod vcpu;
+
+pub(crate) use devices::Devices;
