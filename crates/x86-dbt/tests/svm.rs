@@ -332,3 +332,17 @@ fn svm_is_absent_unless_enabled() {
     let intel = Cpuid::new(Vendor::Intel, Features::ALL, 0).with_svm();
     assert_eq!(intel, Cpuid::new(Vendor::Intel, Features::ALL, 0));
 }
+
+#[test]
+fn exit_before_a_restore_is_not_counted() {
+    let mut host = Host::new(Mode::Long, |a| {
+        a.nop().unwrap();
+        a.db(VMMCALL).unwrap();
+    });
+    let saved = host.guest.cpu.save();
+    assert_eq!(host.run(), EXIT_VMMCALL);
+    host.guest.cpu.restore(&saved).unwrap();
+    host.guest.bare.retired = 0;
+    assert_eq!(host.run(), EXIT_VMMCALL);
+    assert_eq!(host.guest.cpu.svm_stats().exits().count(), 0);
+}

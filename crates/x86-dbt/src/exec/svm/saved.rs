@@ -107,7 +107,8 @@ impl Cpu {
     /// Restores the SVM state. Call before restoring the registers, and after
     /// [`check_svm`](Self::check_svm).
     pub(crate) fn restore_svm(&mut self, saved: Option<&SavedSvm>) {
-        let tally = std::mem::take(&mut self.svm.tally);
+        let mut tally = std::mem::take(&mut self.svm.tally);
+        tally.abandon_exit();
         let mut measured = self.svm.measured.take();
         if let Some(measured) = &mut measured {
             measured.invalidate();

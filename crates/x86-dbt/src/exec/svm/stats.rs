@@ -47,6 +47,13 @@ pub(super) struct RunningCounters {
     exits: Vec<(u64, Sum)>,
 }
 
+impl RunningCounters {
+    /// Drops the exit that is being handled. A restore may set the instruction count back.
+    pub(super) fn abandon_exit(&mut self) {
+        self.pending.code = None;
+    }
+}
+
 #[derive(Debug, Default)]
 struct Sum {
     count: u64,
