@@ -64,7 +64,8 @@ pub(super) fn load(
 /// Returns the address ranges of the kernel and its modules. `None` if they do not fit.
 pub(super) fn places(ram: &Ram, loader: &Loader<'_>) -> Option<Vec<Range<u64>>> {
     let bytes = &loader.guest.kernel.bytes;
-    let extent = Extent::of(bytes).filter(|_| is_elf_kernel(bytes))?;
+    let is_complete = |extent: &Extent| is_elf_kernel(bytes) && extent.file_end <= length(bytes);
+    let extent = Extent::of(bytes).filter(is_complete)?;
     let boot_data = BootData::plan(ram, loader, extent.memory.end).ok()?;
     let modules = boot_data.modules().iter();
     let modules = modules.map(|module| module.address..module.address + module.length);

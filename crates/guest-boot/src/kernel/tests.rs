@@ -490,3 +490,12 @@ fn loaded_ranges_match_reported_ranges() {
     let packed = image(bzimage(&[1; 100]));
     assert!(Loader::new(guest(&packed)).places(&ram).is_empty());
 }
+
+#[test]
+fn truncated_elf_kernel_has_no_places() {
+    let ram = allocate_ram(64 << 20).unwrap();
+    for (length, places) in [(100, 0), (121, 0), (122, 1)] {
+        let kernel = image(elf(&[0x90; 2])[..length].to_vec());
+        assert_eq!(Loader::new(guest(&kernel)).places(&ram).len(), places);
+    }
+}
