@@ -45,7 +45,7 @@ fn run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
             ),
             2 => drop(direct.unpin(&pinned, number)),
             3 if !matches!(direct.frame_type(frame), FrameType::Table(_)) => {
-                memory.set_words(at, [entry])
+                memory.set_words(at, [entry]);
             }
             _ => reached.add(
                 "entry updated",

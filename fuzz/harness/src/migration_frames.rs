@@ -25,7 +25,7 @@ pub fn migration_frames(data: &[u8]) -> Reached {
 }
 
 fn run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
-    // Batch 0 with one raw page and two zero pages: the data, the runs, its number, the runs' length.
+    // Batch 0 with one raw page and two zero pages: data, runs, number and length of the runs.
     let mut batch = [
         &[7; 64][..],
         &[3, 1 << 2 | 1, 0, 2 << 2],

@@ -59,12 +59,16 @@ fn apply(operator: u8, rdd: &Rdd<Pair>, model: &mut Vec<Pair>) -> Rdd<Pair> {
         *model = model.iter().copied().map(change_key).collect();
         return rdd.map(change_key);
     }
+    let partitions = usize::from(operator / 64 + 1);
+    if operator % 8 == 2 {
+        return rdd.repartition(partitions);
+    }
     let mut sums = BTreeMap::new();
     for &(key, value) in &*model {
         let sum = sums.entry(key).or_default();
         *sum = value.wrapping_add(*sum);
     }
-    let reduced = rdd.reduce_by_key(usize::from(operator / 64 + 1), u8::wrapping_add);
+    let reduced = rdd.reduce_by_key(partitions, u8::wrapping_add);
     if operator % 4 == 1 {
         model.extend(sums);
         rdd.union(&reduced)

@@ -1,6 +1,7 @@
-//! Simulated workers. The input orders their reports, and chooses which workers and blocks are lost.
+//! Simulated workers. The input orders their reports, and chooses the faults.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use arbitrary::{Result, Unstructured};
 use rdd::scheduler::{
@@ -26,6 +27,8 @@ struct Cluster<'a> {
     reached: &'a mut Reached,
     driver: Driver,
     limits: Limits,
+    /// Tasks spill to disk beyond this size.
+    table_bytes: usize,
     now: u64,
     workers: Vec<WorkerId>,
     joined: u32,
@@ -67,6 +70,11 @@ pub(super) fn run(
         reached,
         driver,
         limits,
+        table_bytes: if one_in(u, 8)? {
+            u.int_in_range(1..=16)?
+        } else {
+            usize::MAX
+        },
         now: 0,
         workers: Vec::new(),
         joined: 0,
@@ -105,7 +113,7 @@ impl Cluster<'_> {
                 block.truncate(u.int_in_range(0..=block.len())?);
             }
             13 if !self.late_reports.is_empty() => {
-                self.handle(u.choose(&self.late_reports)?.clone())
+                self.handle(u.choose(&self.late_reports)?.clone());
             }
             14 if !self.running.is_empty() => self.handle(Event::Progress {
                 attempt: u.choose(&self.running)?.0,
@@ -203,7 +211,7 @@ impl Cluster<'_> {
                 let mut out = Vec::new();
                 match event {
                     Event::WorkerJoined { worker, slots, .. } => {
-                        pool.join(worker, slots, now, &mut out)
+                        pool.join(worker, slots, now, &mut out);
                     }
                     Event::WorkerLost { worker } => pool.lose(worker, now, &mut out),
                     Event::Tick => pool.tick(now, &mut out),
@@ -291,7 +299,11 @@ impl TaskEnv for Cluster<'_> {
 
     fn cache(&self, _: RddId, _: usize, _: StorageLevel, _: Output) {}
 
-    fn cancelled(&self) -> bool {
-        false
+    fn table_bytes(&self) -> usize {
+        self.table_bytes
+    }
+
+    fn spill_folder(&self) -> Option<PathBuf> {
+        Some(std::env::temp_dir())
     }
 }
