@@ -141,9 +141,9 @@ step_libafl() {
   cargo run -q --release --manifest-path examples/libafl/Cargo.toml -- --runs 200000 2> /dev/null
 }
 
-# Five seconds of libFuzzer for each target. Not a shard: sanitizers need a nightly compiler.
+# Five seconds of libFuzzer for each target.
 step_fuzz() {
+  install_programs c++:g++
   install_cargo_tool cargo-fuzz
-  cargo +nightly fuzz list |
-    xargs -I TARGET cargo +nightly fuzz run --dev TARGET -- -max_total_time=5 -verbosity=0
+  fuzz/campaign.py --core 5 --other 5
 }
