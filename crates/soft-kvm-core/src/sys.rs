@@ -1,8 +1,9 @@
 //! Host facilities that all layers use.
 
-pub(crate) mod allocator;
+pub(crate) mod caller;
 pub(crate) mod clock;
 pub(crate) mod eventfd;
 pub(crate) mod futex;
-pub(crate) mod seccomp;
-pub(crate) mod signals;
+pub mod maps;
+pub mod seccomp;
+pub mod signals;

@@ -1,18 +1,18 @@
 //! A VM: its memory, irqchip and vCPUs. The VMM runs each vCPU on its own thread.
 //!
-//! Lock order: host memory, vCPUs by ascending ID, VM state, irqfds, irqchip.
+//! Lock order: vCPUs by ascending ID, VM state, irqfds, irqchip.
 
 pub(crate) mod coalesced_mmio;
 pub(crate) mod context;
 pub(crate) mod cpuid;
 pub(crate) mod debug;
 pub(crate) mod delay_loop;
-pub(crate) mod host_memory;
 pub(crate) mod hypercalls;
+pub(crate) mod layout;
 pub(crate) mod mce;
 pub(crate) mod msr_exits;
 pub(crate) mod msrs;
-pub(crate) mod native;
+pub mod native;
 pub(crate) mod paravirt;
 pub(crate) mod platform;
 pub(crate) mod run_page;
@@ -32,7 +32,6 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::devices::ioeventfd::IoEvents;
 use crate::devices::irqchip::Irqchip;
 use crate::devices::irqfd::Irqfds;
-use crate::sys::allocator;
 use crate::sys::clock::{now, wall};
 use crate::vm::coalesced_mmio::CoalescedZones;
 use crate::vm::msr_exits::MsrRules;
@@ -48,8 +47,9 @@ pub(crate) const CLOCK_FLAGS: u32 = KVM_CLOCK_TSC_STABLE | KVM_CLOCK_REALTIME | 
 pub(crate) const X2APIC_API_FLAGS: u32 =
     KVM_X2APIC_API_USE_32BIT_IDS | KVM_X2APIC_API_DISABLE_BROADCAST_QUIRK;
 
+/// A virtual machine.
 #[derive(Debug, Default)]
-pub(crate) struct Vm {
+pub struct Vm {
     state: Mutex<VmState>,
     pub(crate) irqchip: OnceLock<Arc<Mutex<Irqchip>>>,
     pub(crate) irqfds: OnceLock<Irqfds>,
@@ -112,8 +112,8 @@ impl VmState {
 }
 
 impl Vm {
-    pub(crate) fn new() -> Arc<Self> {
-        allocator::prepare();
+    /// `KVM_CREATE_VM`.
+    pub fn new() -> Arc<Self> {
         let vm = Self::default();
         vm.lock().version = Arc::clone(&vm.version);
         Arc::new(vm)

@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Once, RwLockWriteGuard};
 use std::{mem, process};
 
-use crate::requests::objects::{self, Table};
-use crate::sys::seccomp::has_seccomp;
-use crate::vm::host_memory::ForkGuard;
+use soft_kvm_core::seccomp::has_seccomp;
+
+use crate::host_memory::ForkGuard;
+use crate::objects::{self, Table};
 
 /// The process that the descriptor table describes; 0 before the first use.
 static OWNER: AtomicU32 = AtomicU32::new(0);

@@ -7,42 +7,32 @@
 //! [moves back](make_private) for good, and its code is translated from then on.
 
 mod filter;
-mod maps;
 mod transfer;
 
 use std::cell::Cell;
 use std::ffi::c_int;
+use std::fs::File;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use filter::Filter;
 use kvm_bindings::kvm_userspace_memory_region;
-use rangemap::RangeMap;
-pub(crate) use transfer::MemoryFile;
-
-use crate::IoctlResult;
-use crate::sys::seccomp::has_seccomp;
-use crate::vm::Vm;
-use crate::vm::native;
+use soft_kvm_core::maps::{self, Mapping};
+use soft_kvm_core::seccomp::has_seccomp;
+use soft_kvm_core::{Backing, IoctlResult, Layout, MappedFile, Vm, intersection, native};
+use transfer::MemoryFile;
 
 /// The minimum size of a slot that moves to a memfd. Smaller slots hold firmware or device memory.
 const MOVED_MIN: u64 = 512 << 10;
 
-/// Memory that is not simply the VMM's own readable and writable mapping.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Backing {
-    File(MemoryFile),
-    ReadOnly,
-    Inaccessible,
-}
-
-/// The backing of each range, keyed by host address.
-pub(crate) type Layout = RangeMap<u64, Backing>;
-
 #[derive(Debug)]
 pub(crate) struct HostMemory {
+    /// Moved and protected memory.
     layout: Layout,
-    vms: Vec<Weak<Vm>>,
+    /// The VMM's own shared memory, where native execution can use it.
+    shared: rangemap::RangeMap<u64, MappedFile>,
+    /// Each VM, with the file to which its memory moves.
+    vms: Vec<(Weak<Vm>, Weak<File>)>,
 }
 
 /// The standard library's lock, as a child may unlock it after `fork`.
@@ -84,8 +74,13 @@ fn check<T: Default>(test: impl FnOnce(&mut Filter) -> T) -> T {
     }
 }
 
-pub(crate) fn intersection(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
-    a.start.max(b.start)..a.end.min(b.end)
+/// Reads the mappings of moved memory, or assumes a single one if `chroot` has hidden `/proc`.
+fn read_or_assume(range: &Range<u64>) -> Vec<Mapping> {
+    maps::read("/proc/self/smaps", range).unwrap_or_else(|_| {
+        let mut mapping = Mapping::default();
+        mapping.range = range.clone();
+        vec![mapping]
+    })
 }
 
 /// Records that the VMM has created a private anonymous mapping.
@@ -113,12 +108,19 @@ pub(crate) fn change<T>(ranges: &[&Range<u64>], act: impl FnOnce(&mut HostMemory
     lock().change(ranges, act)
 }
 
-/// Turns moved memory in `range` into private anonymous memory again.
+/// Turns moved memory in `range` into private anonymous memory again, and ends native execution
+/// in the range.
 pub(crate) fn make_private(range: &Range<u64>) -> Result<(), c_int> {
-    match is_moved(range) {
+    match is_watched(range) && has_files(range) {
         true => change(&[range], |memory| memory.make_private(range)),
         false => Ok(()),
     }
+}
+
+fn has_files(range: &Range<u64>) -> bool {
+    let is_moved = is_moved(range);
+    let _internal = InternalCallGuard::enter();
+    is_moved || lock().shared.overlaps(range)
 }
 
 /// Frees moved memory in `range`, which then reads as zeros.
@@ -130,30 +132,35 @@ pub(crate) fn discard(range: &Range<u64>) -> Result<(), c_int> {
 /// `KVM_SET_USER_MEMORY_REGION`.
 pub(crate) fn set_slot(vm: &Arc<Vm>, region: &kvm_userspace_memory_region) -> IoctlResult {
     let mut memory = lock();
-    if !memory
+    let known = memory
         .vms
         .iter()
-        .any(|known| known.as_ptr() == Arc::as_ptr(vm))
-    {
-        memory.vms.push(Arc::downgrade(vm));
-    }
-    let answer = vm.change(|state, _| {
-        if let Some(range) = state.slots.set(region)? {
-            // Do not move memory that was in a slot before: a device may be writing to it.
-            let mut fresh = Vec::with_capacity(filter::CAPACITY);
-            filter::lock().take_movable(&range, |part| fresh.push(part));
-            if region.flags == 0
-                && region.memory_size >= MOVED_MIN
-                && native::needs_files()
-                && let Some(file) = state.slots.file()
-            {
-                fresh.iter().for_each(|part| memory.move_to(file, part));
-            }
-            memory.inspect(&range);
-            state.slots.set_layout(&memory.layout);
-        }
-        Ok(0)
+        .position(|(known, _)| known.as_ptr() == Arc::as_ptr(vm));
+    let index = known.unwrap_or_else(|| {
+        memory.vms.push((Arc::downgrade(vm), Weak::new()));
+        memory.vms.len() - 1
     });
+    let prepare = |range| {
+        // Do not move memory that was in a slot before: a device may be writing to it.
+        let mut fresh = Vec::with_capacity(filter::CAPACITY);
+        filter::lock().take_movable(&range, |part| fresh.push(part));
+        if region.flags == 0
+            && region.memory_size >= MOVED_MIN
+            && native::needs_files()
+            && let Some(file) = memory.vms[index]
+                .1
+                .upgrade()
+                .map(MemoryFile)
+                .or_else(MemoryFile::new)
+        {
+            memory.vms[index].1 = Arc::downgrade(&file.0);
+            fresh.iter().for_each(|part| memory.move_to(&file, part));
+        }
+        memory.inspect(&range);
+        memory.full_layout()
+    };
+    // SAFETY: the interposed functions report each change of the VMM's mappings.
+    let answer = unsafe { vm.set_slot(region, prepare) };
     memory.publish();
     answer
 }
@@ -161,8 +168,19 @@ pub(crate) fn set_slot(vm: &Arc<Vm>, region: &kvm_userspace_memory_region) -> Io
 impl HostMemory {
     const EMPTY: Self = Self {
         layout: Layout::new(),
+        shared: rangemap::RangeMap::new(),
         vms: Vec::new(),
     };
+
+    fn full_layout(&self) -> Layout {
+        let mut layout = self.layout.clone();
+        layout.extend(
+            self.shared
+                .iter()
+                .map(|(range, file)| (range.clone(), Backing::File(file.clone()))),
+        );
+        layout
+    }
 
     fn change<T>(&mut self, ranges: &[&Range<u64>], act: impl FnOnce(&mut Self) -> T) -> T {
         let is_changed = |slot| {
@@ -170,8 +188,8 @@ impl HostMemory {
                 .iter()
                 .any(|range| !intersection(range, &slot).is_empty())
         };
-        let mut vms: Vec<_> = self.vms.iter().filter_map(Weak::upgrade).collect();
-        vms.retain(|vm| vm.lock().slots.host_ranges().any(is_changed));
+        let mut vms: Vec<_> = self.vms.iter().filter_map(|(vm, _)| vm.upgrade()).collect();
+        vms.retain(|vm| vm.host_ranges().into_iter().any(is_changed));
         let result = self.while_stopped(&vms, act);
         self.publish();
         result
@@ -181,25 +199,16 @@ impl HostMemory {
         let Some((first, others)) = vms.split_first() else {
             return act(self);
         };
-        first.change(|state, vcpus| {
-            let result = self.while_stopped(others, act);
-            if state.slots.set_layout(&self.layout) {
-                // Terminate the stubs now, before the VMM can install a seccomp filter.
-                vcpus.iter_mut().for_each(|vcpu| vcpu.native.reset());
-            }
-            vcpus
-                .iter_mut()
-                .for_each(|vcpu| vcpu.cpu.compare_all_code());
-            result
-        })
+        // SAFETY: `act` records its changes in the layout.
+        unsafe { first.change_mappings(|| (self.while_stopped(others, act), self.full_layout())) }
     }
 
     /// Updates the filter, and forgets the protection of memory that is in no slot.
     fn publish(&mut self) {
-        self.vms.retain(|vm| vm.strong_count() > 0);
+        self.vms.retain(|(vm, _)| vm.strong_count() > 0);
         let mut slots = rangemap::RangeSet::new();
-        for vm in self.vms.iter().filter_map(Weak::upgrade) {
-            slots.extend(vm.lock().slots.host_ranges());
+        for vm in self.vms.iter().filter_map(|(vm, _)| vm.upgrade()) {
+            slots.extend(vm.host_ranges());
         }
         for unused in slots.gaps(&(0..u64::MAX)) {
             self.set_protection(&unused, libc::PROT_WRITE);
@@ -217,7 +226,10 @@ impl HostMemory {
             .layout
             .overlapping(range)
             .filter_map(|(part, backing)| match backing {
-                Backing::File(file) => Some((intersection(part, range), file.clone())),
+                Backing::File(file) => Some((
+                    intersection(part, range),
+                    MemoryFile(Arc::clone(file.file())),
+                )),
                 _ => None,
             });
         parts.collect()
@@ -225,10 +237,9 @@ impl HostMemory {
 
     /// Moves the eligible parts of `range` to `file`.
     fn move_to(&mut self, file: &MemoryFile, range: &Range<u64>) {
-        for mapping in maps::read(range, true).unwrap_or_default() {
+        for mapping in maps::read("/proc/self/smaps", range).unwrap_or_default() {
             if mapping.can_move() && file.move_in(&mapping).is_ok() {
-                self.layout
-                    .insert(mapping.range, Backing::File(file.clone()));
+                self.layout.insert(mapping.range, file.backing());
             }
         }
     }
@@ -241,11 +252,36 @@ impl HostMemory {
             .is_some_and(|(part, _)| part == range);
         if !is_known
             && !has_seccomp()
-            && let Some(mappings) = maps::read(range, false)
+            && let Ok(mappings) = maps::read("/proc/self/maps", range)
         {
             self.set_protection(range, libc::PROT_NONE);
-            for mapping in mappings {
+            for mapping in &mappings {
                 self.set_protection(&mapping.range, mapping.protection);
+            }
+            if mappings.iter().any(|mapping| mapping.is_shared) && native::needs_files() {
+                self.find_shared_files(range);
+            }
+        }
+    }
+
+    /// Opens the VMM's shared memory files in `range`. Other files are left alone: closing a
+    /// second descriptor would release the VMM's POSIX locks.
+    fn find_shared_files(&mut self, range: &Range<u64>) {
+        for mapping in maps::read("/proc/self/smaps", range).unwrap_or_default() {
+            let is_memory =
+                mapping.name.ends_with(" (deleted)") || mapping.name.starts_with("/dev/shm/");
+            if !is_memory
+                || !mapping.is_shared
+                || mapping.has_userfaultfd()
+                || self.layout.overlaps(&mapping.range)
+            {
+                continue;
+            }
+            let mut open = self.shared.iter().map(|(_, mapped)| mapped.file());
+            let open = open.find(|file| mapping.is_of(file)).cloned();
+            if let Some(file) = open.or_else(|| mapping.open("/proc/self").map(Arc::new)) {
+                let mapped = MappedFile::new(file, mapping.range.start, mapping.offset);
+                self.shared.insert(mapping.range, mapped);
             }
         }
     }
@@ -255,17 +291,15 @@ impl HostMemory {
         if range.is_empty() {
             return;
         }
+        self.shared.remove(range.clone());
         let moved = self.moved(range);
         match protection & (libc::PROT_READ | libc::PROT_WRITE) {
             libc::PROT_NONE => self.layout.insert(range.clone(), Backing::Inaccessible),
             libc::PROT_READ => self.layout.insert(range.clone(), Backing::ReadOnly),
             _ => self.layout.remove(range.clone()),
         }
-        self.layout.extend(
-            moved
-                .into_iter()
-                .map(|(part, file)| (part, Backing::File(file))),
-        );
+        self.layout
+            .extend(moved.into_iter().map(|(part, file)| (part, file.backing())));
     }
 
     /// Records that `range` was unmapped, or remapped with `protection`.
@@ -285,8 +319,11 @@ impl HostMemory {
     }
 
     pub(crate) fn make_private(&mut self, range: &Range<u64>) -> Result<(), c_int> {
+        if !range.is_empty() {
+            self.shared.remove(range.clone());
+        }
         for (part, file) in self.moved(range) {
-            for mapping in maps::read_or_assume(&part) {
+            for mapping in read_or_assume(&part) {
                 file.move_out(&mapping, |done| self.layout.remove(done))?;
             }
         }
@@ -296,11 +333,9 @@ impl HostMemory {
     /// Gives a child of `fork` private memory to copy.
     fn prepare_fork(&mut self) {
         let moved = self.moved(&(0..u64::MAX));
-        let mappings = moved
-            .iter()
-            .flat_map(|(range, _)| maps::read_or_assume(range));
+        let mappings = moved.iter().flat_map(|(range, _)| read_or_assume(range));
         for range in mappings
-            .filter(maps::Mapping::is_inherited)
+            .filter(Mapping::is_inherited)
             .map(|mapping| mapping.range)
         {
             if self

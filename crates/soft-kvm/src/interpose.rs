@@ -4,18 +4,16 @@
 //! Calls that do not concern KVM go to the kernel unchanged.
 
 mod descriptors;
-mod host_kvm;
 mod memory;
 mod presence;
+mod signals;
 
 use std::ffi::{CStr, c_char, c_int, c_long, c_ulong, c_void};
 
 use kvm_bindings::KVMIO;
+use soft_kvm_core::seccomp;
 
-use crate::requests::argument::Argument;
-use crate::requests::objects;
-use crate::sys::seccomp;
-use crate::vm::host_memory;
+use crate::{host_kvm, host_memory, objects, requests};
 
 /// Defines replacements for libc functions, each with a single expression as its body.
 macro_rules! replace {
@@ -83,15 +81,17 @@ unsafe extern "C-unwind" fn ioctl(file: c_int, request: c_ulong, argument: *mut 
     const UFFDIO_REGISTER: u32 = 0xc020_aa00;
     // The kernel ignores the upper half, into which callers often extend the sign.
     let code = request as u32;
-    // SAFETY: the caller passes an argument that is valid for this request.
-    let typed = unsafe { Argument::new(argument) };
     if code >> 8 & 0xff == KVMIO
         && let Some(object) = objects::get(file)
     {
-        return crate::requests::ioctl(&object, code, typed).unwrap_or_else(set_errno);
+        // SAFETY: the caller passes an argument that is valid for this request.
+        return unsafe { requests::ioctl(&object, code, argument as u64) }
+            .unwrap_or_else(set_errno);
     }
     if code == UFFDIO_REGISTER
-        && let Ok([start, length]) = typed.read::<[u64; 2]>()
+        && !argument.is_null()
+        // SAFETY: the argument of this request starts with a range.
+        && let [start, length] = unsafe { argument.cast::<[u64; 2]>().read_unaligned() }
         && (start | length).is_multiple_of(4096)
         && let Err(errno) = host_memory::make_private(&(start..start.saturating_add(length)))
     {
@@ -115,7 +115,7 @@ unsafe extern "C" fn prctl(
     fifth: c_ulong,
 ) -> c_int {
     if matches!(option, libc::PR_SET_NO_NEW_PRIVS | libc::PR_SET_SECCOMP)
-        && crate::requests::fork::owns_state()
+        && crate::fork::owns_state()
     {
         seccomp::set_enabled();
         // Keeping memory in a file takes system calls that the filter may forbid.

@@ -9,10 +9,9 @@ use std::ops::RangeInclusive;
 use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::requests::fork;
-use crate::requests::vcpu::VcpuFile;
-use crate::vm::Vm;
-use crate::{IoctlResult, errno};
+use soft_kvm_core::{IoctlResult, VcpuFile, Vm};
+
+use crate::{errno, fork};
 
 /// The object behind a descriptor.
 #[derive(Clone, Debug)]

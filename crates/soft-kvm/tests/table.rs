@@ -21,11 +21,15 @@ fn api_table_matches_source() {
         rows.flat_map(|row| names(row.split('|').nth(index).unwrap(), "`"))
             .collect()
     };
-    let source = include_str!("../src/requests/codes.rs");
+    let source = include_str!("../../soft-kvm-core/src/requests/codes.rs");
     let (_, codes) = source.split_once("codes! {").unwrap();
     assert_eq!(column(1), names(codes, "\n    ").collect());
     assert_eq!(
         column(2),
-        names(include_str!("../src/requests/system.rs"), "KVM_CAP_").collect()
+        names(
+            include_str!("../../soft-kvm-core/src/requests/system.rs"),
+            "KVM_CAP_"
+        )
+        .collect()
     );
 }

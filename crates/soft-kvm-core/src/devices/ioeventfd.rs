@@ -9,7 +9,7 @@ use kvm_bindings::{
 use parking_lot::RwLock;
 
 use crate::sys::eventfd::EventFd;
-use crate::{IoctlResult, require};
+use crate::{Caller, IoctlResult, require};
 
 const DATAMATCH: u32 = 1 << kvm_ioeventfd_flag_nr_datamatch;
 const PIO: u32 = 1 << kvm_ioeventfd_flag_nr_pio;
@@ -40,14 +40,14 @@ impl Pattern {
 pub(crate) struct IoEvents(Arc<RwLock<Vec<(Pattern, EventFd)>>>);
 
 impl IoEvents {
-    pub(crate) fn change(&self, request: &kvm_ioeventfd) -> IoctlResult {
+    pub(crate) fn change(&self, request: &kvm_ioeventfd, caller: &dyn Caller) -> IoctlResult {
         let pattern = Pattern {
             is_port: request.flags & PIO != 0,
             address: request.addr,
             length: request.len as usize,
             value: (request.flags & DATAMATCH != 0).then_some(request.datamatch),
         };
-        let event = EventFd::duplicate(request.fd)?;
+        let event = EventFd::duplicate(caller, request.fd)?;
         let mut events = self.0.write();
         if request.flags & DEASSIGN != 0 {
             let index = events

@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::devices::irqchip::{IrqSource, Irqchip};
 use crate::sys::eventfd::EventFd;
 use crate::sys::signals::BlockedSignals;
-use crate::{IoctlResult, require};
+use crate::{Caller, IoctlResult, require};
 
 #[derive(Debug)]
 struct Irqfd {
@@ -66,26 +66,29 @@ impl Irqfds {
         })
     }
 
-    pub(crate) fn change(&self, request: &kvm_irqfd) -> IoctlResult {
+    pub(crate) fn change(&self, request: &kvm_irqfd, caller: &dyn Caller) -> IoctlResult {
         require(request.flags & !(KVM_IRQFD_FLAG_DEASSIGN | KVM_IRQFD_FLAG_RESAMPLE) == 0)?;
-        let event = EventFd::duplicate(request.fd.cast_signed())?;
+        let event = EventFd::duplicate(caller, request.fd.cast_signed())?;
         if request.flags & KVM_IRQFD_FLAG_DEASSIGN != 0 {
             self.deassign(&event, request.gsi);
         } else {
-            self.assign(event, request)?;
+            self.assign(event, request, caller)?;
         }
         self.shared.wakeup.signal();
         Ok(0)
     }
 
-    fn assign(&self, event: EventFd, request: &kvm_irqfd) -> IoctlResult {
+    fn assign(&self, event: EventFd, request: &kvm_irqfd, caller: &dyn Caller) -> IoctlResult {
         let mut state = self.shared.state.lock();
         if state.irqfds.iter().any(|old| old.event.is_same(&event)) {
             return Err(libc::EBUSY);
         }
         let (gsi, mut resample) = (request.gsi, None);
         if request.flags & KVM_IRQFD_FLAG_RESAMPLE != 0 {
-            let event = Arc::new(EventFd::duplicate(request.resamplefd.cast_signed())?);
+            let event = Arc::new(EventFd::duplicate(
+                caller,
+                request.resamplefd.cast_signed(),
+            )?);
             self.shared
                 .irqchip
                 .lock()

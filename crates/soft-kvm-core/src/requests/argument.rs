@@ -1,53 +1,60 @@
 //! Typed access to the argument of an ioctl.
 
-use std::ffi::{c_int, c_void};
-use std::ptr;
+use std::cell::RefCell;
+use std::ffi::c_int;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::slice;
 
-use crate::IoctlResult;
+use crate::{Caller, IoctlResult};
 
-/// An integer, or a pointer to a structure in the VMM's memory. KVM's structures are valid for any
-/// bit pattern.
+/// An integer, or the address of a structure in the caller's memory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Argument(*mut c_void);
+pub struct Argument<'a> {
+    pub(crate) caller: &'a dyn Caller,
+    value: u64,
+}
 
 /// The size of a list's header, which starts with the number of entries.
 const HEADER: usize = 8;
 /// The size limit of the longest list, the GSI routing table.
 const ENTRIES_MAX: usize = 4096;
 
-impl Argument {
-    /// # Safety
-    ///
-    /// `argument` must be valid for its ioctl, as KVM's API documentation specifies.
-    pub(crate) unsafe fn new(argument: *mut c_void) -> Self {
-        Self(argument)
+// Each `T` is an integer or a KVM structure: valid for any bit pattern, with explicit padding.
+impl<'a> Argument<'a> {
+    /// Wraps the third argument of `ioctl`.
+    pub fn new(caller: &'a dyn Caller, value: u64) -> Self {
+        Self { caller, value }
     }
 
     pub(crate) fn number(self) -> u64 {
-        self.0 as u64
+        self.value
     }
 
-    fn at<T>(self, offset: usize) -> Result<*mut T, c_int> {
-        let is_missing = self.0.is_null();
-        let pointer = self.0.cast::<u8>().wrapping_add(offset).cast();
-        if is_missing {
-            Err(libc::EFAULT)
-        } else {
-            Ok(pointer)
-        }
+    fn at(self, offset: usize) -> Result<u64, c_int> {
+        self.value.checked_add(offset as u64).ok_or(libc::EFAULT)
+    }
+
+    fn read_at<T: Copy>(self, offset: usize) -> Result<T, c_int> {
+        let mut value = MaybeUninit::<T>::zeroed();
+        // SAFETY: the slice covers `value`, whose bytes are initialized.
+        let bytes = unsafe { slice::from_raw_parts_mut(value.as_mut_ptr().cast(), size_of::<T>()) };
+        self.caller.read(self.at(offset)?, bytes)?;
+        // SAFETY: any bit pattern is a valid `T`.
+        Ok(unsafe { value.assume_init() })
     }
 
     pub(crate) fn read<T: Copy>(self) -> Result<T, c_int> {
-        let from = self.at::<T>(0)?;
-        // SAFETY: the caller of `new` guarantees that the pointer is valid.
-        Ok(unsafe { from.read_unaligned() })
+        self.read_at(0)
+    }
+
+    /// Reads the argument of `KVM_SET_USER_MEMORY_REGION`.
+    pub fn region(self) -> Result<kvm_bindings::kvm_userspace_memory_region, c_int> {
+        self.read()
     }
 
     pub(crate) fn write<T: Copy>(self, value: T) -> IoctlResult {
-        let to = self.at::<T>(0)?;
-        // SAFETY: the caller of `new` guarantees that the pointer is valid.
-        unsafe { to.write_unaligned(value) };
-        Ok(0)
+        self.copy_to(0, &[value])
     }
 
     /// Reads the entries of a list.
@@ -56,10 +63,9 @@ impl Argument {
         if count > ENTRIES_MAX {
             return Err(libc::E2BIG);
         }
-        let from = self.at::<T>(HEADER)?;
-        // SAFETY: the caller of `new` guarantees that `count` entries follow the header.
-        let entry = |index| unsafe { from.wrapping_add(index).read_unaligned() };
-        Ok((0..count).map(entry).collect())
+        (0..count)
+            .map(|index| self.read_at(HEADER + index * size_of::<T>()))
+            .collect()
     }
 
     /// Overwrites the first entries of a list, which must be long enough.
@@ -68,9 +74,9 @@ impl Argument {
     }
 
     fn copy_to<T: Copy>(self, offset: usize, entries: &[T]) -> IoctlResult {
-        let to = self.at::<u8>(offset)?;
-        // SAFETY: the pointer is valid (see `new`), and callers stay within the list's capacity.
-        unsafe { ptr::copy_nonoverlapping(entries.as_ptr().cast(), to, size_of_val(entries)) };
+        // SAFETY: the slice covers `entries`, which have no implicit padding.
+        let bytes = unsafe { slice::from_raw_parts(entries.as_ptr().cast(), size_of_val(entries)) };
+        self.caller.write(self.at(offset)?, bytes)?;
         Ok(0)
     }
 
@@ -83,5 +89,63 @@ impl Argument {
             return Err(libc::E2BIG);
         }
         self.copy_to(header, entries)
+    }
+}
+
+/// A self-contained argument. Its pointers refer to its own bytes, which start at
+/// [`ADDRESS`](Self::ADDRESS), and its descriptor numbers are indices of its eventfds.
+#[derive(Debug)]
+pub struct CopiedArgument {
+    bytes: RefCell<Vec<u8>>,
+    eventfds: Vec<OwnedFd>,
+}
+
+impl CopiedArgument {
+    /// The address of the first byte.
+    pub const ADDRESS: u64 = 0x1000;
+
+    /// Takes the structure of a request, followed by the buffers that it points to.
+    pub fn new(bytes: Vec<u8>, eventfds: Vec<OwnedFd>) -> Self {
+        Self {
+            bytes: bytes.into(),
+            eventfds,
+        }
+    }
+
+    /// A pointer to the first byte.
+    pub fn argument(&self) -> Argument<'_> {
+        Argument::new(self, Self::ADDRESS)
+    }
+
+    /// The bytes, including the request's output.
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.bytes.into_inner()
+    }
+}
+
+fn part(bytes: &mut [u8], address: u64, length: usize) -> Result<&mut [u8], c_int> {
+    let offset = address.checked_sub(CopiedArgument::ADDRESS);
+    offset
+        .and_then(|offset| bytes.get_mut(offset as usize..)?.get_mut(..length))
+        .ok_or(libc::EFAULT)
+}
+
+impl Caller for CopiedArgument {
+    fn read(&self, address: u64, bytes: &mut [u8]) -> Result<(), c_int> {
+        bytes.copy_from_slice(part(&mut self.bytes.borrow_mut(), address, bytes.len())?);
+        Ok(())
+    }
+
+    fn write(&self, address: u64, bytes: &[u8]) -> Result<(), c_int> {
+        part(&mut self.bytes.borrow_mut(), address, bytes.len())?.copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn eventfd(&self, fd: c_int) -> Result<OwnedFd, c_int> {
+        let event = self.eventfds.get(fd.cast_unsigned() as usize);
+        event
+            .ok_or(libc::EBADF)?
+            .try_clone()
+            .map_err(|_| libc::EMFILE)
     }
 }

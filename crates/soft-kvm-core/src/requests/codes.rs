@@ -22,10 +22,16 @@ const fn iowr<T>(number: u32) -> u32 {
 
 macro_rules! codes {
     ($($name:ident = $code:expr;)*) => {
-        $(pub(crate) const $name: u32 = $code;)*
+        $(
+            #[doc = concat!("`KVM_", stringify!($name), "`.")]
+            pub const $name: u32 = $code;
+        )*
+
+        /// All implemented requests.
+        pub const ALL: &[u32] = &[$($name),*];
 
         /// The name of a request in `linux/kvm.h`.
-        pub(crate) fn name(code: u32) -> Option<&'static str> {
+        pub fn name(code: u32) -> Option<&'static str> {
             match code {
                 $($name => Some(concat!("KVM_", stringify!($name))),)*
                 _ => None,

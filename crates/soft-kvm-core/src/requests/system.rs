@@ -7,7 +7,6 @@ use kvm_bindings::*;
 use crate::devices::gsi_routes::GSIS_MAX;
 use crate::requests::argument::Argument;
 use crate::requests::codes;
-use crate::requests::objects::{self, Object};
 use crate::requests::vcpu::SYNCED_REGISTERS;
 use crate::vm::cpuid;
 use crate::vm::debug::DEBUG_FLAGS;
@@ -15,15 +14,13 @@ use crate::vm::mce;
 use crate::vm::msrs;
 use crate::vm::run_page::RUN_BYTES;
 use crate::vm::slots::SLOTS_MAX;
-use crate::vm::{CLOCK_FLAGS, Vm, X2APIC_API_FLAGS};
+use crate::vm::{CLOCK_FLAGS, X2APIC_API_FLAGS};
 use crate::{IoctlResult, VCPUS_MAX};
 
-pub(crate) fn ioctl(number: u32, argument: Argument) -> IoctlResult {
+/// Handles an ioctl on `/dev/kvm`, other than `KVM_CREATE_VM`.
+pub fn ioctl(number: u32, argument: Argument) -> IoctlResult {
     match number {
         codes::GET_API_VERSION => Ok(KVM_API_VERSION.cast_signed()),
-        // Only the default VM type, 0, is supported.
-        codes::CREATE_VM if argument.number() != 0 => Err(libc::EINVAL),
-        codes::CREATE_VM => objects::register(objects::create_file()?, Object::Vm(Vm::new())),
         codes::GET_MSR_INDEX_LIST => argument.fill(4, &msrs::saved()),
         codes::GET_MSR_FEATURE_INDEX_LIST => argument.fill(4, &msrs::FEATURES),
         codes::GET_MSRS => {

@@ -32,8 +32,9 @@ use crate::vm::vcpu::Vcpu;
 use crate::vm::vcpu_handle::VcpuHandle;
 use crate::{IoctlResult, require};
 
+/// A vCPU. It keeps its VM alive.
 #[derive(Debug)]
-pub(crate) struct VcpuFile {
+pub struct VcpuFile {
     vm: Arc<Vm>,
     id: u32,
     handle: Arc<VcpuHandle>,
@@ -76,12 +77,27 @@ impl VcpuFile {
         Ok(())
     }
 
-    pub(crate) fn ioctl(&self, number: u32, argument: Argument) -> IoctlResult {
+    /// `KVM_RUN`, which fails with `EINTR` once `is_cancelled` returns true. Call
+    /// [`kick`](Self::kick) after changing that condition.
+    pub fn run_until(&self, is_cancelled: &dyn Fn() -> bool) -> IoctlResult {
         let mut vcpu = self.handle.lock();
         self.refresh(&mut vcpu)?;
+        self.run(&mut vcpu, is_cancelled)
+    }
+
+    /// Makes [`run_until`](Self::run_until) check its condition.
+    pub fn kick(&self) {
+        self.page.futex().wake();
+        self.handle.kick();
+    }
+
+    /// Handles an ioctl.
+    pub fn ioctl(&self, number: u32, argument: Argument) -> IoctlResult {
         if number == codes::RUN {
-            return self.run(&mut vcpu);
+            return self.run_until(&|| false);
         }
+        let mut vcpu = self.handle.lock();
+        self.refresh(&mut vcpu)?;
         let result = self.access(&mut vcpu, number, argument);
         // Another thread may sleep in `KVM_RUN`.
         self.handle.notify();

@@ -1,6 +1,6 @@
 //! The ioctls of a VM descriptor.
 
-use std::os::fd::AsRawFd;
+use std::ffi::c_int;
 use std::sync::Arc;
 
 use kvm_bindings::*;
@@ -11,15 +11,14 @@ use crate::devices::irqchip::{IrqSource, Irqchip};
 use crate::devices::irqfd::Irqfds;
 use crate::requests::argument::Argument;
 use crate::requests::codes;
-use crate::requests::objects::{self, Object};
 use crate::requests::system::extension;
 use crate::requests::vcpu::VcpuFile;
 use crate::sys::clock::{now, wall};
 use crate::vm::run_page::RunPage;
 use crate::vm::vcpu::Vcpu;
 use crate::vm::vcpu_handle::VcpuHandle;
-use crate::vm::{CLOCK_FLAGS, Vm, VmState, X2APIC_API_FLAGS, host_memory};
-use crate::{IoctlResult, VCPUS_MAX, require};
+use crate::vm::{CLOCK_FLAGS, Vm, VmState, X2APIC_API_FLAGS};
+use crate::{Caller, IoctlResult, VCPUS_MAX, require};
 
 impl Vm {
     fn create_irqchip(&self, is_split: bool) -> IoctlResult {
@@ -50,13 +49,13 @@ impl Vm {
         Ok(0)
     }
 
-    fn change_irqfd(&self, request: &kvm_irqfd) -> IoctlResult {
+    fn change_irqfd(&self, request: &kvm_irqfd, caller: &dyn Caller) -> IoctlResult {
         let irqchip = self.irqchip.get().ok_or(libc::EINVAL)?;
         if let Some(irqfds) = self.irqfds.get() {
-            return irqfds.change(request);
+            return irqfds.change(request, caller);
         }
         let new = Irqfds::new(Arc::clone(irqchip))?;
-        self.irqfds.get_or_init(|| new).change(request)
+        self.irqfds.get_or_init(|| new).change(request, caller)
     }
 
     fn enable(&self, request: &kvm_enable_cap) -> IoctlResult {
@@ -79,11 +78,11 @@ impl Vm {
         }
     }
 
-    fn dirty_log(&self, log: &kvm_dirty_log) -> IoctlResult {
+    fn dirty_log(&self, log: &kvm_dirty_log, caller: &dyn Caller) -> IoctlResult {
         // Force each vCPU out of the guest: it updates the dirty bitmap when its run ends.
         let handles = self.lock().handles();
         handles.iter().for_each(|handle| drop(handle.lock()));
-        self.lock().slots.take_dirty_log(log)
+        self.lock().slots.take_dirty_log(log, caller)
     }
 
     fn set_routes(&self, argument: Argument) -> IoctlResult {
@@ -101,15 +100,12 @@ impl Vm {
         Ok(irqchip.send_msi(address, message.data))
     }
 
-    pub(crate) fn ioctl(self: &Arc<Self>, number: u32, argument: Argument) -> IoctlResult {
+    /// Handles an ioctl other than `KVM_CREATE_VCPU` and `KVM_SET_USER_MEMORY_REGION`.
+    pub fn ioctl(&self, number: u32, argument: Argument) -> IoctlResult {
         match number {
             codes::CHECK_EXTENSION => Ok(extension(argument.number() as u32)),
             codes::ENABLE_CAP => self.enable(&argument.read()?),
-            codes::CREATE_VCPU => {
-                self.change(|state, _| self.create_vcpu(state, argument.number()))
-            }
-            codes::SET_USER_MEMORY_REGION => host_memory::set_slot(self, &argument.read()?),
-            codes::GET_DIRTY_LOG => self.dirty_log(&argument.read()?),
+            codes::GET_DIRTY_LOG => self.dirty_log(&argument.read()?, argument.caller),
             // These three grant KVM memory that it needs on some hardware only.
             codes::SET_IDENTITY_MAP_ADDR => require(self.lock().handles.is_empty()),
             codes::SET_TSS_ADDR => require(argument.number() <= 0xffff_d000),
@@ -118,7 +114,9 @@ impl Vm {
             codes::UNREGISTER_COALESCED_MMIO => self.lock().zones.change(&argument.read()?, false),
             codes::X86_SET_MSR_FILTER => {
                 let filter = argument.read()?;
-                self.change(|state, _| Arc::make_mut(&mut state.msr_rules).set_filter(&filter))
+                self.change(|state, _| {
+                    Arc::make_mut(&mut state.msr_rules).set_filter(&filter, argument.caller)
+                })
             }
             codes::CREATE_IRQCHIP => self.create_irqchip(false),
             codes::IRQ_LINE | codes::IRQ_LINE_STATUS => {
@@ -143,8 +141,11 @@ impl Vm {
             codes::SET_PIT2 => self.irqchip()?.set_pit_state(argument.read()?),
             codes::REINJECT_CONTROL => self.irqchip()?.set_reinjection(argument.read::<u8>()? != 0),
             codes::SIGNAL_MSI => self.signal_msi(&argument.read()?),
-            codes::IRQFD => self.change_irqfd(&argument.read()?),
-            codes::IOEVENTFD => self.lock().events.change(&argument.read()?),
+            codes::IRQFD => self.change_irqfd(&argument.read()?, argument.caller),
+            codes::IOEVENTFD => self
+                .lock()
+                .events
+                .change(&argument.read()?, argument.caller),
             codes::SET_CLOCK => self.set_clock(&argument.read()?),
             codes::GET_CLOCK => argument.write(self.lock().clock_data()),
             codes::CREATE_DEVICE => {
@@ -162,7 +163,17 @@ impl Vm {
         }
     }
 
-    fn create_vcpu(self: &Arc<Self>, state: &mut VmState, id: u64) -> IoctlResult {
+    /// `KVM_CREATE_VCPU`.
+    pub fn create_vcpu(self: &Arc<Self>, id: u64, page: Arc<RunPage>) -> Result<VcpuFile, c_int> {
+        self.change(|state, _| self.add_vcpu(state, id, page))
+    }
+
+    fn add_vcpu(
+        self: &Arc<Self>,
+        state: &mut VmState,
+        id: u64,
+        page: Arc<RunPage>,
+    ) -> Result<VcpuFile, c_int> {
         let limit = state.ids_limit.unwrap_or(VCPUS_MAX);
         let id = u32::try_from(id).ok().filter(|&id| id < limit);
         let id = id.ok_or(libc::EINVAL)?;
@@ -184,15 +195,12 @@ impl Vm {
         vcpu.cpu
             .set_tsc_offset(state.tsc.map_or(0, |tsc| tsc.offset));
         vcpu.context.emulated.paravirt.clock_changed();
-        let file = objects::create_file()?;
-        let page = Arc::new(RunPage::map(file.as_raw_fd())?);
-        state.zones.init_ring(page.ring());
+        state.zones.init_ring(&page);
         let handle = Arc::new(VcpuHandle::new(vcpu, Arc::clone(&page)));
         if let Ok(mut irqchip) = self.irqchip() {
             irqchip.add_vcpu(id, handle.clone());
         }
         state.handles.insert(id, Arc::clone(&handle));
-        let vcpu_file = VcpuFile::new(Arc::clone(self), id, handle, page);
-        objects::register(file, Object::Vcpu(Arc::new(vcpu_file)))
+        Ok(VcpuFile::new(Arc::clone(self), id, handle, page))
     }
 }

@@ -1,14 +1,13 @@
 //! This library's own reference to an eventfd, so that the VMM may close its descriptor.
 
 use std::ffi::c_int;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::{AsRawFd, FromRawFd};
 
 use parking_lot::Mutex;
 
-use crate::sys::seccomp::has_seccomp;
-use crate::{errno, require};
+use crate::{Caller, errno};
 
 #[derive(Debug)]
 pub(crate) struct EventFd(File);
@@ -16,27 +15,17 @@ pub(crate) struct EventFd(File);
 impl EventFd {
     pub(crate) fn new() -> Result<Self, c_int> {
         // SAFETY: the call has no preconditions.
-        Self::own(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) })
+        let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
+        if fd < 0 {
+            return Err(errno());
+        }
+        // SAFETY: the descriptor is new.
+        Ok(Self(unsafe { File::from_raw_fd(fd) }))
     }
 
     /// Takes a reference to an eventfd of the VMM.
-    pub(crate) fn duplicate(fd: c_int) -> Result<Self, c_int> {
-        // SAFETY: the call fails for a number that is not open.
-        let own = Self::own(unsafe { libc::fcntl(fd, libc::F_DUPFD_CLOEXEC, 3) })?;
-        if !has_seccomp()
-            && let Ok(name) = fs::read_link(format!("/proc/self/fd/{fd}"))
-        {
-            require(name.as_os_str() == "anon_inode:[eventfd]")?;
-        }
-        Ok(own)
-    }
-
-    fn own(new: c_int) -> Result<Self, c_int> {
-        if new < 0 {
-            return Err(errno());
-        }
-        // SAFETY: both callers have just created the descriptor.
-        Ok(Self(unsafe { File::from_raw_fd(new) }))
+    pub(crate) fn duplicate(caller: &dyn Caller, fd: c_int) -> Result<Self, c_int> {
+        Ok(Self(caller.eventfd(fd)?.into()))
     }
 
     pub(crate) fn signal(&self) {

@@ -7,11 +7,11 @@ static HAS_SECCOMP: AtomicBool = AtomicBool::new(false);
 
 /// Records that a seccomp filter is about to be installed. Native execution needs many system calls
 /// for which the filter would kill the VMM.
-pub(crate) fn set_enabled() {
+pub fn set_enabled() {
     HAS_SECCOMP.store(true, Ordering::Relaxed);
 }
 
 /// Whether any thread of the VMM may be under a seccomp filter.
-pub(crate) fn has_seccomp() -> bool {
+pub fn has_seccomp() -> bool {
     HAS_SECCOMP.load(Ordering::Relaxed)
 }

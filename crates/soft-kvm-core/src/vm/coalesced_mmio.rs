@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kvm_bindings::kvm_coalesced_mmio_zone;
 use parking_lot::Mutex;
 
-use crate::vm::run_page::{AddressSpace, CoalescedRing, DeviceAccess};
+use crate::vm::run_page::{AddressSpace, DeviceAccess, RunPage};
 use crate::{IoctlResult, require};
 
 /// An address range whose writes are coalesced.
@@ -19,17 +19,17 @@ struct Zone {
 #[derive(Debug, Default)]
 struct ZoneTable {
     zones: Vec<Zone>,
-    /// The ring in the first vCPU's mapping.
-    ring: Option<CoalescedRing>,
+    /// The first vCPU's mapping, which contains the ring.
+    page: Option<Arc<RunPage>>,
 }
 
 /// The coalesced MMIO zones of a VM.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct CoalescedZones(Arc<Mutex<ZoneTable>>);
+pub struct CoalescedZones(Arc<Mutex<ZoneTable>>);
 
 impl CoalescedZones {
     /// `KVM_REGISTER_COALESCED_MMIO` or `KVM_UNREGISTER_COALESCED_MMIO`.
-    pub(crate) fn change(&self, zone: &kvm_coalesced_mmio_zone, register: bool) -> IoctlResult {
+    pub fn change(&self, zone: &kvm_coalesced_mmio_zone, register: bool) -> IoctlResult {
         // SAFETY: both fields of the union are `u32`.
         let pio = unsafe { zone.__bindgen_anon_1.pio };
         require(pio <= 1)?;
@@ -52,14 +52,31 @@ impl CoalescedZones {
     }
 
     /// Sets the ring, unless one is already set.
-    pub(crate) fn init_ring(&self, ring: CoalescedRing) {
-        self.0.lock().ring.get_or_insert(ring);
+    pub fn init_ring(&self, page: &Arc<RunPage>) {
+        self.0.lock().page.get_or_insert_with(|| Arc::clone(page));
+    }
+
+    /// Queues a write of the first `length` bytes of `data`; `false` if it must exit instead.
+    pub fn put_write(&self, is_port: bool, address: u64, length: u8, data: [u8; 8]) -> bool {
+        let kind = if is_port {
+            AddressSpace::Port
+        } else {
+            AddressSpace::Memory
+        };
+        self.put(&DeviceAccess {
+            kind,
+            is_write: true,
+            address,
+            length,
+            data,
+            string: None,
+        })
     }
 
     /// Queues a write; `false` if it must exit because no zone contains it or the ring is full.
     pub(crate) fn put(&self, access: &DeviceAccess) -> bool {
         let table = self.0.lock();
-        let ring = table.ring.as_ref();
+        let ring = table.page.as_deref().map(RunPage::ring);
         let written = Zone {
             kind: access.kind,
             first: access.address,

@@ -1,14 +1,13 @@
 //! MSR accesses that exit to the VMM: `KVM_CAP_X86_USER_SPACE_MSR` and `KVM_X86_SET_MSR_FILTER`.
 
 use std::ffi::c_int;
-use std::slice;
 use std::sync::Arc;
 
 use kvm_bindings::*;
 use x86_dbt::MsrAnswer;
 
-use crate::IoctlResult;
 use crate::vm::msrs::is_known;
+use crate::{Caller, IoctlResult};
 
 /// The VM-wide MSR filter and exit settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,7 +31,7 @@ struct Range {
 
 impl Range {
     /// Copies a range from the VMM; `None` if it is empty.
-    fn new(range: &kvm_msr_filter_range) -> Result<Option<Self>, c_int> {
+    fn new(range: &kvm_msr_filter_range, caller: &dyn Caller) -> Result<Option<Self>, c_int> {
         const REGISTERS_MAX: u32 = KVM_MSR_FILTER_MAX_BITMAP_SIZE * 8;
         if range.nmsrs == 0 {
             return Ok(None);
@@ -42,17 +41,13 @@ impl Range {
         if !is_valid {
             return Err(libc::EINVAL);
         }
-        if range.bitmap.is_null() {
-            return Err(libc::EFAULT);
-        }
-        let bytes = range.nmsrs.div_ceil(8) as usize;
-        // SAFETY: the API requires a bitmap with one bit per MSR.
-        let allowed = unsafe { slice::from_raw_parts(range.bitmap, bytes) };
+        let mut allowed = vec![0; range.nmsrs.div_ceil(8) as usize];
+        caller.read(range.bitmap as u64, &mut allowed)?;
         Ok(Some(Self {
             flags: range.flags,
             first: range.base,
             count: range.nmsrs,
-            allowed: allowed.to_vec(),
+            allowed,
         }))
     }
 
@@ -75,8 +70,12 @@ impl MsrRules {
     }
 
     /// `KVM_X86_SET_MSR_FILTER`.
-    pub(crate) fn set_filter(&mut self, filter: &kvm_msr_filter) -> IoctlResult {
-        let ranges = filter.ranges.iter().map(Range::new);
+    pub(crate) fn set_filter(
+        &mut self,
+        filter: &kvm_msr_filter,
+        caller: &dyn Caller,
+    ) -> IoctlResult {
+        let ranges = filter.ranges.iter().map(|range| Range::new(range, caller));
         let ranges = ranges.filter_map(Result::transpose);
         let ranges = ranges.collect::<Result<Vec<_>, _>>()?;
         let denies = filter.flags & KVM_MSR_FILTER_DEFAULT_DENY != 0;

@@ -1,7 +1,8 @@
 //! Native execution of the guest's user-mode code.
 
+use std::io::{self, Write};
 use std::ops::Range;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Once, OnceLock};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
@@ -40,15 +41,36 @@ fn threshold() -> Option<u64> {
         };
         // SAFETY: the limit is written before the call returns.
         let failed = unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &raw mut limit) };
-        let has_limit = failed != 0 || limit.rlim_cur != libc::RLIM_INFINITY;
-        (!has_limit).then(|| milliseconds.saturating_mul(INSTRUCTIONS_PER_MS))
+        if failed != 0 || limit.rlim_cur != libc::RLIM_INFINITY {
+            disable("file sizes are limited; run `ulimit -f unlimited`");
+        }
+        Some(milliseconds.saturating_mul(INSTRUCTIONS_PER_MS))
     });
     *THRESHOLD
 }
 
 /// Whether the guest's memory should be in a file, for programs that run natively.
-pub(crate) fn needs_files() -> bool {
-    threshold().is_some() && !has_seccomp()
+pub fn needs_files() -> bool {
+    threshold().is_some() && obstacle().is_none()
+}
+
+static DISABLED: OnceLock<&str> = OnceLock::new();
+
+/// Turns native execution off in this process. `reason` is printed when a guest would first use it.
+pub fn disable(reason: &'static str) {
+    DISABLED.get_or_init(|| reason);
+}
+
+/// Reads and caches the host's properties. Call before the process loses access to files.
+pub fn probe_host() {
+    let _ = native_programs::user_stubs::hides_cpuid();
+}
+
+fn obstacle() -> Option<&'static str> {
+    let filter = "the VMM uses a seccomp filter; set SOFT_KVM_TRANSPORT=server";
+    has_seccomp()
+        .then_some(filter)
+        .or_else(|| DISABLED.get().copied())
 }
 
 /// The native execution state of one vCPU.
@@ -68,15 +90,6 @@ struct Running {
     thread: ThreadId,
 }
 
-impl Running {
-    fn new(memory: &GuestMemoryMmap, has_v3: bool, threshold: u64, is_first: bool) -> Option<Self> {
-        Some(Self {
-            programs: NativePrograms::over(memory, has_v3, threshold, is_first).ok()?,
-            thread: thread::current().id(),
-        })
-    }
-}
-
 impl NativeExecution {
     /// Terminates the stub processes. Required when the guest's memory map changes.
     pub(crate) fn reset(&mut self) {
@@ -90,41 +103,58 @@ impl NativeExecution {
         cpu: &mut Cpu,
         platform: &mut VcpuPlatform<'_>,
         length: u64,
-        memory: impl Fn() -> Option<GuestMemoryMmap>,
+        memory: impl Fn() -> Result<GuestMemoryMmap, &'static str>,
     ) -> Exit {
         let Some(threshold) = threshold().filter(|_| !self.is_disabled) else {
             return cpu.run(platform, length);
         };
         if !std::mem::replace(&mut self.has_huge_pages, true)
-            && let Some(memory) = memory()
+            && let Ok(memory) = memory()
         {
             use_huge_pages(cpu, &memory);
         }
         if threshold != 0 && cpu.ticks() < BOOT_INSTRUCTIONS {
             return cpu.run(platform, length);
         }
-        if has_seccomp() {
-            // Leak the stubs: terminating them needs system calls that the filter may forbid.
+        match self.start(cpu, platform.id == 0, threshold, &memory) {
+            Ok(programs) => programs.run(cpu, platform, length),
+            Err(reason) => {
+                static REPORTED: Once = Once::new();
+                REPORTED.call_once(|| {
+                    let line = format!("soft-kvm: native execution is off: {reason}\n");
+                    let _ = io::stderr().write_all(line.as_bytes());
+                });
+                self.is_disabled = true;
+                cpu.set_user_stops(UserStops::Never);
+                cpu.run(platform, length)
+            }
+        }
+    }
+
+    /// Sets up native execution for this thread, unless that is done.
+    fn start(
+        &mut self,
+        cpu: &Cpu,
+        is_first: bool,
+        threshold: u64,
+        memory: &dyn Fn() -> Result<GuestMemoryMmap, &'static str>,
+    ) -> Result<&mut NativePrograms, String> {
+        if let Some(reason) = obstacle() {
+            // Leak the stubs: terminating them needs system calls that a filter may forbid.
             std::mem::forget(self.running.take());
-            self.is_disabled = true;
-            cpu.set_user_stops(UserStops::Never);
-            return cpu.run(platform, length);
+            return Err(reason.into());
         }
-        let current_thread = thread::current().id();
-        self.running
-            .take_if(|running| running.thread != current_thread);
-        if self.running.is_none() {
-            let has_v3 = cpu.vector_state().is_some();
-            let is_first = platform.id == 0;
-            self.running =
-                memory().and_then(|memory| Running::new(&memory, has_v3, threshold, is_first));
+        let thread = thread::current().id();
+        self.running.take_if(|running| running.thread != thread);
+        match &mut self.running {
+            Some(running) => Ok(&mut running.programs),
+            none => {
+                let has_v3 = cpu.vector_state().is_some();
+                let programs = NativePrograms::over(&memory()?, has_v3, threshold, is_first)
+                    .map_err(|error| error.to_string())?;
+                Ok(&mut none.insert(Running { programs, thread }).programs)
+            }
         }
-        let Some(running) = &mut self.running else {
-            self.is_disabled = true;
-            cpu.set_user_stops(UserStops::Never);
-            return cpu.run(platform, length);
-        };
-        running.programs.run(cpu, platform, length)
     }
 }
 

@@ -1,7 +1,9 @@
 //! A vCPU's `kvm_run` mapping, which is shared with the VMM.
 
 use std::ffi::c_int;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr;
+use std::sync::Arc;
 
 use kvm_bindings::*;
 use x86_dbt::MsrAnswer;
@@ -12,7 +14,7 @@ use crate::vm::msr_exits::MsrExit;
 
 const PAGE: usize = 4096;
 /// One page each for `kvm_run`, PIO data and the coalesced MMIO ring.
-pub(crate) const RUN_BYTES: usize = 3 * PAGE;
+pub const RUN_BYTES: usize = 3 * PAGE;
 /// The number of entries in the coalesced MMIO ring.
 const RING_ENTRIES: u32 = ((PAGE - size_of::<kvm_coalesced_mmio_ring>()) / ENTRY) as u32;
 const ENTRY: usize = size_of::<kvm_coalesced_mmio>();
@@ -48,9 +50,9 @@ pub(crate) struct ExitState {
     pub(crate) apic_base: u64,
 }
 
-/// This library's mapping of a vCPU descriptor.
+/// A mapping of a vCPU's `kvm_run`, PIO data and coalesced MMIO ring.
 #[derive(Debug)]
-pub(crate) struct RunPage(*mut kvm_run);
+pub struct RunPage(*mut kvm_run);
 
 // SAFETY: all accesses use raw pointers, never references, since the VMM's signal handlers may
 // write to the pages at any time.
@@ -59,23 +61,44 @@ unsafe impl Send for RunPage {}
 unsafe impl Sync for RunPage {}
 
 impl RunPage {
-    pub(crate) fn map(file: c_int) -> Result<Self, c_int> {
+    /// Maps `file`, which must have at least [`RUN_BYTES`] bytes.
+    pub fn map(file: BorrowedFd<'_>) -> Result<Arc<Self>, c_int> {
+        Self::new(libc::MAP_SHARED, file.as_raw_fd())
+    }
+
+    /// Allocates pages that the VMM does not map.
+    pub fn anonymous() -> Result<Arc<Self>, c_int> {
+        Self::new(libc::MAP_PRIVATE | libc::MAP_ANONYMOUS, -1)
+    }
+
+    fn new(flags: c_int, file: c_int) -> Result<Arc<Self>, c_int> {
         let rights = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: this creates a new mapping, and the file has at least `RUN_BYTES` bytes.
-        let pages = unsafe {
-            libc::mmap(
-                ptr::null_mut(),
-                RUN_BYTES,
-                rights,
-                libc::MAP_SHARED,
-                file,
-                0,
-            )
-        };
+        // SAFETY: this creates a new mapping.
+        let pages = unsafe { libc::mmap(ptr::null_mut(), RUN_BYTES, rights, flags, file, 0) };
         if pages == libc::MAP_FAILED {
             return Err(libc::ENOMEM);
         }
-        Ok(Self(pages.cast()))
+        Ok(Arc::new(Self(pages.cast())))
+    }
+
+    /// Fills `bytes` from `offset`. Panics if they end beyond [`RUN_BYTES`].
+    pub fn read_bytes(&self, offset: usize, bytes: &mut [u8]) {
+        assert!(offset.saturating_add(bytes.len()) <= RUN_BYTES);
+        // SAFETY: the range is inside the mapping.
+        unsafe {
+            self.field::<u8>(offset)
+                .copy_to(bytes.as_mut_ptr(), bytes.len())
+        };
+    }
+
+    /// Copies `bytes` to `offset`. Panics if they end beyond [`RUN_BYTES`].
+    pub fn write_bytes(&self, offset: usize, bytes: &[u8]) {
+        assert!(offset.saturating_add(bytes.len()) <= RUN_BYTES);
+        // SAFETY: the range is inside the mapping.
+        unsafe {
+            self.field::<u8>(offset)
+                .copy_from(bytes.as_ptr(), bytes.len())
+        };
     }
 
     /// A pointer to the field at `offset`.
@@ -159,11 +182,7 @@ impl RunPage {
         match access.kind {
             AddressSpace::Port => {
                 let bytes = access.string.as_deref().unwrap_or(&access.data);
-                // SAFETY: the copy is limited to the PIO data page.
-                unsafe {
-                    self.field::<u8>(PAGE)
-                        .copy_from(bytes.as_ptr(), bytes.len().min(PAGE));
-                };
+                self.write_bytes(PAGE, &bytes[..bytes.len().min(PAGE)]);
                 let length = usize::from(access.length);
                 let count = access
                     .string
@@ -198,11 +217,7 @@ impl RunPage {
     /// The data that the VMM supplied for an INS.
     pub(crate) fn string_data(&self, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length.min(PAGE)];
-        // SAFETY: the copy is limited to the PIO data page.
-        unsafe {
-            self.field::<u8>(PAGE)
-                .copy_to(bytes.as_mut_ptr(), bytes.len());
-        };
+        self.read_bytes(PAGE, &mut bytes);
         bytes
     }
 
@@ -261,7 +276,7 @@ const DETAILS: usize = std::mem::offset_of!(kvm_run, __bindgen_anon_1);
 
 impl Drop for RunPage {
     fn drop(&mut self) {
-        // SAFETY: `map` created this mapping, and the VMM uses a separate one.
+        // SAFETY: `new` created this mapping, and the VMM uses a separate one.
         unsafe { libc::munmap(self.0.cast(), RUN_BYTES) };
     }
 }
@@ -269,9 +284,6 @@ impl Drop for RunPage {
 /// The ring of coalesced writes, which the VMM drains later.
 #[derive(Debug)]
 pub(crate) struct CoalescedRing(*mut u32);
-
-// SAFETY: as for `RunPage`; all vCPUs write to the ring under one lock.
-unsafe impl Send for CoalescedRing {}
 
 impl CoalescedRing {
     /// Appends a write; `false` if the ring is full.

@@ -1,24 +1,28 @@
 //! Memory slots and their dirty bitmaps.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ffi::c_int;
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::ptr;
+use std::sync::Arc;
 
 use kvm_bindings::{
     KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, kvm_dirty_log, kvm_userspace_memory_region,
 };
+use native_programs::user_stubs::FILES_MAX;
 use rangemap::RangeSet;
 use vm_memory::bitmap::{AtomicBitmap, Bitmap, NewBitmap};
 use vm_memory::mmap::MmapRegionBuilder;
 use vm_memory::{
-    GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap,
+    FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion,
+    GuestRegionMmap,
 };
 use x86_dbt::Ram;
 
-use crate::vm::host_memory::{Backing, Layout, MemoryFile, intersection};
-use crate::{IoctlResult, require};
+use crate::vm::layout::{Backing, Layout, intersection};
+use crate::{Caller, IoctlResult, require};
 
 const PAGE: u64 = 4096;
 /// The number of slots that `KVM_CAP_NR_MEMSLOTS` reports.
@@ -72,8 +76,8 @@ impl Slot {
     ) -> Option<GuestRegionMmap<B>> {
         let builder = builder((part.end - part.start) as usize)
             .with_mmap_prot(libc::PROT_READ | libc::PROT_WRITE);
-        // SAFETY: when the VMM removes the mapping, `host_memory` stops the vCPUs and invalidates
-        // the regions.
+        // SAFETY: when the VMM removes the mapping, `change_mappings` stops the vCPUs and
+        // invalidates the regions.
         let builder = unsafe { builder.with_raw_mmap_pointer(self.pointer(part.start)) };
         GuestRegionMmap::new(builder.build().ok()?, GuestAddress(part.start))
     }
@@ -97,7 +101,6 @@ pub(crate) struct Slots {
     ram_generation: u64,
     is_changed: bool,
     is_shared: bool,
-    file: Option<MemoryFile>,
 }
 
 impl Slots {
@@ -163,29 +166,39 @@ impl Slots {
         GuestMemoryMmap::from_regions(regions).map_err(|_| libc::EEXIST)
     }
 
-    /// The writable, file-backed part of guest memory. `None` if any of it has dirty logging, which
-    /// would miss writes by native code.
-    pub(crate) fn file_backed_memory(&self) -> Option<GuestMemoryMmap> {
-        let file = self.file.as_ref()?;
-        let mut regions = Vec::new();
-        for slot in self.slots.values().filter(|slot| !slot.is_read_only) {
-            for part in slot.parts(&Backing::File(file.clone())) {
-                if slot.is_logged {
-                    return None;
+    /// The memory in which programs can run natively, or the reason why there is none. Slots with
+    /// dirty logging are left out, because the log would miss writes by native code.
+    pub(crate) fn file_backed_memory(&self) -> Result<GuestMemoryMmap, &'static str> {
+        let mut slots: Vec<_> = self
+            .slots
+            .values()
+            .filter(|slot| !slot.is_read_only)
+            .collect();
+        slots.sort_by_key(|slot| Reverse(slot.length));
+        if slots.first().is_some_and(|largest| largest.is_logged) {
+            return Err("the VMM has enabled dirty logging for guest RAM");
+        }
+        let (mut regions, mut files) = (Vec::new(), Vec::new());
+        for slot in slots.into_iter().filter(|slot| !slot.is_logged) {
+            for (part, backing) in &slot.special {
+                let Backing::File(mapped) = backing else {
+                    continue;
+                };
+                if !files.contains(&Arc::as_ptr(mapped.file())) {
+                    if files.len() == FILES_MAX {
+                        continue;
+                    }
+                    files.push(Arc::as_ptr(mapped.file()));
                 }
-                let offset = file.at(slot.pointer(part.start) as u64);
+                let offset = mapped.offset(slot.pointer(part.start) as u64);
+                let offset = FileOffset::from_arc(Arc::clone(mapped.file()), offset);
                 let builder = |length| MmapRegionBuilder::new(length).with_file_offset(offset);
-                regions.push(slot.region(&part, builder)?);
+                regions.extend(slot.region(part, builder));
             }
         }
         regions.sort_by_key(GuestMemoryRegion::start_addr);
-        GuestMemoryMmap::from_regions(regions).ok()
-    }
-
-    /// The file to which this VM's memory moves.
-    pub(crate) fn file(&mut self) -> Option<&MemoryFile> {
-        self.file = self.file.take().or_else(MemoryFile::new);
-        self.file.as_ref()
+        GuestMemoryMmap::from_regions(regions)
+            .map_err(|_| "other processes cannot map guest RAM; try SOFT_KVM_TRANSPORT=server")
     }
 
     pub(crate) fn host_ranges(&self) -> impl Iterator<Item = Range<u64>> {
@@ -216,6 +229,33 @@ impl Slots {
         parts.any(|(_, backing)| !matches!(backing, Backing::File(_)))
     }
 
+    pub(crate) fn check(&self, region: &kvm_userspace_memory_region) -> Result<(), c_int> {
+        let (gpa, length, host) = (
+            region.guest_phys_addr,
+            region.memory_size,
+            region.userspace_addr,
+        );
+        require(region.flags & !(KVM_MEM_LOG_DIRTY_PAGES | KVM_MEM_READONLY) == 0)?;
+        require(region.slot < SLOTS_MAX && (gpa | length | host).is_multiple_of(PAGE))?;
+        require(length / PAGE <= SLOT_PAGES_MAX && host.saturating_add(length) <= 1 << 56)?;
+        if length == 0 {
+            return require(self.slots.contains_key(&region.slot)).map(drop);
+        }
+        require(gpa.saturating_add(length) <= 1 << 52)?;
+        let is_read_only = region.flags & KVM_MEM_READONLY != 0;
+        if let Some(old) = self.slots.get(&region.slot) {
+            // A slot can move, and its writes can be logged; for other changes VMMs delete it.
+            require((old.length, old.host, old.is_read_only) == (length, host, is_read_only))?;
+        }
+        let overlaps = |(number, other): (&u32, &Slot)| {
+            *number != region.slot && gpa < other.range().end && other.gpa < gpa + length
+        };
+        if self.slots.iter().any(overlaps) {
+            return Err(libc::EEXIST);
+        }
+        Ok(())
+    }
+
     /// `KVM_SET_USER_MEMORY_REGION`, while no vCPU runs. Returns the slot's host addresses if the
     /// caller must [set the layout](Self::set_layout).
     pub(crate) fn set(
@@ -227,30 +267,17 @@ impl Slots {
             region.memory_size,
             region.userspace_addr,
         );
-        require(region.flags & !(KVM_MEM_LOG_DIRTY_PAGES | KVM_MEM_READONLY) == 0)?;
-        require(region.slot < SLOTS_MAX && (gpa | length | host).is_multiple_of(PAGE))?;
-        require(length / PAGE <= SLOT_PAGES_MAX && host.saturating_add(length) <= 1 << 56)?;
+        self.check(region)?;
         self.sync_dirty_bitmaps();
         if length == 0 {
-            self.slots.remove(&region.slot).ok_or(libc::EINVAL)?;
+            self.slots.remove(&region.slot);
             self.is_changed = true;
             return Ok(None);
         }
-        require(gpa.saturating_add(length) <= 1 << 52)?;
         let is_logged = region.flags & KVM_MEM_LOG_DIRTY_PAGES != 0;
-        let is_read_only = region.flags & KVM_MEM_READONLY != 0;
-        if let Some(old) = self.slots.get(&region.slot) {
-            // A slot can move, and its writes can be logged; for other changes VMMs delete it.
-            require((old.length, old.host, old.is_read_only) == (length, host, is_read_only))?;
-            if (old.gpa, old.is_logged) == (gpa, is_logged) {
-                return Ok(None);
-            }
-        }
-        let overlaps = |(number, other): (&u32, &Slot)| {
-            *number != region.slot && gpa < other.range().end && other.gpa < gpa + length
-        };
-        if self.slots.iter().any(overlaps) {
-            return Err(libc::EEXIST);
+        let old = self.slots.get(&region.slot);
+        if old.is_some_and(|old| (old.gpa, old.is_logged) == (gpa, is_logged)) {
+            return Ok(None);
         }
         let mut dirty_bitmap = self
             .slots
@@ -269,7 +296,7 @@ impl Slots {
             length,
             host,
             is_logged,
-            is_read_only,
+            is_read_only: region.flags & KVM_MEM_READONLY != 0,
             dirty_bitmap,
             special: Vec::new(),
         };
@@ -296,25 +323,23 @@ impl Slots {
     }
 
     /// `KVM_GET_DIRTY_LOG`.
-    pub(crate) fn take_dirty_log(&mut self, log: &kvm_dirty_log) -> IoctlResult {
+    pub(crate) fn take_dirty_log(
+        &mut self,
+        log: &kvm_dirty_log,
+        caller: &dyn Caller,
+    ) -> IoctlResult {
         require(log.slot < SLOTS_MAX)?;
         self.sync_dirty_bitmaps();
         let slot = self.slots.get_mut(&log.slot).filter(|slot| slot.is_logged);
         let slot = slot.ok_or(libc::ENOENT)?;
         // SAFETY: the union's other field is only padding.
-        let bitmap = unsafe { log.__bindgen_anon_1.dirty_bitmap }.cast::<u8>();
-        if bitmap.is_null() {
-            return Err(libc::EFAULT);
-        }
-        // SAFETY: the API requires a buffer with one bit per page of the slot, in whole 64-bit
-        // words.
-        unsafe {
-            ptr::copy_nonoverlapping(
-                slot.dirty_bitmap.as_ptr().cast(),
-                bitmap,
-                8 * slot.dirty_bitmap.len(),
-            );
-        };
+        let bitmap = unsafe { log.__bindgen_anon_1.dirty_bitmap };
+        let words: Vec<_> = slot
+            .dirty_bitmap
+            .iter()
+            .map(|word| word.to_le_bytes())
+            .collect();
+        caller.write(bitmap as u64, words.as_flattened())?;
         slot.dirty_bitmap.fill(0);
         Ok(0)
     }

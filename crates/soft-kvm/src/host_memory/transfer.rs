@@ -9,9 +9,9 @@ use std::ptr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use vm_memory::FileOffset;
+use soft_kvm_core::maps::{Mapping, READ_WRITE};
+use soft_kvm_core::{Backing, MappedFile};
 
-use super::maps::{Mapping, READ_WRITE};
 use crate::errno;
 
 const PAGE: usize = 4096;
@@ -20,15 +20,7 @@ const CHUNK: u64 = 2 << 20;
 
 /// The sparse file of one VM. A page's offset is its host address, which also aligns huge pages.
 #[derive(Clone, Debug)]
-pub(crate) struct MemoryFile(Arc<File>);
-
-impl PartialEq for MemoryFile {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
-}
-
-impl Eq for MemoryFile {}
+pub(super) struct MemoryFile(pub(super) Arc<File>);
 
 fn pointer(address: u64) -> *mut c_void {
     ptr::with_exposed_provenance_mut(address as usize)
@@ -71,8 +63,8 @@ impl MemoryFile {
         Some(Self(Arc::new(file)))
     }
 
-    pub(crate) fn at(&self, address: u64) -> FileOffset {
-        FileOffset::from_arc(Arc::clone(&self.0), address)
+    pub(super) fn backing(&self) -> Backing {
+        Backing::File(MappedFile::new(Arc::clone(&self.0), 0, 0))
     }
 
     pub(super) fn discard(&self, range: &Range<u64>) -> Result<(), c_int> {

@@ -3,7 +3,7 @@
 use std::ffi::{c_int, c_long, c_uint, c_ulong};
 
 use super::{replace, to_int};
-use crate::requests::objects;
+use crate::objects;
 
 /// Records the `result` of a system call that duplicates `fd`.
 fn duplicated(fd: c_int, result: c_long) -> c_int {

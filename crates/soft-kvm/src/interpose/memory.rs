@@ -7,7 +7,7 @@ use std::ptr;
 
 use super::{replace, set_errno};
 use crate::errno;
-use crate::vm::host_memory::{self, change, is_moved, is_watched, untrack_anonymous};
+use crate::host_memory::{self, change, is_moved, is_watched, untrack_anonymous};
 
 const PAGE: u64 = 4096;
 const MADV_GUARD_INSTALL: c_int = 102;

@@ -29,21 +29,24 @@ const SLEEP_MAX_NS: u64 = 1_000_000_000;
 const SIGNAL_POLL: u64 = 2_000_000;
 
 /// A call of `KVM_RUN`.
-#[derive(Debug, Default)]
-struct RunCall {
+struct RunCall<'a> {
     /// The vCPU has executed guest code during this call.
     has_run: bool,
-    /// A signal has reached the thread.
+    /// A signal has reached the thread, or the call was cancelled.
     is_interrupted: bool,
-    /// The thread's count of handled signals at the start of the call.
-    signals: u32,
+    /// Polls for a handled signal or a cancellation.
+    must_end: &'a dyn Fn() -> bool,
     /// Consecutive PAUSE exits.
     pauses: u32,
 }
 
 impl VcpuFile {
     /// `KVM_RUN`.
-    pub(super) fn run(&self, vcpu: &mut MutexGuard<'_, Vcpu>) -> IoctlResult {
+    pub(super) fn run(
+        &self,
+        vcpu: &mut MutexGuard<'_, Vcpu>,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> IoctlResult {
         let signals = signals::count();
         self.load_from_run_page(vcpu)?;
         self.complete_exit(vcpu);
@@ -57,12 +60,14 @@ impl VcpuFile {
             &first
         };
         let mut call = RunCall {
-            signals,
-            ..RunCall::default()
+            has_run: false,
+            is_interrupted: false,
+            must_end: &|| signals::count() != signals || is_cancelled(),
+            pauses: 0,
         };
         signals::with_signal_kick(self.page.futex(), kicker, || {
             loop {
-                call.is_interrupted |= signals::count() != signals
+                call.is_interrupted |= (call.must_end)()
                     || blocked
                         .as_ref()
                         .is_some_and(BlockedSignals::has_unmasked_signal);
@@ -237,10 +242,7 @@ impl VcpuFile {
         let futex = self.page.futex();
         self.handle.set_phase(ThreadPhase::Sleeping);
         // A signal after this check changes the futex word, so the wait returns immediately.
-        let Some(seen) = futex
-            .prepare_wait()
-            .filter(|_| signals::count() == call.signals)
-        else {
+        let Some(seen) = futex.prepare_wait().filter(|_| !(call.must_end)()) else {
             return self.handle.set_phase(ThreadPhase::OutsideGuest);
         };
         self.handle.begin_event_check();

@@ -1,24 +1,13 @@
 use crate::devices::irqchip::Access;
-use crate::requests::argument::Argument;
-use crate::requests::codes;
-use crate::requests::objects::{self, Object};
-use crate::vm::Vm;
-
-fn number(number: usize) -> Argument {
-    // SAFETY: the requests below take numbers.
-    unsafe { Argument::new(std::ptr::without_provenance_mut(number)) }
-}
+use crate::{CopiedArgument, RunPage, Vm, codes};
 
 #[test]
 fn second_sipi_leaves_no_pending_event() {
     const COMMAND: u64 = 0xfee0_0300;
     let vm = Vm::new();
-    vm.ioctl(codes::CREATE_IRQCHIP, number(0)).unwrap();
-    vm.ioctl(codes::CREATE_VCPU, number(0)).unwrap();
-    let file = vm.ioctl(codes::CREATE_VCPU, number(1)).unwrap();
-    let Some(Object::Vcpu(second)) = objects::get(file) else {
-        panic!("not a vCPU");
-    };
+    let none = CopiedArgument::new(Vec::new(), Vec::new());
+    vm.ioctl(codes::CREATE_IRQCHIP, none.argument()).unwrap();
+    let [_, second] = [0, 1].map(|id| vm.create_vcpu(id, RunPage::anonymous().unwrap()).unwrap());
     let send = |command: u32| {
         let mut irqchip = vm.irqchip().unwrap();
         irqchip.access_mmio(COMMAND + 16, 0, Access::Write(&[0, 0, 0, 1]));
@@ -38,10 +27,7 @@ fn second_sipi_leaves_no_pending_event() {
 #[test]
 fn cpu_model_is_fixed_after_first_run() {
     let vm = Vm::new();
-    let file = vm.ioctl(codes::CREATE_VCPU, number(0)).unwrap();
-    let Some(Object::Vcpu(vcpu)) = objects::get(file) else {
-        panic!("not a vCPU");
-    };
+    let vcpu = vm.create_vcpu(0, RunPage::anonymous().unwrap()).unwrap();
     let model = || vcpu.handle.lock().cpuid.clone();
     let first = model();
     // The VMM has set no entries before, so that an empty list is no change for KVM.

@@ -1,0 +1,40 @@
+#![doc = include_str!("../README.md")]
+#![expect(
+    clippy::cast_possible_truncation,
+    reason = "KVM's structures have lengths and numbers in words of many sizes"
+)]
+
+// The layers, from the top: `requests`, `vm`, `devices`, `sys`. Each imports only from those below.
+mod devices;
+mod requests;
+mod sys;
+mod vm;
+
+use std::ffi::c_int;
+
+pub use requests::argument::{Argument, CopiedArgument};
+pub use requests::system::ioctl as system_ioctl;
+pub use requests::vcpu::VcpuFile;
+pub use requests::{codes, log_rejection};
+pub use sys::caller::Caller;
+pub use sys::{maps, seccomp, signals};
+pub use vm::coalesced_mmio::CoalescedZones;
+pub use vm::layout::{Backing, Layout, MappedFile, intersection};
+pub use vm::run_page::{RUN_BYTES, RunPage};
+pub use vm::{Vm, native};
+
+const VCPUS_MAX: u32 = 32;
+
+/// The return value of an ioctl, or an errno.
+pub type IoctlResult = Result<c_int, c_int>;
+
+/// `EINVAL` unless `is_valid`.
+fn require(is_valid: bool) -> IoctlResult {
+    if is_valid { Ok(0) } else { Err(libc::EINVAL) }
+}
+
+fn errno() -> c_int {
+    std::io::Error::last_os_error()
+        .raw_os_error()
+        .unwrap_or(libc::EIO)
+}
