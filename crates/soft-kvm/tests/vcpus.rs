@@ -134,3 +134,21 @@ fn supported_cpuid_has_the_hosts_vendor() {
         "{vendor}"
     );
 }
+
+#[test]
+fn vcpu_that_is_stopped_during_a_read_can_be_interrupted() {
+    for mp_state in [
+        kvm_bindings::KVM_MP_STATE_HALTED,
+        kvm_bindings::KVM_MP_STATE_INIT_RECEIVED,
+    ] {
+        // in al, dx
+        let mut guest = Guest::with_irqchip(&[0xec]);
+        guest.complete_read(&[1]);
+        guest
+            .vcpu
+            .set_mp_state(kvm_bindings::kvm_mp_state { mp_state })
+            .unwrap();
+        guest.vcpu.set_kvm_immediate_exit(1);
+        assert_eq!(guest.vcpu.run().unwrap_err().errno(), libc::EINTR);
+    }
+}

@@ -34,6 +34,8 @@ struct RunCall<'a> {
     has_run: bool,
     /// A signal has reached the thread, or the call was cancelled.
     is_interrupted: bool,
+    /// The vCPU was halted, or waited for a start-up IPI, in the last iteration.
+    is_idle: bool,
     /// Polls for a handled signal or a cancellation.
     must_end: &'a dyn Fn() -> bool,
     /// Consecutive PAUSE exits.
@@ -62,6 +64,7 @@ impl VcpuFile {
         let mut call = RunCall {
             has_run: false,
             is_interrupted: false,
+            is_idle: false,
             must_end: &|| signals::count() != signals || is_cancelled(),
             pauses: 0,
         };
@@ -111,7 +114,7 @@ impl VcpuFile {
         let (ticks, has_paused) = (vcpu.cpu.ticks(), vcpu.cpu.has_paused());
         let is_delay = vcpu.context.delay_loop.end_run(ticks, has_paused);
         call.has_run |= !(is_started && self.wants_exit(call));
-        let is_idle = match exit {
+        call.is_idle = match exit {
             None => true,
             Some(exit) => match self.handle_exit(vcpu, exit) {
                 NextAction::Return => return Ok(Some(Ok(0))),
@@ -122,7 +125,7 @@ impl VcpuFile {
         if let Some(result) = self.try_return(vcpu, call) {
             return Ok(Some(result));
         }
-        if is_idle {
+        if call.is_idle {
             self.sleep(
                 vcpu,
                 call,
@@ -146,8 +149,8 @@ impl VcpuFile {
         if let Some(result) = self.report_exit(vcpu) {
             return Some(result);
         }
-        // First complete an instruction for which the VMM has supplied data.
-        if vcpu.context.has_response() || !self.wants_exit(call) {
+        // First complete an instruction for which the VMM has supplied data, if the vCPU can run.
+        if vcpu.context.has_response() && !call.is_idle || !self.wants_exit(call) {
             return None;
         }
         let before = self.page.reason();
