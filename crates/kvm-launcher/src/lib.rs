@@ -1,17 +1,23 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod elf;
 mod library;
+mod transport;
 
+use std::env;
 use std::ffi::{OsStr, OsString};
-use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::{env, fs};
 
+use elf::Elf;
 pub use library::library_path;
+use transport::Transport;
+
+/// glibc's dynamic loader, which runs the library as the server.
+const LOADER: &str = "/lib64/ld-linux-x86-64.so.2";
 
 /// Replaces this process with `program`. `embedded` is the caller's copy of the library, if any.
 ///
@@ -41,6 +47,11 @@ fn invalid_setting() -> Option<String> {
         matches!(value, "host" | "soft")
     })
     .or_else(|| check("SOFT_KVM_NATIVE", "off or whole milliseconds", is_delay))
+    .or_else(|| {
+        check(transport::VARIABLE, "preload or server", |value| {
+            matches!(value, "preload" | "server")
+        })
+    })
 }
 
 /// With a userspace APIC, QEMU 7.2 spins after the first start-up IPI and makes no further request,
@@ -84,25 +95,61 @@ fn try_exec(
     let name = Path::new(program).display();
     let path = find_program(program).ok_or_else(|| (127, format!("{name} is not found")))?;
     let library = library_path(embedded).map_err(|error| (126, error.to_string()))?;
-    log::debug!("preloading {}", library.display());
-    if is_static(&path) {
-        let text = format!(
-            "{name} is linked statically, so no library can be preloaded: take a build for glibc, or build it with the crate soft-kvm"
-        );
-        return Err((126, text));
+    let transport = transport::choose(&path, arguments);
+    log::debug!("transport {transport:?}, with {}", library.display());
+    let has_server = Elf::read(&library).is_some_and(|library| library.has_entry_point());
+    if transport == Transport::Server && !has_server {
+        return Err((
+            126,
+            format!(
+                "{} has no server: replace it with this version's library",
+                library.display()
+            ),
+        ));
     }
-    let others = env::var_os("LD_PRELOAD").filter(|others| !others.is_empty());
-    let mut preload = library.into_os_string();
-    if let Some(others) = others {
-        preload.push(":");
-        preload.push(others);
+    if transport != Transport::Preload && has_server {
+        let role = if transport == Transport::Server {
+            "require"
+        } else {
+            "prefer"
+        };
+        let error = Command::new(LOADER)
+            .arg(&library)
+            .arg(role)
+            .arg(&path)
+            .arg(program)
+            .args(arguments)
+            .exec();
+        if transport == Transport::Server {
+            return Err((126, format!("cannot run {LOADER} ({error}): install glibc")));
+        }
+    }
+    if is_static(&path) {
+        let variable = transport::VARIABLE;
+        return Err((
+            126,
+            format!(
+                "{name} is linked statically, so no library can be preloaded: unset {variable}"
+            ),
+        ));
     }
     let error = Command::new(&path)
         .arg0(program)
         .args(arguments)
-        .env("LD_PRELOAD", preload)
+        .env("LD_PRELOAD", preload_list(&library))
         .exec();
     Err((126, format!("cannot run {name}: {error}")))
+}
+
+/// The value of `LD_PRELOAD` with `library` in front.
+#[must_use]
+pub fn preload_list(library: &Path) -> OsString {
+    let mut list = library.as_os_str().to_owned();
+    if let Some(others) = env::var_os("LD_PRELOAD").filter(|others| !others.is_empty()) {
+        list.push(":");
+        list.push(others);
+    }
+    list
 }
 
 /// Resolves a program name through `PATH`, as a shell does.
@@ -119,26 +166,5 @@ pub fn find_program(program: &OsStr) -> Option<PathBuf> {
 /// Whether `path` is an ELF file without an interpreter, so that nothing can be preloaded into it.
 #[must_use]
 pub fn is_static(path: &Path) -> bool {
-    const INTERPRETER: u32 = 3;
-    const HEADER: usize = 56;
-    /// Linkers put the headers first. Files that have them elsewhere count as not static.
-    const START: u64 = 64 << 10;
-    let mut bytes = Vec::new();
-    let _ = fs::File::open(path).and_then(|file| file.take(START).read_to_end(&mut bytes));
-    let word = |at: usize, length: usize| {
-        let bytes = bytes.get(at..at.checked_add(length)?)?;
-        Some(
-            bytes
-                .iter()
-                .rev()
-                .fold(0, |all, byte| all << 8 | usize::from(*byte)),
-        )
-    };
-    let headers = || {
-        let (first, count) = (word(32, 8)?, word(56, 2)?);
-        let kinds = (0..count).map(|number| word(first.checked_add(number * HEADER)?, 4));
-        kinds.collect::<Option<Vec<_>>>()
-    };
-    bytes.starts_with(b"\x7fELF\x02")
-        && headers().is_some_and(|kinds| !kinds.contains(&(INTERPRETER as usize)))
+    Elf::read(path).is_some_and(|elf| elf.is_static())
 }

@@ -11,6 +11,7 @@ mod host_memory;
 mod interpose;
 mod objects;
 mod requests;
+mod server;
 
 use std::ffi::c_int;
 

@@ -11,5 +11,6 @@ mod msi;
 mod native;
 mod qemu;
 mod registers;
+mod server;
 mod table;
 mod vcpus;

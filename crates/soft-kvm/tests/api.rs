@@ -54,7 +54,7 @@ fn request<T>(fd: &impl AsRawFd, number: u64, argument: &T) -> Result<c_int, c_i
     checked(unsafe { libc::ioctl(fd.as_raw_fd(), code, ptr::from_ref(argument)) })
 }
 
-fn owned(fd: c_int) -> File {
+pub(crate) fn owned(fd: c_int) -> File {
     // SAFETY: callers have just created the descriptor.
     unsafe { File::from_raw_fd(checked(fd).unwrap()) }
 }

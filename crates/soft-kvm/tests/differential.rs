@@ -11,6 +11,7 @@ use linux_guests::{Flavour, debian, kernel};
 use machine::Machine;
 
 use crate::api::sequences;
+use crate::server;
 
 /// This program as `bin/tests`, with its libraries beside it.
 fn own_files() -> Vec<(String, Vec<u8>)> {
@@ -27,10 +28,14 @@ fn own_files() -> Vec<(String, Vec<u8>)> {
         .collect()
 }
 
+fn seeds() -> u64 {
+    env::var("SOFT_KVM_SEEDS").map_or(20, |seeds| seeds.parse().unwrap())
+}
+
 fn compare_with(version: &str) {
     let files = debian::obtain_version(version, Flavour::Cloud, None);
     let files = test_support::require!("debian-packages", files);
-    let seeds = env::var("SOFT_KVM_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
+    let seeds = seeds();
     let mut programs = own_files();
     programs.push(("bin/trace".into(), sequences::trace(seeds).into()));
     let commands = format!(
@@ -74,4 +79,14 @@ fn linux_6_12_agrees() {
 #[ignore = "long test"]
 fn long_linux_6_1_agrees() {
     compare_with("6.1");
+}
+
+/// Together with the comparisons above, this compares the server with Linux.
+#[test]
+#[ignore = "system test"]
+fn server_agrees() {
+    test_support::require!("kvm-server", server::probe());
+    let trace = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&trace, sequences::trace(seeds())).unwrap();
+    server::assert_passes(server::tests("expected_trace").env(sequences::EXPECTED, trace.path()));
 }

@@ -1,14 +1,21 @@
 //! Native execution of user-mode code between exits to the VMM.
 
 use std::process::Command;
-use std::{env, fs, process};
+use std::{env, process};
 
 use kvm_bindings::{kvm_segment, kvm_userspace_memory_region};
 use kvm_ioctls::{Kvm, VcpuExit};
 use soft_kvm as _;
-use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap};
+use vm_memory::{
+    Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap,
+    MmapRegion,
+};
+
+use crate::server;
 
 const THRESHOLD_VARIABLE: &str = "SOFT_KVM_NATIVE";
+/// Selects guest memory in a file: `shared`, or `snapshot` for a private mapping.
+const MEMORY_VARIABLE: &str = "SOFT_KVM_TEST_MEMORY";
 const SIZE: usize = 2 << 20;
 const TABLES: u64 = 0x1000;
 const KERNEL: u64 = 0x1_0000;
@@ -39,21 +46,37 @@ fn segment(selector: u16, type_: u8, is_code: bool) -> kvm_segment {
     }
 }
 
-/// Whether this process has a child, such as a stub process.
+/// Whether the process that executes the guest has a child, such as a stub process.
 fn has_child() -> bool {
-    let own = process::id().to_string();
-    let stats = fs::read_dir("/proc").unwrap().filter_map(|entry| {
-        let path = entry.ok()?.path().join("stat");
-        fs::read_to_string(path).ok()
-    });
-    let parents = stats.filter_map(|stat| {
-        let after_name = stat.rsplit_once(')')?.1;
-        after_name
-            .split_ascii_whitespace()
-            .nth(1)
-            .map(str::to_owned)
-    });
-    parents.into_iter().any(|parent| parent == own)
+    let parents = if server::is_child() {
+        server::vm_processes()
+    } else {
+        vec![process::id().to_string()]
+    };
+    parents
+        .iter()
+        .any(|parent| !server::children(parent).is_empty())
+}
+
+fn allocate() -> GuestMemoryMmap {
+    let flags = match env::var(MEMORY_VARIABLE).as_deref() {
+        Ok("shared") => libc::MAP_SHARED,
+        Ok("snapshot") => libc::MAP_PRIVATE,
+        _ => return GuestMemoryMmap::from_ranges(&[(GuestAddress(0), SIZE)]).unwrap(),
+    };
+    // SAFETY: the name is a C string.
+    let file = crate::api::owned(unsafe { libc::memfd_create(c"ram".as_ptr(), libc::MFD_CLOEXEC) });
+    file.set_len(2 * SIZE as u64).unwrap();
+    let region = MmapRegion::build(
+        Some(FileOffset::new(file, 0x3000)),
+        SIZE,
+        libc::PROT_READ | libc::PROT_WRITE,
+        flags,
+    );
+    GuestMemoryMmap::from_regions(vec![
+        GuestRegionMmap::new(region.unwrap(), GuestAddress(0)).unwrap(),
+    ])
+    .unwrap()
 }
 
 #[test]
@@ -79,7 +102,7 @@ fn user_code_xsavec_respects_guest_xcr0() {
 
 /// Runs a program that calls its kernel, which writes each of the program's results to a port.
 fn expect(program: &[u8], results: &[u8]) {
-    let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), SIZE)]).unwrap();
+    let memory = allocate();
     let write = |at, bytes: &[u8]| memory.write_slice(bytes, GuestAddress(at)).unwrap();
     // Identity-map all memory, with user access.
     for (table, entry) in (0..).zip([TABLES + 0x1000, TABLES + 0x2000, 1 << 7]) {
@@ -140,14 +163,62 @@ fn expect(program: &[u8], results: &[u8]) {
 fn programs_run_natively() {
     let probe = native_programs::user_stubs::Stub::new(&[]).map(drop);
     test_support::require!("native-execution", probe);
+    for memory in ["anonymous", "shared"] {
+        let output = linked(memory).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            output.status.success() && text.contains("2 passed"),
+            "{memory}: {text}"
+        );
+    }
+}
+
+fn linked(memory: &str) -> Command {
     let mut command = Command::new(env::current_exe().unwrap());
-    let command = command
+    command
         .args(["native::user_code_", "--test-threads=1"])
-        .env(THRESHOLD_VARIABLE, "0");
-    let output = command.env("SOFT_KVM", "soft").output().unwrap();
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.success() && text.contains("2 passed"),
-        "{text}"
+        .env(THRESHOLD_VARIABLE, "0")
+        .env("SOFT_KVM", "soft")
+        .env(MEMORY_VARIABLE, memory);
+    command
+}
+
+fn served(memory: &str) -> Command {
+    let mut command = server::tests("native::user_code_resumes");
+    command
+        .env(THRESHOLD_VARIABLE, "0")
+        .env(MEMORY_VARIABLE, memory);
+    command
+}
+
+#[test]
+fn programs_run_natively_in_the_sandbox() {
+    test_support::require!(
+        "native-execution",
+        native_programs::user_stubs::Stub::new(&[]).map(drop)
+    );
+    test_support::require!("kvm-server", server::probe());
+    // SAFETY: this query of the version accesses no memory.
+    let landlock = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, 0_u64, 0_u64, 1_u64) };
+    test_support::require!("landlock", landlock > 0);
+    for memory in ["anonymous", "shared", "snapshot"] {
+        assert_eq!(server::assert_passes(&mut served(memory)), "");
+    }
+}
+
+#[test]
+fn reason_for_translating_is_printed_once() {
+    let check = |command: &mut Command, reason: &str| {
+        let errors = server::errors(&command.output().unwrap());
+        assert!(
+            errors.matches("native execution is off").count() == 1 && errors.contains(reason),
+            "{errors}"
+        );
+    };
+    check(&mut linked("snapshot"), "cannot map guest RAM");
+    test_support::require!("kvm-server", server::probe());
+    check(
+        server::deny(&mut served("anonymous"), libc::SYS_landlock_create_ruleset),
+        "needs Landlock",
     );
 }

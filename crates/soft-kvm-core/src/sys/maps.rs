@@ -126,6 +126,12 @@ impl Mapping {
         })
     }
 
+    /// Whether [`is_of`](Self::is_of) can identify `file` without relying on its path.
+    pub fn has_device_of(&self, file: &File) -> bool {
+        file.metadata()
+            .is_ok_and(|status| status.dev() == self.device)
+    }
+
     /// Opens the mapped file, for writing only if the mapping is writable. `process` is the
     /// directory in `/proc` of the mapping's owner.
     pub fn open(&self, process: &str) -> Option<File> {

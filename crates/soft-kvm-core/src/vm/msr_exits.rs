@@ -152,6 +152,7 @@ impl MsrExits {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::CopiedArgument;
 
     fn rules(flags: u32, ranges: &[(u32, u32, u32, &mut [u8])]) -> Result<MsrRules, c_int> {
         let none = kvm_msr_filter_range {
@@ -164,16 +165,20 @@ mod tests {
             flags,
             ranges: [none; 16],
         };
+        let mut bitmaps = Vec::new();
         for (to, (flags, base, nmsrs, bits)) in filter.ranges.iter_mut().zip(ranges) {
             *to = kvm_msr_filter_range {
                 flags: *flags,
                 nmsrs: *nmsrs,
                 base: *base,
-                bitmap: bits.as_ptr().cast_mut(),
+                bitmap: (CopiedArgument::ADDRESS as usize + bitmaps.len()) as *mut u8,
             };
+            bitmaps.extend_from_slice(bits);
         }
         let mut rules = MsrRules::default();
-        rules.set_filter(&filter).map(|_| rules)
+        rules
+            .set_filter(&filter, &CopiedArgument::new(bitmaps, Vec::new()))
+            .map(|_| rules)
     }
 
     #[test]

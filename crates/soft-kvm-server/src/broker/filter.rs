@@ -1,0 +1,74 @@
+//! The seccomp filter that selects the system calls for the broker.
+//!
+//! Calls arrive as ptrace stops, because a signal can make a user notification fail with `EINTR`.
+//! The listener has two uses: it installs descriptors, and parked threads wait in it.
+
+use std::os::fd::{AsFd, FromRawFd, OwnedFd};
+
+use libc::{SECCOMP_RET_ALLOW, SECCOMP_RET_TRACE, SECCOMP_RET_USER_NOTIF};
+
+use super::thread::Thread;
+use super::{mapping_calls, paths, tracer};
+use crate::bpf::{Filter, equal, equal64, masked};
+use crate::error::Result;
+
+/// Distinguishes this filter's stops from those of a program's own filter.
+pub(super) const TAG: u32 = 0xae01;
+/// As the unused sixth argument of `ioctl` or `close`, sends the call to the listener.
+pub(super) const NOTIFY: u64 = 0x9b1d_73e6_5ac4_f082;
+pub(super) const UFFDIO_REGISTER: i32 = 0xc020_aa00_u32.cast_signed();
+
+/// Installs the filter, and returns its listener.
+pub(crate) fn install() -> Result<OwnedFd> {
+    let mut filter = Filter::new(SECCOMP_RET_ALLOW);
+    for number in [libc::SYS_ioctl, libc::SYS_close] {
+        filter.add(number, &equal64(5, NOTIFY), SECCOMP_RET_USER_NOTIF);
+    }
+    let mut trace =
+        |number, conditions: &[_]| filter.add(number, conditions, SECCOMP_RET_TRACE | TAG);
+    trace(
+        libc::SYS_ioctl,
+        &[masked(1, 0xff00, kvm_bindings::KVMIO.cast_signed() << 8)],
+    );
+    trace(libc::SYS_ioctl, &[equal(1, UFFDIO_REGISTER)]);
+    for number in paths::CALLS.into_iter().chain([
+        libc::SYS_munmap,
+        libc::SYS_mremap,
+        libc::SYS_mprotect,
+        libc::SYS_pkey_mprotect,
+    ]) {
+        trace(number, &[]);
+    }
+    for number in paths::AT_CALLS {
+        trace(number, &[equal(0, libc::AT_FDCWD)]);
+    }
+    for flag in [libc::MAP_FIXED, libc::MAP_FIXED_NOREPLACE] {
+        trace(libc::SYS_mmap, &[masked(3, flag, flag)]);
+    }
+    for advice in mapping_calls::ADVICE {
+        trace(libc::SYS_madvise, &[equal(2, advice)]);
+    }
+    // Docker's default profile denies `pidfd_getfd`.
+    if Thread(std::process::id().cast_signed())
+        .duplicate(2)
+        .is_err()
+    {
+        trace(libc::SYS_eventfd2, &[]);
+    }
+    listen(filter)
+}
+
+/// Checks that a listener can install descriptors. Leaves a filter on this thread.
+pub(crate) fn probe() -> Result<()> {
+    let listener = listen(Filter::new(SECCOMP_RET_ALLOW))?;
+    match tracer::add_descriptor(&listener, 0, listener.as_fd(), true) {
+        Err(error) if error.errno() != libc::ENOENT => Err(error),
+        _ => Ok(()),
+    }
+}
+
+fn listen(filter: Filter) -> Result<OwnedFd> {
+    let listener = filter.install(libc::SECCOMP_FILTER_FLAG_NEW_LISTENER)?;
+    // SAFETY: the descriptor is new.
+    Ok(unsafe { OwnedFd::from_raw_fd(listener as i32) })
+}
