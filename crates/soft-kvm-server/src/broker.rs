@@ -6,6 +6,7 @@ mod eventfds;
 mod exits;
 pub(crate) mod filter;
 mod ioctls;
+mod low_lines;
 mod mapping_calls;
 mod memory;
 mod moved;

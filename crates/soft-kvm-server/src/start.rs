@@ -50,7 +50,8 @@ fn start(library: &Path) -> Result<()> {
     let (socket, other) = UnixStream::pair()?;
     // Fork twice, so that the program never finds an unknown child.
     wait(fork(|| {
-        process::setsid()?;
+        // Leave the terminal's signals behind, but not the session, which has the CPU share.
+        process::setpgid(None, None)?;
         fork(|| supervise(own, other, library)).map(drop)
     })?);
     if let Some(broker) = Pid::from_raw(reply(&socket)? as i32) {
@@ -81,6 +82,7 @@ fn wait(child: Pid) {
 /// Forks the broker, and reports if that dies before `program`.
 fn supervise(program: Thread, socket: UnixStream, library: File) -> Result<()> {
     release_inherited(&[socket.as_raw_fd(), library.as_raw_fd()])?;
+    rustix::thread::set_name(c"soft-kvm")?;
     let (mut finished, mut finish) = io::pipe()?;
     fork(move || {
         rustix::thread::set_name(c"soft-kvm broker")?;
@@ -112,6 +114,7 @@ fn release_inherited(keep: &[i32]) -> Result<()> {
     [0, 1].into_iter().try_for_each(redirect_to_null)?;
     for (signal, action) in [
         (libc::SIGPIPE, libc::SIG_IGN),
+        (libc::SIGTTOU, libc::SIG_IGN),
         (libc::SIGXFSZ, libc::SIG_IGN),
         (libc::SIGCHLD, libc::SIG_DFL),
         // A service manager signals all processes, and the VMM needs the broker to shut down.

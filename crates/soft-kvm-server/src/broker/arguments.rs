@@ -104,7 +104,7 @@ impl Marshalled {
     fn follow_references(&mut self, call: &Call<'_>, vm: &Vm, eventfds: &Eventfds) -> Result<()> {
         match call.arguments[1] as u32 {
             codes::IOEVENTFD => {
-                self.attach_eventfd(offset_of!(kvm_ioeventfd, fd), call, eventfds)?
+                self.attach_eventfd(offset_of!(kvm_ioeventfd, fd), call, eventfds)?;
             }
             codes::IRQFD => {
                 self.attach_eventfd(offset_of!(kvm_irqfd, fd), call, eventfds)?;
@@ -172,7 +172,12 @@ impl Marshalled {
 
 impl Vm {
     /// Lets the VM's process handle an ioctl on `target`.
-    pub(super) fn forward(&self, call: &Call<'_>, target: u64, eventfds: &Eventfds) -> Result<u64> {
+    pub(super) fn forward(
+        &mut self,
+        call: &Call<'_>,
+        target: u64,
+        eventfds: &Eventfds,
+    ) -> Result<u64> {
         let code = call.arguments[1] as u32;
         let mut argument = Marshalled::read(call)?;
         if target == THE_VM {
@@ -184,18 +189,20 @@ impl Vm {
             CopiedArgument::ADDRESS
         };
         let files: Vec<_> = argument.eventfds.iter().map(AsFd::as_fd).collect();
-        let (result, reply) = self.process.request(
-            Request::Ioctl {
-                target,
-                code,
-                value,
-            },
-            &argument.bytes,
-            &files,
-        )?;
+        let request = Request::Ioctl {
+            target,
+            code,
+            value,
+        };
+        let (result, reply) =
+            match (target == THE_VM).then(|| self.low_lines.repeated(code, &argument.bytes)) {
+                Some(Some(reply)) => (0, reply),
+                _ => self.process.request(request, &argument.bytes, &files)?,
+            };
         if !argument.accepts(code, result, &reply) {
             return Err(Error::invalid_reply());
         }
+        self.low_lines.record(code, &argument.bytes, &reply);
         if let Some((part, address)) = argument.output {
             call.thread.write(address, &reply[part])?;
         }

@@ -16,6 +16,7 @@ use soft_kvm_core::CoalescedZones;
 
 use super::arguments::field;
 use super::call::Call;
+use super::low_lines::LowLines;
 use super::vcpu::Vcpu;
 use super::vm_process::VmProcess;
 use crate::error::{Error, Result};
@@ -56,7 +57,7 @@ impl Handle {
         })
     }
 
-    /// Gives the caller a descriptor. It holds a lock, which ends with its last duplicate or mapping.
+    /// Gives the caller a descriptor. Its lock ends with its last duplicate or mapping.
     pub(super) fn install(&self, call: &mut Call<'_>) -> Result<u64> {
         let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         let reopened = File::options().read(true).write(true).open(path)?;
@@ -77,6 +78,7 @@ pub(super) struct Vm {
     pub(super) vcpus: Vec<Vcpu>,
     /// The broker fills the ring, because VMMs trust its indices.
     pub(super) zones: CoalescedZones,
+    pub(super) low_lines: LowLines,
     pub(super) slots: BTreeMap<u32, Range<u64>>,
     /// The memory of the slots and of deleted ones, which VMMs often add again.
     pub(super) watched: RangeSet<u64>,
@@ -96,6 +98,7 @@ impl Vm {
             process: Rc::new(process),
             vcpus: Vec::new(),
             zones: CoalescedZones::default(),
+            low_lines: LowLines::default(),
             slots: BTreeMap::new(),
             watched: RangeSet::new(),
             mirrored: RangeSet::new(),

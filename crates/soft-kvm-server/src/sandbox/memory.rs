@@ -1,7 +1,7 @@
 //! Guest memory in the VM's process.
 //!
 //! A window mirrors a range of the VMM's addresses, and each slot lies in one window. Windows
-//! outlive their slots, so a VMM that splits and rejoins slots keeps its page tables and code cache.
+//! outlive their slots, so a VMM that splits and rejoins slots keeps its page tables.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -145,7 +145,7 @@ impl Memory {
     pub(super) fn check_slot(&self, mut region: Region) -> Result<()> {
         match self.slots.get(&region.slot) {
             Some(&(address, local)) if address == region.userspace_addr => {
-                region.userspace_addr = local
+                region.userspace_addr = local;
             }
             Some(_) => return Err(libc::EINVAL.into()),
             None => {}

@@ -1,0 +1,47 @@
+//! Answers requests that lower an interrupt line which is already low. QEMU's serial port makes
+//! more of them than exits.
+
+use soft_kvm_core::codes;
+
+use super::arguments::field;
+
+/// The request code, argument and reply of the last lowering, until another VM ioctl follows.
+#[derive(Debug, Default)]
+pub(super) struct LowLines(Option<(u32, Vec<u8>, Vec<u8>)>);
+
+impl LowLines {
+    /// Returns the reply if the request repeats the last one. Call it for each VM ioctl.
+    pub(super) fn repeated(&mut self, code: u32, argument: &[u8]) -> Option<Vec<u8>> {
+        self.0
+            .take_if(|(last_code, last, _)| (*last_code, &last[..]) != (code, argument));
+        self.0.as_ref().map(|(_, _, reply)| reply.clone())
+    }
+
+    /// Records a successful VM ioctl.
+    pub(super) fn record(&mut self, code: u32, argument: &[u8], reply: &[u8]) {
+        const LEVEL: usize = 4;
+        if matches!(code, codes::IRQ_LINE | codes::IRQ_LINE_STATUS)
+            && field::<u32>(argument, LEVEL) == 0
+        {
+            self.0 = Some((code, argument.into(), reply.into()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use zerocopy::IntoBytes;
+
+    use super::*;
+
+    #[test]
+    fn only_a_repeated_lowering_is_answered() {
+        let mut lines = LowLines::default();
+        let answered = [[4_u32, 0], [4, 0], [4, 1], [4, 1], [4, 0], [5, 0]].map(|line| {
+            let reply = lines.repeated(codes::IRQ_LINE, line.as_bytes());
+            lines.record(codes::IRQ_LINE, line.as_bytes(), &[]);
+            reply.is_some()
+        });
+        assert_eq!(answered, [false, true, false, false, false, false]);
+    }
+}
