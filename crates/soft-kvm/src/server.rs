@@ -4,7 +4,7 @@
 //! | arguments | action |
 //! |---|---|
 //! | `require PATH NAME ARGUMENT...` | starts the broker, and executes the program |
-//! | `prefer PATH NAME ARGUMENT...` | the same, but preloads the library if the broker cannot start |
+//! | `prefer PATH NAME ARGUMENT...` | the same, but preloads the library if that fails |
 //! | `vm` | serves one VM for the broker |
 
 use std::arch::naked_asm;

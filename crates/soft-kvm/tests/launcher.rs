@@ -58,3 +58,30 @@ fn launcher_works_without_installed_library() {
         "{output:?}"
     );
 }
+
+#[test]
+fn transport_depends_on_the_program() {
+    let directory = tempfile::tempdir().unwrap();
+    let go = &b"\x7fELF\x02\0\0\0\x04\0\0\0Go\0\0"[..];
+    for (line, content, expected) in [
+        ("debos", go, "PreferServer"),
+        ("qemu-kvm -sandbox on,spawn=deny", b"", "PreferServer"),
+        ("qemu-kvm -sandbox off", b"", "Preload"),
+        ("cloud-hypervisor", b"", "PreferServer"),
+        ("cloud-hypervisor --seccomp=false", b"", "Preload"),
+    ] {
+        let words: Vec<_> = line.split(' ').collect();
+        std::fs::write(directory.path().join(words[0]), content).unwrap();
+        let output = launcher()
+            .env("PATH", directory.path())
+            .env("RUST_LOG", "kvm_launcher=debug")
+            .env_remove("SOFT_KVM_TRANSPORT")
+            .args(words)
+            .output()
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains(&format!("transport {expected},")),
+            "{line}: {output:?}"
+        );
+    }
+}

@@ -87,7 +87,7 @@ impl RunPage {
         // SAFETY: the range is inside the mapping.
         unsafe {
             self.field::<u8>(offset)
-                .copy_to(bytes.as_mut_ptr(), bytes.len())
+                .copy_to(bytes.as_mut_ptr(), bytes.len());
         };
     }
 
@@ -97,7 +97,7 @@ impl RunPage {
         // SAFETY: the range is inside the mapping.
         unsafe {
             self.field::<u8>(offset)
-                .copy_from(bytes.as_ptr(), bytes.len())
+                .copy_from(bytes.as_ptr(), bytes.len());
         };
     }
 

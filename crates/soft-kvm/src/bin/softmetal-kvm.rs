@@ -1,4 +1,4 @@
-//! The same as `softmetal kvm`: runs a VMM with this package's library preloaded.
+//! The same as `softmetal kvm`: runs a VMM over this package's library.
 
 use std::env;
 use std::io::{self, Write};
@@ -7,9 +7,11 @@ use std::process::ExitCode;
 const USAGE: &str = "usage: softmetal-kvm [--] PROGRAM [ARGUMENT...]
 
 Runs a program that needs /dev/kvm, such as qemu-system-x86_64 -accel kvm or
-firecracker, on a processor in software. Nothing else about the program changes.
+firecracker, on a processor in software.
 
-The guest is confined by that processor alone, inside the program's own process:
+SOFT_KVM_TRANSPORT=server runs each VM in a sandboxed process. That is the default
+for static programs, Go programs, libvirt and qemu -sandbox on.
+SOFT_KVM_TRANSPORT=preload is faster, but runs the processor with the program's rights:
 run guests that you do not trust in a container.
 
 SOFT_KVM=host uses this host's own KVM, SOFT_KVM=soft never does. By default it is

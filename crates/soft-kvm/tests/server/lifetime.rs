@@ -160,10 +160,9 @@ fn start_timer() -> &'static AtomicU32 {
         },
     );
     // SAFETY: both pointers are valid.
-    assert_eq!(
-        unsafe { libc::timer_create(libc::CLOCK_MONOTONIC, &raw mut event, &raw mut timer) },
-        0
-    );
+    let created =
+        unsafe { libc::timer_create(libc::CLOCK_MONOTONIC, &raw mut event, &raw mut timer) };
+    assert_eq!(created, 0);
     // SAFETY: the timer exists.
     unsafe { libc::timer_settime(timer, 0, &raw const times, ptr::null_mut()) };
     &TICKS
