@@ -103,10 +103,6 @@ fn qemu() -> Result<String, Gap> {
     let version = text.lines().next().unwrap_or_default();
     if version.contains("softmetal") {
         Err(unusable("is softmetal under QEMU's name"))
-    } else if kvm_launcher::is_static(&path) {
-        Err(unusable(
-            "is linked statically, so soft-kvm cannot be preloaded",
-        ))
     } else {
         Ok(format!("{}, {version}", path.display()))
     }

@@ -7,13 +7,14 @@ A link to this program named qemu-system-x86_64 does the same, for tools that
 start QEMU. To run the real QEMU without KVM, use \"softmetal kvm\".";
 
 pub(super) const KVM: &str = "\
-The guest is isolated by software alone, inside the VMM's process: run untrusted
-guests in a container.
+The guest is isolated by software alone. The server runs each VM in a sandboxed
+process; the preloaded library runs it with the VMM's rights.
 
 Environment:
   SOFT_KVM=host|soft       Always or never use the host's KVM (default: if fast)
   SOFT_KVM_NATIVE=MS|off   Run a guest program natively after MS ms (default: 2)
-  SOFT_KVM_LIBRARY=FILE    Preload this libsoft_kvm.so
+  SOFT_KVM_TRANSPORT=NAME  Use server or preload (default: depends on the VMM)
+  SOFT_KVM_LIBRARY=FILE    Use this libsoft_kvm.so
   RUST_LOG=soft_kvm=debug  Log each rejected ioctl";
 
 pub(super) const DOCKER: &str = "\
