@@ -79,6 +79,7 @@ targets! {
     interpreter: 160,
     kernel_loader: 512,
     kv_frames: 128,
+    kvm_requests: 64,
     kvm_state: 128,
     machine_state: 40,
     migration_frames: 128,
