@@ -11,6 +11,8 @@ use std::{fs, thread};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
+use crate::server;
+
 /// Only ends a test that hangs.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const COMMON: &str = "-nodefaults -display none -chardev socket,id=qmp,fd=0 -mon qmp,mode=control \
@@ -149,8 +151,12 @@ impl Vm {
         self.expect("DONE")
     }
 
+    /// The resident memory of the process that executes the guest.
     pub(super) fn resident_mib(&self) -> u64 {
-        let pages = fs::read_to_string(format!("/proc/{}/statm", self.process.id())).unwrap();
+        let qemu = self.process.id().to_string();
+        let broker = server::status(&qemu, "TracerPid").filter(|id| id != "0");
+        let process = broker.map_or(qemu, |broker| server::children(&broker).remove(0));
+        let pages = fs::read_to_string(format!("/proc/{process}/statm")).unwrap();
         pages.split(' ').nth(1).unwrap().parse::<u64>().unwrap() / 256
     }
 }
