@@ -436,7 +436,8 @@ impl Cpu {
     /// checks of their own.
     pub(crate) fn block_within_code_segment(&self, block: &Block) -> bool {
         self.derived.code_bits == 64
-            || u64::from(self.system.seg[usize::from(CS)].limit) >= self.rip + block.len - 1
+            || u64::from(self.system.seg[usize::from(CS)].limit)
+                >= self.rip.saturating_add(block.len) - 1
     }
 
     /// Ends the run after this instruction if other processors must be notified of newly decoded
