@@ -1,13 +1,12 @@
-//! Each fuzz target with random inputs for a moment, and with one input for each bug that was found
+//! Each fuzz target with seeded random inputs, and with one input for each bug that was found
 //! and fixed: those are in `fuzz/regressions/<target>/`.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::iter::successors;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use fuzz_harness::Reached;
+use native_programs::user_stubs::Stub;
 
 type Target = fn(&[u8]);
 
@@ -36,33 +35,19 @@ fn require_goals(target: fn(&[u8]) -> Reached, inputs: usize) {
     }
 }
 
-/// Runs inputs of growing length for a moment.
-fn run_random_inputs(target: Target) {
-    let mut rng = seeded_rng();
-    let start = Instant::now();
-    let lengths = successors(Some(32_usize), |length| Some((length * 5 / 4).min(1 << 16)));
-    for length in lengths.flat_map(|length| [length; 3]) {
-        let mut input = vec![0; length];
-        rng.fill(&mut input);
-        target(&input);
-        if start.elapsed() > Duration::from_millis(300) {
-            break;
-        }
-    }
-}
-
-/// A target that reports goals is listed with its number of inputs.
+/// Each target is listed with its number of inputs.
 macro_rules! targets {
-    (@run $name:ident) => { run_random_inputs(fuzz_harness::$name) };
-    (@run $name:ident $inputs:literal) => { require_goals(fuzz_harness::$name, $inputs) };
-    ($($name:ident $(: $inputs:literal)?,)*) => {
+    ($($name:ident: $inputs:literal,)*) => {
         const TARGETS: &[(&str, Target)] = &[$((stringify!($name), |data| {
             fuzz_harness::$name(data);
         })),*];
 
         $(#[test]
         fn $name() {
-            targets!(@run $name $($inputs)?);
+            if stringify!($name) == "self_modifying" {
+                test_support::require!("native-execution", Stub::new(&[]).map(drop));
+            }
+            require_goals(fuzz_harness::$name, $inputs);
         })*
     };
 }
