@@ -18,6 +18,7 @@ const EMULATOR: &[c_long] = &[
     SYS_sendto,
     SYS_read,
     SYS_write,
+    SYS_pwrite64,
     SYS_poll,
     SYS_ppoll,
     SYS_clock_gettime,
