@@ -139,3 +139,13 @@ fn interrupts_are_taken() {
     let (state, _) = run(&steps, 50, Some(0));
     assert!(state.registers.gpr[9] > 50, "{}", state.registers.gpr[9]);
 }
+
+#[test]
+fn rip_at_the_end_of_64_bits_faults_in_protected_mode() {
+    let mut guest = Guest::protected_mode(|a| a.nop().unwrap());
+    let mut registers = guest.cpu.registers();
+    registers.rip = u64::MAX;
+    guest.cpu.set_registers(&registers);
+    guest.run_for(1);
+    assert_ne!(guest.cpu.stats().exceptions[13], 0);
+}
