@@ -325,7 +325,7 @@ pub(crate) fn files(config: &Config) -> anyhow::Result<debian::Files> {
 fn flavour(config: &Config) -> Flavour {
     let lacks = match config.payload.guest {
         GuestArg::Full => return Flavour::Full,
-        _ if !config.storage.share.is_empty() => "9p driver for shared directories",
+        _ if !config.storage.share.is_empty() => "9p driver, which shared directories may need",
         _ if config.devices.gpu.is_some() || config.devices.ac97 => {
             "drivers for graphics and sound"
         }
