@@ -69,7 +69,14 @@ impl Control {
     /// Sets up the entry of guest code through `frame`.
     pub(crate) fn enter(&mut self, frame: &Frame, context: &Context) {
         let flags = own_flags(context.rflags);
-        let words = [1, context.fs_base, context.gs_base, frame.at + 8, flags];
+        let words = [
+            1,
+            context.fs_base,
+            context.gs_base,
+            frame.at + 8,
+            flags,
+            frame.has_pkru().into(),
+        ];
         self.set_header(&words);
         self.write(in_control(frame.at), &frame.bytes);
         self.write(in_control(frame.vectors_at), &frame.vectors);

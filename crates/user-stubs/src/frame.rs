@@ -105,6 +105,12 @@ impl Frame {
         word(&self.vectors, SOFTWARE + 8) & AVX != 0
     }
 
+    /// Returns whether the host has protection keys, whose register it then saves too.
+    pub(crate) fn has_pkru(&self) -> bool {
+        const PKRU: u64 = 1 << 9;
+        word(&self.vectors, SOFTWARE + 8) & PKRU != 0
+    }
+
     /// Reads registers from a frame with the same layout, and returns why there was a `signal`.
     pub(crate) fn take(
         &self,

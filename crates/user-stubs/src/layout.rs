@@ -19,8 +19,8 @@ pub(crate) const DATA: u64 = 0xa00;
 pub(crate) const CODE: u64 = 0x1000;
 pub(crate) const IMAGE_END: u64 = 0x2000;
 
-/// Whether to run guest code, the bases of FS and GS, the address of its frame, and flags that the
-/// frame does not restore.
+/// Whether to run guest code, the bases of FS and GS, the address of its frame, flags that the
+/// frame does not restore, and whether the host has protection keys.
 pub(crate) const HEADER: u64 = 0x13000;
 /// Values that the VMM publishes for guest code.
 pub(crate) const WORDS: u64 = HEADER + 64;

@@ -61,7 +61,14 @@ user_stubs_handler:
     sub eax, 3
     cmp eax, 1
     ja 5f
-    mov rax, [rsp + {RIP}]
+    # A protection key may make the page execute-only. `rt_sigreturn` restores PKRU.
+    cmp qword ptr [rip + user_stubs_code - {CODE} + {HEADER} + 40], 0
+    je 6f
+    xor eax, eax
+    xor ecx, ecx
+    xor edx, edx
+    wrpkru
+6:  mov rax, [rsp + {RIP}]
     movzx eax, byte ptr [rax - 1]
     mov [rip + user_stubs_code - {CODE} + {SHARED} + 40], rax
 

@@ -1,5 +1,6 @@
 //! Programs with known results, and programs that try to escape.
 
+mod execute_only;
 mod hostile;
 
 use std::arch::global_asm;
