@@ -24,7 +24,14 @@ macro_rules! program {
     ($name:ident, $body:literal $(, $functions:literal)?) => {
         #[unsafe(naked)]
         unsafe extern "sysv64" fn $name(_: *mut u8, _: u64) -> u64 {
-            naked_asm!("xor eax, eax; xorps xmm0, xmm0; 2:", $body, "dec rsi; jnz 2b; ret", $($functions,)? ".skip {}", const CODE_BYTES)
+            naked_asm!(
+                "xor eax, eax; xorps xmm0, xmm0; 2:",
+                $body,
+                "dec rsi; jnz 2b; ret",
+                $($functions,)?
+                ".skip {}",
+                const CODE_BYTES,
+            )
         }
     };
 }
@@ -97,6 +104,8 @@ fn vcpu(program: Program) -> Cpu {
     (state.cr0, state.cr3, state.cr4, state.efer) = (0x8001_0033, 0x1000, 0x620, 0xd00);
     state.segments = [Segment::flat(0x10, 0xc000); 6];
     state.segments[1] = Segment::flat(0x08, 0xa008);
+    // Masks x87 exceptions as kernels do. Otherwise floating-point code is interpreted.
+    state.fx[..2].copy_from_slice(&0x37f_u16.to_le_bytes());
     cpu.set_state(&state);
     cpu
 }
