@@ -85,7 +85,7 @@ fn postponed_request_completes_after_later_ones() {
     let store = |at, opcode| {
         memory
             .write_slice(&request(40, opcode, b""), GuestAddress(at))
-            .unwrap()
+            .unwrap();
     };
     for (at, opcode) in [(0x8000, RETRY.into()), (0x8100, 2)] {
         store(at, opcode);
