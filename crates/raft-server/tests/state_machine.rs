@@ -222,6 +222,11 @@ fn queue_is_linearizable_across_follower_reads_and_restarts() {
             .respond(process, output.unwrap())
             .unwrap();
     };
+    // A server that missed the bootstrap needs both others to join, so none may stop before.
+    record(0, &mut cluster.client(1), Some(Command::Push(1)));
+    for id in 1..=3 {
+        until(|| cluster.only(id).query(&(), Stale).unwrap() == [1]);
+    }
     // A read that is redirected leaves the client at the leader.
     until(|| {
         (1..=3).any(|id| {
