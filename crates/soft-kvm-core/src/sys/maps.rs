@@ -33,17 +33,25 @@ pub struct Mapping {
     flags: String,
 }
 
-/// Reads the mappings in `path`, clipped to `range`. `smaps` is slow, because the kernel walks the
-/// page tables.
+/// Reads the mappings in `path`, clipped to `range`. No two overlap. `smaps` is slow, because the
+/// kernel walks the page tables.
 pub fn read(path: &str, range: &Range<u64>) -> io::Result<Vec<Mapping>> {
-    let mut mappings = parse(&mut BufReader::new(File::open(path)?), range.end)?;
+    let mappings = parse(&mut BufReader::new(File::open(path)?), range.end)?;
+    Ok(clip(mappings, range))
+}
+
+/// Keeps the first entry for each address in `range`. The kernel lists a mapping a second time if
+/// another thread merges it with the next one during the read.
+fn clip(mut mappings: Vec<Mapping>, range: &Range<u64>) -> Vec<Mapping> {
+    let mut next = range.start;
     mappings.retain_mut(|mapping| {
-        let skipped = range.start.saturating_sub(mapping.range.start);
+        let skipped = next.saturating_sub(mapping.range.start);
         mapping.offset = mapping.offset.wrapping_add(skipped);
         mapping.range = mapping.range.start + skipped..mapping.range.end.min(range.end);
+        next = next.max(mapping.range.end);
         !mapping.range.is_empty()
     });
-    Ok(mappings)
+    mappings
 }
 
 /// Parses the mappings that start below `end`.
@@ -199,6 +207,21 @@ fn link(file: &File) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mapping_that_is_merged_during_read_is_reported_once() {
+        let text = "1000-4000 rw-s 0 08:01 7 /ram\n1000-9000 rw-s 0 08:01 7 /ram\n";
+        let parts = |range: Range<u64>| -> Vec<_> {
+            let mappings = clip(parse(&mut text.as_bytes(), range.end).unwrap(), &range);
+            let parts = mappings.into_iter().map(|part| (part.range, part.offset));
+            parts.collect()
+        };
+        assert_eq!(parts(0x2000..0x4000), [(0x2000..0x4000, 0x1000)]);
+        assert_eq!(
+            parts(0..0x6000),
+            [(0x1000..0x4000, 0), (0x4000..0x6000, 0x3000)]
+        );
+    }
 
     #[test]
     fn only_plain_private_anonymous_memory_can_move() {
