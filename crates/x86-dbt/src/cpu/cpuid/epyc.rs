@@ -6,6 +6,8 @@ use super::{Cpuid, Vendor};
 /// Family 19h, model 1, stepping 1: EPYC 7003.
 pub(super) const SIGNATURE: u32 = 0x00a0_0f11;
 pub(super) const LAST_LEAF: u32 = 0x8000_0021;
+/// `XSaveErPtr` in EBX of leaf 80000008. Without it, Linux runs x87 code at each context switch.
+pub(super) const XSAVE_ERROR_POINTERS: u32 = 1 << 2;
 
 impl Cpuid {
     /// Reports the family, model and cache sizes of an EPYC 7003. Features stay as they are. Has no

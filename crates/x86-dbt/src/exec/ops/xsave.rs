@@ -2,6 +2,8 @@
 //!
 //! A component counts as in use if it differs from its initial state, as with AMD's processors.
 
+use smallvec::SmallVec;
+
 use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_TS, CR4_OSXSAVE};
 use crate::cpu::cpuid::{AREA_START, AREAS, XCR0_AVX, XCR0_PKRU, XCR0_SSE, XCR0_X87};
@@ -62,8 +64,8 @@ pub(crate) fn save<const HOW: u8, const WIDE: bool>(
     op: &Op,
 ) -> Result {
     let asked = cpu.components()?;
-    let areas: Vec<_> = areas(if HOW == PACKED { asked } else { 0 }, asked).collect();
-    let end = areas.iter().map(|area| area.1 + area.2).max();
+    let areas = || areas(if HOW == PACKED { asked } else { 0 }, asked);
+    let end = areas().map(|area| area.1 + area.2).max();
     let end = end.unwrap_or(AREA_START);
     let linear = cpu.save_area(op, end, Kind::Write)?;
     cpu.probe(linear, end, Kind::Write, op.segment)?;
@@ -76,7 +78,7 @@ pub(crate) fn save<const HOW: u8, const WIDE: bool>(
     let format = FxFormat::new(WIDE, cpu.derived.code_bits == 64);
     let mut bytes = [0; AREA_MAX];
     bytes[..HEADER].copy_from_slice(&format.image(&cpu.fx));
-    let mut parts = Vec::with_capacity(8);
+    let mut parts = SmallVec::<[_; 8]>::new();
     if saved & XCR0_X87 != 0 {
         parts.push(0..MXCSR);
     }
@@ -104,7 +106,7 @@ pub(crate) fn save<const HOW: u8, const WIDE: bool>(
     };
     bytes[HEADER..HEADER + 8].copy_from_slice(&present.to_le_bytes());
     parts.push(HEADER..HEADER + header_len);
-    for (component, at, len) in areas {
+    for (component, at, len) in areas() {
         if saved & component != 0 {
             let len = if component == XCR0_AVX {
                 16 * format.xmm_count()
@@ -155,8 +157,8 @@ pub(crate) fn restore<const WIDE: bool>(cpu: &mut Cpu, p: &mut dyn Platform, op:
         return Err(GP0);
     }
     let loaded = asked & present;
-    let areas: Vec<_> = areas(if is_packed { layout } else { 0 }, loaded).collect();
-    for &(_, at, len) in &areas {
+    let areas = || areas(if is_packed { layout } else { 0 }, loaded);
+    for (_, at, len) in areas() {
         let linear = linear.wrapping_add(at as u64) & cpu.derived.linear_mask;
         cpu.read_bytes(p, linear, op.segment, &mut bytes[at..at + len])?;
     }
@@ -188,8 +190,8 @@ pub(crate) fn restore<const WIDE: bool>(cpu: &mut Cpu, p: &mut dyn Platform, op:
         format.load_xmm(&mut cpu.fx, &[0; HEADER]);
     }
     for (component, _, len) in AREAS.into_iter().filter(|area| asked & area.0 != 0) {
-        let from = areas.iter().find(|area| area.0 == component);
-        let from = from.map_or(&[0; 256][..len], |&(_, at, len)| &bytes[at..at + len]);
+        let from = areas().find(|area| area.0 == component);
+        let from = from.map_or(&[0; 256][..len], |(_, at, len)| &bytes[at..at + len]);
         cpu.load_component(component, from, format.xmm_count());
     }
     Ok(())
