@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic};
+use twox_hash::XxHash3_64;
 use x86_dbt::Cpu;
 
 use crate::sensitive::{Encoding, Traps, classify, has_opcode};
@@ -36,6 +37,11 @@ impl CodePage {
         let _ = cpu.read_linear(linear - MARGIN as u64, before);
         let _ = cpu.read_linear(linear, rest);
         Self(bytes)
+    }
+
+    /// A hash of all bytes that a scan depends on.
+    pub(crate) fn hash(&self, seed: u64) -> u64 {
+        XxHash3_64::oneshot_with_seed(seed, &self.0)
     }
 
     /// Whether some offset has a sensitive instruction that is followed by plausible code. Only
@@ -239,6 +245,7 @@ fn other_start(instruction: &Instruction) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::scans::{PageUse, Scan, Scans};
 
     const ALL_TRAPS: Traps = Traps {
         cpuid: true,
@@ -250,6 +257,31 @@ mod tests {
         let mut bytes = [NOP; LENGTH];
         bytes[at..][..code.len()].copy_from_slice(code);
         CodePage(bytes)
+    }
+
+    #[test]
+    fn cached_scan_depends_on_bytes_use_and_traps() {
+        let mut scans = Scans::default();
+        let (running, none) = (PageUse::Running(None), Traps::default());
+        let cpuid = page(MIDDLE, b"\x0f\xa2");
+        // mov eax, 0xa20f
+        let operand = page(MIDDLE, b"\xb8\x0f\xa2\0\0");
+        let masked = |offsets: &[usize]| Scan::Sensitive(Some(offsets.iter().copied().collect()));
+        let cases = [
+            (&cpuid, running, none, masked(&[1000])),
+            (&cpuid, running, ALL_TRAPS, Scan::Harmless),
+            (&cpuid, PageUse::Neighbour, none, Scan::Postponed),
+            (&operand, running, none, Scan::Harmless),
+            (
+                &operand,
+                PageUse::Running(Some(1001)),
+                none,
+                masked(&[1000, 1001]),
+            ),
+        ];
+        for (code, page_use, traps, expected) in cases.iter().chain(&cases) {
+            assert_eq!(scans.scan(code, *page_use, *traps), expected);
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod huge_pages;
 mod profiler;
 mod programs;
 mod round_trip;
+mod scans;
 mod sensitive;
 mod space;
 

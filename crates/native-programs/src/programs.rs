@@ -22,6 +22,7 @@ use crate::host_clock::HostClock;
 use crate::huge_pages::HugePages;
 use crate::profiler::{Profiler, Sample};
 use crate::round_trip;
+use crate::scans::Scans;
 use crate::space::{AddressSpace, new_stub};
 
 /// Runs guest user code on the host CPU where that is faster than translating it.
@@ -32,6 +33,7 @@ pub struct NativePrograms {
     after: u64,
     /// The address spaces with a stub, most recently entered last.
     spaces: Vec<AddressSpace>,
+    scans: Scans,
     profiler: Profiler,
     backoff: Backoffs,
     counters: Counters,
@@ -86,6 +88,7 @@ impl NativePrograms {
             files,
             after,
             spaces: Vec::new(),
+            scans: Scans::default(),
             profiler: Profiler::default(),
             backoff: Backoffs::default(),
             counters: Counters::default(),

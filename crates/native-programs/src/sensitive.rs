@@ -4,7 +4,7 @@ use iced_x86::{Instruction, Mnemonic as M, OpKind, Register};
 
 /// The instructions that a stub traps. Each trap changes a control register at every context
 /// switch, which can double the cost of a stop if the host is a virtual machine.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Traps {
     pub(crate) cpuid: bool,
     pub(crate) rdtsc: bool,

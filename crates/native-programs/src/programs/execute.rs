@@ -176,7 +176,8 @@ impl NativePrograms {
         // The guest kernel has handled a page fault. Map the page now to avoid a second fault.
         if let Some((rip, address, error)) = space.awaited.take()
             && rip == context.rip
-            && space.fault(cpu, &self.files, rip, (address, error))? == FaultOutcome::Mapped
+            && space.fault(cpu, &self.files, &mut self.scans, rip, (address, error))?
+                == FaultOutcome::Mapped
         {
             self.counters.faults += 1;
         }
@@ -232,7 +233,8 @@ impl NativePrograms {
             StubExit::Exception { .. } if space.is_masked(context.rip) => NativeStop::Masked,
             StubExit::SystemCall | StubExit::Exception { .. } => NativeStop::Instruction(exit),
             StubExit::PageFault { address, error } => {
-                match space.fault(cpu, &self.files, context.rip, (address, error))? {
+                let fault = (address, error);
+                match space.fault(cpu, &self.files, &mut self.scans, context.rip, fault)? {
                     FaultOutcome::Mapped => return Ok(None),
                     FaultOutcome::CodeWritten => NativeStop::CodeWritten,
                     FaultOutcome::Guest => {

@@ -12,6 +12,7 @@ use super::mappings::{SEARCHED, index};
 use super::{AddressSpace, PAGE, REGION, traps};
 use crate::code_page::CodePage;
 use crate::files::MemoryFiles;
+use crate::scans::{PageUse, Scan, Scans};
 
 /// The outcome of a page fault in the stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +44,7 @@ impl AddressSpace {
         &mut self,
         cpu: &mut Cpu,
         files: &MemoryFiles,
+        scans: &mut Scans,
         rip: u64,
         (address, error): (u64, u32),
     ) -> Result<FaultOutcome, StubError> {
@@ -78,7 +80,7 @@ impl AddressSpace {
         cpu.watch_user_code(&code.map(|(_, entry)| entry & ADDRESS).collect::<Vec<_>>());
         for (linear, entry) in pages {
             match entry & NO_EXECUTE {
-                0 => self.map_code(cpu, files, linear, entry & !WRITE, rip)?,
+                0 => self.map_code(cpu, files, scans, linear, entry & !WRITE, rip)?,
                 _ => self.map(cpu, files, linear, data_mapping(cpu, entry))?,
             }
         }
@@ -110,13 +112,14 @@ impl AddressSpace {
         execute: bool,
     ) -> Vec<(u64, u64)> {
         let mut pages = Vec::new();
+        let mapped = self.mappings.region(page / REGION).unwrap_or(&[0; 512]);
         for near in fault_around(index(page), entries) {
             let (linear, entry) = (page - page % REGION + near as u64 * PAGE, entries[near]);
             // Only its first use tells whether such a page has code or data.
             let is_ambiguous = execute && entry & (WRITE | NO_EXECUTE) == WRITE;
             let is_wanted = entry & ACCESSED != 0
                 && !is_ambiguous
-                && self.mappings.get(linear) == 0
+                && mapped[near] == 0
                 && Stub::has_room(linear, PAGE)
                 && files.find(entry & ADDRESS).is_some();
             if linear == page || is_wanted {
@@ -131,6 +134,7 @@ impl AddressSpace {
         &mut self,
         cpu: &Cpu,
         files: &MemoryFiles,
+        scans: &mut Scans,
         linear: u64,
         entry: u64,
         rip: u64,
@@ -138,16 +142,20 @@ impl AddressSpace {
         let code = CodePage::read(cpu, linear);
         let is_reached = (linear - INSTRUCTION_MAX..linear + PAGE).contains(&rip);
         let start = (rip / PAGE == linear / PAGE).then_some((rip % PAGE) as usize);
-        let bits = match is_reached {
-            // Most neighbours never run.
-            false if code.needs_decoding(self.traps) => NO_EXECUTE,
-            true if code.is_sensitive(start, self.traps) => {
-                if self.map_masked(linear, entry | SEARCHED, &code)? {
+        let page_use = if is_reached {
+            PageUse::Running(start)
+        } else {
+            PageUse::Neighbour
+        };
+        let bits = match scans.scan(&code, page_use, self.traps) {
+            Scan::Harmless => SEARCHED,
+            Scan::Postponed => NO_EXECUTE,
+            Scan::Sensitive(mask) => {
+                if self.map_masked(linear, entry | SEARCHED, &code, mask.as_ref())? {
                     return Ok(());
                 }
                 SEARCHED | NO_EXECUTE | traps::needed_by(&code, start)
             }
-            _ => SEARCHED,
         };
         self.map(cpu, files, linear, entry | bits)
     }

@@ -74,13 +74,12 @@ impl MaskedPages {
     }
 
     /// Writes a masked copy of `code`, and returns its file and offset.
-    fn store(&mut self, linear: u64, code: &CodePage) -> Option<(usize, u64)> {
+    fn store(&mut self, linear: u64, code: &CodePage, mask: Mask) -> Option<(usize, u64)> {
         let (offset, reads) = match self.copies.get(&linear) {
             Some(copy) if !copy.is_data => (copy.offset, copy.reads),
             None if self.copies.len() < COPIES_MAX => ((self.copies.len() as u64 + 1) * PAGE, 0),
             _ => return None,
         };
-        let mask = code.mask(&[]).filter(|mask| !mask.is_empty())?;
         self.file.write_all_at(&code.masked(&mask), offset).ok()?;
         self.copies.insert(
             linear,
@@ -117,6 +116,7 @@ impl AddressSpace {
         linear: u64,
         mapping: u64,
         code: &CodePage,
+        mask: Option<&Mask>,
     ) -> Result<bool, StubError> {
         if self
             .clock
@@ -125,7 +125,8 @@ impl AddressSpace {
         {
             self.remove_clock_patch()?;
         }
-        let Some(location) = self.masked.as_mut().and_then(|all| all.store(linear, code)) else {
+        let store = |all: &mut MaskedPages| all.store(linear, code, mask?.clone());
+        let Some(location) = self.masked.as_mut().and_then(store) else {
             return Ok(false);
         };
         self.mappings.set(linear, mapping | MASKED);

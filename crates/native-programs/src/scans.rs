@@ -1,0 +1,61 @@
+//! Caches the scans of code pages by content. Builds and test suites start the same programs many
+//! times, and each new stub maps their pages again.
+
+use std::collections::HashMap;
+use std::hash::BuildHasher;
+
+use crate::code_page::{CodePage, Mask};
+use crate::sensitive::Traps;
+
+/// The cache is emptied when it has this many results and masked bytes together.
+const SIZE_MAX: usize = 1 << 17;
+
+/// The reason why a page is mapped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum PageUse {
+    /// The next instruction is in the page, and begins at this offset or in the previous page.
+    Running(Option<usize>),
+    /// The page is only near the next instruction.
+    Neighbour,
+}
+
+/// The result of a scan.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Scan {
+    Harmless,
+    /// The whole page must be decoded before it runs. Most neighbours never do.
+    Postponed,
+    /// The page has sensitive instructions, which a mask may cover.
+    Sensitive(Option<Mask>),
+}
+
+/// The scans of all stubs of one vCPU.
+#[derive(Debug, Default)]
+pub(crate) struct Scans {
+    results: HashMap<(u64, PageUse, Traps), Scan>,
+    size: usize,
+}
+
+impl Scans {
+    pub(crate) fn scan(&mut self, code: &CodePage, page_use: PageUse, traps: Traps) -> &Scan {
+        if self.size >= SIZE_MAX {
+            *self = Self::default();
+        }
+        // With a random seed, no two pages collide in every run.
+        let hash = code.hash(self.results.hasher().hash_one(0));
+        self.results
+            .entry((hash, page_use, traps))
+            .or_insert_with(|| {
+                self.size += 1;
+                match page_use {
+                    PageUse::Neighbour if code.needs_decoding(traps) => Scan::Postponed,
+                    PageUse::Running(start) if code.is_sensitive(start, traps) => {
+                        let mask = code.mask(&[]).filter(|mask| !mask.is_empty());
+                        self.size += mask.as_ref().map_or(0, Mask::len);
+                        Scan::Sensitive(mask)
+                    }
+                    _ => Scan::Harmless,
+                }
+            })
+    }
+}
