@@ -13,6 +13,9 @@ pub(crate) struct CostTracker {
     /// One balance for each [`StopCause`].
     debt: Duration,
     emulation_debt: Duration,
+    /// The program's earlier gain, which pays for later bursts of stops. Code that has run only
+    /// natively is not translated yet, so leaving the stub is expensive.
+    credit: Duration,
     /// Mappings that the next stub entry must create.
     pending_mappings: u32,
 }
@@ -32,6 +35,7 @@ impl CostTracker {
             round_trip,
             debt: Duration::ZERO,
             emulation_debt: Duration::ZERO,
+            credit: Duration::ZERO,
             pending_mappings: 0,
         }
     }
@@ -48,6 +52,8 @@ impl CostTracker {
         let guest_code = time.saturating_sub(self.round_trip * (4 + mappings) / 2);
         // The limit keeps preemption by the host from looking like a long computation.
         let gain = (guest_code * 3 / 4).min(self.round_trip * GAIN_MAX);
+        let surplus = gain.saturating_sub(self.debt + self.emulation_debt);
+        self.credit = (self.credit + surplus).min(self.round_trip * CREDIT_MAX);
         self.debt = self.debt.saturating_sub(gain);
         self.emulation_debt = self.emulation_debt.saturating_sub(gain);
     }
@@ -59,7 +65,7 @@ impl CostTracker {
             StopCause::Emulation => (&mut self.emulation_debt, EMULATION_DEBT_MAX),
         };
         *debt += self.round_trip;
-        let is_loss = *debt > self.round_trip * debt_max;
+        let is_loss = *debt > self.round_trip * debt_max + self.credit;
         is_loss.then(|| {
             *self = Self::new(self.round_trip);
             cause
@@ -71,6 +77,8 @@ impl CostTracker {
 const DEBT_MAX: u32 = 64;
 /// Higher, because a backoff follows.
 const EMULATION_DEBT_MAX: u32 = 512;
+/// The longest burst that earlier gain pays for, in round trips.
+const CREDIT_MAX: u32 = 4096;
 /// The largest gain from one stub entry, in round trips.
 const GAIN_MAX: u32 = 32;
 
@@ -90,6 +98,20 @@ mod tests {
             cost.ran(Duration::from_micros(micros(stop)));
             cost.stop(cause) == Some(cause)
         })
+    }
+
+    #[test]
+    fn earlier_gain_pays_for_a_bounded_burst() {
+        // Each long run gains 30 round trips, and its stop costs one.
+        let after = |long| {
+            stops_until_loss(
+                StopCause::Kernel,
+                0,
+                |stop| if stop <= long { 420 } else { 15 },
+            )
+        };
+        assert_eq!(after(10), Some(10 * 30 + 65));
+        assert_eq!(after(1000), Some(1000 + 4096 + 64));
     }
 
     #[test]
