@@ -41,6 +41,8 @@ struct Region {
     base: usize,
     /// The file offsets of aligned 2 MiB ranges that are not huge pages yet.
     small: BTreeSet<usize>,
+    /// The offsets of the latest huge pages that were made in ascending order.
+    sequence: Range<usize>,
 }
 
 impl Region {
@@ -58,6 +60,7 @@ impl Region {
             file,
             base,
             small: pages.take_while(|page| page + HUGE <= end).collect(),
+            sequence: 0..0,
         })
     }
 
@@ -72,6 +75,17 @@ impl Region {
                 self.small.remove(&page);
             }
         }
+    }
+
+    /// Linux allocates in ascending order, so this prepares the huge pages after `page` while they
+    /// are empty. As in readahead, their number grows with the length of the sequence.
+    fn prepare_after(&mut self, page: usize) {
+        if page != self.sequence.end {
+            self.sequence.start = page;
+        }
+        let ahead = ((page - self.sequence.start) / HUGE / 8).clamp(1, AHEAD_MAX);
+        self.sequence.end = page + (1 + ahead) * HUGE;
+        self.prepare(page + HUGE..self.sequence.end);
     }
 
     fn collapse(&self, page: usize) -> Result<(), i32> {
@@ -150,9 +164,7 @@ impl HugePages {
                         Ok(()) => {
                             region.small.remove(&page);
                             self.pause = PAUSE;
-                            // Linux allocates in ascending order. Prepare the next huge page now,
-                            // while there is nothing to copy.
-                            region.prepare(page + HUGE..page + 2 * HUGE);
+                            region.prepare_after(page);
                         }
                         // Linux before 6.1, or one without huge pages.
                         Err(libc::EINVAL) => self.regions.clear(),
@@ -171,6 +183,8 @@ const HUGE: usize = 2 << 20;
 /// The delay between collapses. One takes 0.1 ms for a mostly empty range, otherwise 0.3 ms.
 const PAUSE: Duration = Duration::from_micros(500);
 const LONG_PAUSE: Duration = Duration::from_millis(100);
+/// The largest number of huge pages that are allocated before the guest uses them.
+const AHEAD_MAX: usize = 8;
 const PROBES_MAX: usize = 64;
 
 #[cfg(test)]
@@ -179,6 +193,18 @@ mod tests {
     use vm_memory::{Bytes, GuestAddress};
 
     use super::*;
+
+    #[test]
+    fn readahead_grows_only_in_a_sequence() {
+        let ram = allocate_shared_ram(4 << 20).unwrap();
+        let mut pages = HugePages::new(&ram, Instant::now());
+        let region = &mut pages.regions[0];
+        for (length, page, ahead) in [(4, 4, 1), (24, 24, 3), (500, 500, 8), (500, 501, 1)] {
+            region.sequence = 0..length * HUGE;
+            region.prepare_after(page * HUGE);
+            assert_eq!(region.sequence.end / HUGE, page + 1 + ahead);
+        }
+    }
 
     #[test]
     fn collapsing_used_pages_preserves_contents() {
