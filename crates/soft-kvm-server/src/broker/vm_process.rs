@@ -154,9 +154,9 @@ pub(crate) fn relay_signals(mut socket: &UnixStream, group: Pid) {
     while socket.read_exact(request.as_mut_bytes()).is_ok() {
         let [pid, signal] = request;
         if let Some((pid, signal)) = Pid::from_raw(pid.max(0)).zip(Signal::from_named_raw(signal))
-&& let Ok(target) = process::pidfd_open(pid, PidfdFlags::empty())
-// SAFETY: the call has no preconditions.
-&& unsafe { libc::getpgid(pid.as_raw_pid()) } == group.as_raw_pid()
+            && let Ok(target) = process::pidfd_open(pid, PidfdFlags::empty())
+            // SAFETY: the call has no preconditions.
+            && unsafe { libc::getpgid(pid.as_raw_pid()) } == group.as_raw_pid()
         {
             let _ = process::pidfd_send_signal(target, signal);
         }
