@@ -350,6 +350,9 @@ impl ConfigSpace {
     /// Restores saved bytes. The function must have the same layout as the saved one, but may have
     /// extended capabilities that it lacked: they are then as after a reset.
     ///
+    /// The bytes do not distinguish a size probe from the highest address. A BAR counts as probed
+    /// if it ends at 4 GiB, where a PC has its firmware, or if its upper half is all ones.
+    ///
     /// # Errors
     ///
     /// If a bit differs that neither the guest nor the device can change. Nothing is restored then.
@@ -370,9 +373,13 @@ impl ConfigSpace {
         }
         self.bytes = bytes;
         for register in 0..self.bar_written.len() {
-            // If all writable bits are ones, it was most likely a size probe.
             let value = self.u32(BAR_0 + 4 * register);
-            self.bar_written[register] = value | !self.bar_mask(register);
+            let is_high = self.bar(register).is_some_and(|bar| bar.address >> 32 != 0);
+            self.bar_written[register] = if is_high {
+                value
+            } else {
+                value | !self.bar_mask(register)
+            };
         }
         Ok(())
     }

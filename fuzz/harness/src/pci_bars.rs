@@ -16,7 +16,7 @@ const GOALS: &[&str] = &[
 ];
 const SIZE: u32 = 0x1000;
 /// Few values, so that BARs are often moved onto each other.
-const VALUES: [u64; 8] = [
+const VALUES: [u64; 9] = [
     0,
     3,
     0xe000_0001,
@@ -24,6 +24,7 @@ const VALUES: [u64; 8] = [
     0xe000_6001,
     0xf000_e003,
     0xe000_3000,
+    0xffff_f000,
     u64::MAX,
 ];
 
@@ -101,6 +102,13 @@ fn run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         (restored.bridge(), restored.rom(), restored.u32(0x10)),
         (space.bridge(), space.rom(), space.u32(0x10))
     );
+    // At the end of the first 4 GiB, an address cannot be distinguished from a size probe.
+    if space
+        .bar(0)
+        .is_some_and(|bar| bar.enabled && bar.address != (1 << 32) - bar.size)
+    {
+        assert_eq!(restored.bar(0), space.bar(0));
+    }
     Ok(())
 }
 

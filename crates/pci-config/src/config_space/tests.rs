@@ -88,6 +88,26 @@ fn bar_is_disabled_during_size_probe() {
 }
 
 #[test]
+fn restore_distinguishes_size_probe_from_address_above_4_gib() {
+    let mut space = function();
+    let kind = BarKind::Memory64 { prefetchable: true };
+    space.add_bar(2, kind, 0x8_0000).unwrap();
+    put(&mut space, 4, 2);
+    // VMMs that allocate downwards give the first address to their first device.
+    for (low, high, enabled) in [
+        (0xfff8_0000, 0x3fff, true),
+        (u32::MAX, 0, false),
+        (0, u32::MAX, false),
+        (u32::MAX, u32::MAX, false),
+    ] {
+        put(&mut space, 0x18, low);
+        put(&mut space, 0x1c, high);
+        space.restore(&space.state()).unwrap();
+        assert_eq!(space.bar(2).unwrap().enabled, enabled, "{high:x} {low:x}");
+    }
+}
+
+#[test]
 fn io_bar_size_probe() {
     let mut space = function();
     space.add_bar(1, BarKind::Io, 64).unwrap();
