@@ -65,7 +65,9 @@ fn drive(u: &mut Unstructured<'_>, share: &Path, reached: &mut Reached) -> Resul
         folder.handle(request, &mut reply);
         assert_ne!(reply[4], RLERROR);
     }
-    for _ in 0..MESSAGES_MAX {
+    // A restore costs as much as ten messages.
+    let restore_after = u.choose_index(MESSAGES_MAX)?;
+    for number in 0..MESSAGES_MAX {
         if u.is_empty() {
             break;
         }
@@ -80,7 +82,7 @@ fn drive(u: &mut Unstructured<'_>, share: &Path, reached: &mut Reached) -> Resul
             Some(15 | 17 | 73) => reached.add("entry created", true),
             kind => reached.add("request refused", kind == Some(&RLERROR)),
         }
-        if u.ratio(1, 16)? {
+        if number == restore_after {
             // Reopening may fail if a file's mode changed after it was opened.
             let _ = folder.restore(folder.state());
         }
