@@ -172,9 +172,9 @@ pub(crate) fn processors(
         _ => engine,
     };
     Ok(match (processor.v3, processor.is_epyc) {
-        (true, true) => engine.with_x86_64_v3()?.with_epyc_model()?,
+        (_, true) => engine.with_x86_64_v3()?.with_epyc_model()?,
         (true, false) => engine.with_x86_64_v3()?,
-        (false, _) => engine,
+        (false, false) => engine,
     })
 }
 

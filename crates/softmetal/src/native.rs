@@ -87,12 +87,9 @@ fn is_default(config: &Config) -> bool {
     let runs_host_programs = config.storage.host_tools
         || !config.program.command.is_empty() && config.storage.root.is_none();
     let is_usual = config.processor.cpu == CpuArg::Default && allows_native(config);
-    runs_host_programs
-        && config.state.save.is_none()
-        && is_usual
-        // Snapshots use KVM only if the user asks for it.
-&& (config.program.warm || !decide(config.processor.engine).kvm)
-        && has_stubs()
+    // Snapshots use KVM only if the user asks for it.
+    let is_emulated = || config.program.warm || !decide(config.processor.engine).kvm;
+    runs_host_programs && config.state.save.is_none() && is_usual && is_emulated() && has_stubs()
 }
 
 /// Why this host does not allow native execution, if it does not.

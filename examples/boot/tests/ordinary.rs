@@ -227,9 +227,17 @@ fn killed_child_produces_hint() {
     let mut command = boot(&["--memory=160", "--", "sh", "-c", script]);
     let ended = RunOutput::from(command.current_dir(given.dir()).output().unwrap());
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    for hint in ["160 MiB of memory: raise --memory", "add --x86-64-v3"] {
+    for hint in [
+        "160 MiB of memory: raise --memory",
+        "illegal instruction: if it needs",
+    ] {
         assert!(ended.errors.contains(hint), "{ended:?}");
     }
+    assert_eq!(
+        ended.errors.contains("add --x86-64-v3"),
+        !crate::x86_64_v3::has_v3(),
+        "{ended:?}"
+    );
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use test_support::require;
 
-use crate::common::{TempFile, compile, run};
+use crate::common::{RunOutput, TempFile, boot, compile, run};
 
 /// Sums that AVX2, FMA and BMI2 compute.
 const PROGRAM: &[u8] = br#"
@@ -31,7 +31,7 @@ int main(void) {
 }
 "#;
 
-fn has_v3() -> bool {
+pub(crate) fn has_v3() -> bool {
     is_x86_feature_detected!("avx2")
         && is_x86_feature_detected!("fma")
         && is_x86_feature_detected!("f16c")
@@ -66,6 +66,14 @@ fn v3_program_matches_host() {
         let found = ended.out.matches(expected.trim()).count();
         assert_eq!(found, 2, "{expected}{}", ended.out);
     }
+    // Host programs need no option, except in the setup of earlier releases.
+    let host_program = |setup| {
+        let mut command = boot(&["--engine=dbt", "--direct=off", setup, "--", "./program"]);
+        RunOutput::from(command.current_dir(given.dir()).output().unwrap())
+    };
+    assert_eq!(host_program("--setup=full").out, expected);
+    let ended = host_program("--setup=minimal");
+    assert!(ended.errors.contains("add --x86-64-v3"), "{ended:?}");
 }
 
 #[test]

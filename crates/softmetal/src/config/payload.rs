@@ -97,6 +97,12 @@ impl PayloadArgs {
         self.origin() == Origin::Debian && self.write_initrd.is_none()
     }
 
+    /// Whether this run boots any version of Debian's kernel.
+    pub(crate) fn boots_any_debian_kernel(&self) -> bool {
+        matches!(self.origin(), Origin::Debian | Origin::DebianVersion(_))
+            && self.write_initrd.is_none()
+    }
+
     /// The value of `--kernel`, if it is a file.
     pub(crate) fn custom_kernel(&self) -> Option<&Path> {
         self.kernel().filter(|_| self.kernel_version().is_none())

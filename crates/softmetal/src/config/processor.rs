@@ -36,7 +36,8 @@ pub(crate) struct CpuArgs {
     /// Emulate an Intel CPU with VMX, so that kvm-intel in the guest can run nested guests.
     #[arg(long, conflicts_with = "svm")]
     pub(crate) vmx: bool,
-    /// Enable x86-64-v3 (AVX2, BMI, FMA) in the emulator. The host must support it.
+    /// Enable x86-64-v3 (AVX2, BMI, FMA) in the emulator. The host must support it. It is the
+    /// default for host programs, except in snapshots and in runs that repeat.
     #[arg(long = "x86-64-v3")]
     pub(crate) v3: bool,
     /// Run compute-bound guest programs natively on the host CPU, in a sandbox. This is fast but
@@ -80,7 +81,7 @@ pub(crate) struct CpuArgs {
     /// is the guest's System.map, or a copy of its /proc/kallsyms.
     #[arg(long, value_name = "SYMBOLS", num_args = 0..=1, require_equals = true)]
     pub(crate) perf_map: Option<Vec<std::path::PathBuf>>,
-    /// Whether vCPUs with x86-64-v3 report a CPU model that libraries recognize.
+    /// Whether emulated vCPUs have x86-64-v3, and a model that libraries recognize.
     #[arg(skip)]
     pub(crate) is_epyc: bool,
     /// The milliseconds after which programs run natively, if they do.

@@ -30,12 +30,14 @@ fn default_command_line(config: &Config) -> String {
     // code. Runs that repeat keep the arguments of earlier releases.
     let is_lean = config.processor.direct.is_some()
         && config.storage.host_tools
-        && config.payload.boots_debians_kernel();
+        && config.payload.boots_any_debian_kernel();
     let lean = is_lean.then_some("mitigations=off init_on_alloc=0 randomize_kstack_offset=off");
     let parts = [
         remapping,
         processors,
         lean,
+        // A busy host delays timer ticks, and Linux would then give up the TSC for a slow clock.
+        is_lean.then_some("tsc=nowatchdog"),
         config.payload.append.as_deref(),
     ];
     let parts = parts.into_iter().flatten();

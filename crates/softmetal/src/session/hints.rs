@@ -29,10 +29,15 @@ impl Session {
         // Only the full setup reads the kernel's log.
         let was_illegal = self.status.saw_illegal_instruction()
             || !config.has_full_setup() && code == Some(ILLEGAL_INSTRUCTION);
-        if was_illegal && !config.processor.v3 && !matches!(self.engine, Engine::Kvm(_)) {
-            warn(
-                "a program was killed by an illegal instruction: if it needs AVX2, BMI or FMA, add --x86-64-v3",
-            );
+        if was_illegal && !matches!(self.engine, Engine::Kvm(_)) {
+            let advice = if config.processor.v3 || config.processor.is_epyc {
+                "if it needs more than --x86-64-v3 offers, such as AVX-512, build it for that level"
+            } else {
+                "if it needs AVX2, BMI or FMA, add --x86-64-v3"
+            };
+            warn(format_args!(
+                "a program was killed by an illegal instruction: {advice}"
+            ));
         }
     }
 }
