@@ -36,7 +36,7 @@ impl<'a, K: Key, C: Data> Buckets<'a, K, C> {
         let partitions = parts.0.partitions();
         let pieces = pieces(partitions);
         Self {
-            by_hash: parts.id() == Parts::<K>::from(partitions).id(),
+            by_hash: parts.by_hash().is_some(),
             parts,
             pieces,
             buckets: partitions * pieces,
@@ -59,6 +59,7 @@ impl<'a, K: Key, C: Data> Buckets<'a, K, C> {
 }
 
 /// Returns which of `ways` equal ranges the hash is in.
+#[inline]
 pub(crate) fn scaled(hash: u64, ways: usize) -> usize {
     let scaled = (u128::from(hash) * ways as u128) >> 64;
     usize::try_from(scaled).expect("less than the number of ways")

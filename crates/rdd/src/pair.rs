@@ -7,7 +7,7 @@ use crate::combine::Combiner;
 use crate::data::{Data, Key};
 use crate::lineage::{Dependency, MapWork};
 use crate::map_side::{MapSide, Pairs, pieces};
-use crate::partitioner::Parts;
+use crate::partitioner::{Partitioner, Parts};
 use crate::rdd::Rdd;
 use crate::shuffle::OpenBlock;
 use crate::task::TaskContext;
@@ -23,7 +23,11 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             return self.clone();
         }
         let (count, id) = (parts.0.partitions(), Some(parts.0.id()));
-        let shuffle = self.exchange(count, move |(key, _)| parts.0.partition(key));
+        let by_hash = parts.by_hash();
+        let shuffle = self.exchange(count, move |(key, _)| match by_hash {
+            Some(hash) => hash.partition(key),
+            None => parts.0.partition(key),
+        });
         let dependencies = vec![Dependency::Wide(shuffle.clone())];
         self.context.rdd(
             "partitionBy",

@@ -50,6 +50,16 @@ impl<K> Parts<K> {
     }
 }
 
+impl<K: Key> Parts<K> {
+    /// The same partitioner without dynamic dispatch, if it partitions by hash.
+    pub(crate) fn by_hash(&self) -> Option<HashPartitioner> {
+        let hash = HashPartitioner {
+            partitions: self.0.partitions(),
+        };
+        (self.id() == Partitioner::<K>::id(&hash)).then_some(hash)
+    }
+}
+
 impl<K: Key> From<usize> for Parts<K> {
     fn from(partitions: usize) -> Self {
         Self(Arc::new(HashPartitioner::new(partitions)))
