@@ -147,3 +147,9 @@ step_fuzz() {
   install_cargo_tool cargo-fuzz
   fuzz/campaign.py --core 5 --other 5
 }
+
+# The tests of each core crate catch 90 % of a sample of mutants.
+step_mutants() {
+  install_cargo_tool cargo-mutants
+  .ci/mutants.py
+}
