@@ -3,5 +3,9 @@
 mod common;
 mod frames;
 mod hostile;
+mod management;
 mod qemu_oracle;
+mod receive;
 mod registers;
+mod statistics;
+mod transmit;

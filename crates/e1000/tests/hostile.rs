@@ -270,6 +270,19 @@ fn e12_restore_rejects_invalid_state() {
     assert_eq!(field(&|s| s.interrupts.ims = u32::MAX), Err("interrupts"));
     assert_eq!(field(&|s| s.eeprom.words.truncate(63)), Err("eeprom"));
     assert_eq!(field(&|s| s.eeprom.bits_in = 99), Err("eeprom"));
+    assert_eq!(field(&|s| s.eeprom.pins = 8), Err("eeprom"));
+    assert_eq!(field(&|s| s.eeprom.shifted_in = 512), Err("eeprom"));
+    assert_eq!(field(&|s| s.eeprom.shift_out = 0x1_0000), Err("eeprom"));
+    assert_eq!(field(&|s| s.eeprom.next_word = 64), Err("eeprom"));
+    assert_eq!(field(&|s| s.eeprom.bits_out = 16), Err("eeprom"));
+    assert_eq!(
+        field(&|s| s.interrupts.receive_absolute = Some(1)),
+        Err("interrupts")
+    );
+    assert_eq!(
+        field(&|s| s.interrupts.transmit_absolute = Some(1)),
+        Err("interrupts")
+    );
     assert_eq!(field(&|s| s.phy.registers.push(0)), Err("phy"));
     let long = |s: &mut e1000::E1000State| s.transmitter.packet = vec![0; PACKET_MAX + 1];
     assert_eq!(field(&long), Err("transmitter"));

@@ -6,7 +6,7 @@ use e1000::{Compat, E1000, E1000State, RxOutcome};
 
 /// Offset, reset value, and the value read back after writing ones. From table 13-2 and the
 /// sections of chapter 13.
-const TABLE: [(&str, u32, u32, u32); 40] = [
+const TABLE: [(&str, u32, u32, u32); 45] = [
     ("STATUS", STATUS, 0x0000_0783, 0x0000_0783),
     ("CTRL_EXT", CTRL_EXT, 0, u32::MAX),
     ("FCAL", FCAL, 0, u32::MAX),
@@ -46,6 +46,11 @@ const TABLE: [(&str, u32, u32, u32); 40] = [
     ("RAH[0]", RAL + 4, 0x8000_5634, 0x8003_ffff),
     ("RAH[15]", RAL + 0x7c, 0, 0x8003_ffff),
     ("VFTA[127]", VFTA + 0x1fc, 0, u32::MAX),
+    ("after RAH[15]", RAL + 0x80, 0, 0),
+    ("WUS", WUS, 0, 0),
+    ("IP4AT[3]", IP4AT + 0x18, 0, u32::MAX),
+    ("after IP4AT", IP4AT + 0x20, 0, 0),
+    ("IMS", IMS, 0, 0x0001_f7ff),
     ("WUC", WUC, 0, u32::MAX),
 ];
 
@@ -90,6 +95,30 @@ fn icr_is_cleared_by_reading_and_masks_are_set_and_cleared() {
 }
 
 #[test]
+fn interrupt_registers_change_only_the_written_bits() {
+    let mut machine = Machine::new(Compat::Datasheet);
+    for (set, clear) in [(ICS, ICR), (IMS, IMC)] {
+        machine.set(set, 0b0011);
+        machine.set(set, 0b0110);
+        machine.set(clear, 0b1010);
+        assert_eq!(machine.get(set), 0b0101);
+    }
+    assert_eq!(machine.nic.next_deadline(), None);
+    assert!(E1000::try_from(machine.nic.state()).unwrap().interrupt());
+}
+
+#[test]
+fn only_the_flush_bit_ends_a_running_delay() {
+    let mut machine = Machine::new(Compat::Datasheet);
+    machine.set(RDTR, 1 << 31 | 10);
+    machine.receive(&frame(60));
+    machine.set(RDTR, 10);
+    machine.set(TIDV, 1 << 31);
+    assert_eq!(machine.get(ICR), 0);
+    assert_eq!(machine.nic.counts().interrupts.delayed, 1);
+}
+
+#[test]
 fn mapped_register_page_avoids_exits_and_read_clear() {
     let mut machine = Machine::new(Compat::Datasheet);
     machine.nic.set_readable_page(true);
@@ -99,7 +128,10 @@ fn mapped_register_page_avoids_exits_and_read_clear() {
         assert_eq!(machine.get(ICR), ICR_LSC);
         assert!(machine.nic.interrupt(), "it asks for ever");
     }
+    assert_eq!((machine.get(IMS), machine.get(EECD)), (ICR_LSC, 0x118));
     assert_eq!(machine.nic.exits().map(|exits| exits.reads).sum::<u64>(), 0);
+    machine.get(PBA);
+    assert_eq!(machine.nic.exits().map(|exits| exits.reads).sum::<u64>(), 1);
     machine.nic.set_readable_page(false);
     assert_eq!((machine.get(ICR), machine.get(ICR)), (ICR_LSC, 0));
 }
@@ -330,6 +362,9 @@ fn works_on_vm_device_buses() {
     let mut value = [0; 4];
     buses.pio_read(PioAddress(ports.0 + 4), &mut value).unwrap();
     assert_eq!(value, [1, 2, 3, 4]);
+    buses.mmio_write(at, &[5, 6, 7, 8, 9, 10, 0, 0]).unwrap();
+    buses.mmio_read(MmioAddress(at.0 + 4), &mut value).unwrap();
+    assert_eq!(value, [9, 10, 0, 0]);
 }
 
 #[test]
