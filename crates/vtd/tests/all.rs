@@ -1,6 +1,8 @@
 //! All tests in one program, so that shared code is compiled once.
 
+mod capabilities;
 mod common;
+mod events;
 mod interrupts;
 mod legacy;
 mod qemu_oracle;
@@ -9,4 +11,5 @@ mod scalable;
 mod shadow;
 mod stale;
 mod state;
+mod tables;
 mod view;

@@ -13,6 +13,7 @@ fn remapping(extended: bool) -> Guest {
     guest.command(SIRTP);
     guest.enable_queue();
     guest.command(IRE);
+    guest.save_and_restore();
     guest
 }
 
@@ -71,6 +72,11 @@ fn without_extended_mode_the_destination_has_eight_bits() {
 fn a_subhandle_is_added_to_the_handle() {
     let mut guest = remapping(true);
     entry(&guest, 7, 0x42_0001, 0);
+    assert_eq!(
+        remap(&mut guest, handle(7), 2),
+        Ok(message(0x42, 0)),
+        "SHV is clear"
+    );
     assert_eq!(remap(&mut guest, handle(5) | 8, 2), Ok(message(0x42, 0)));
     assert_eq!(remap(&mut guest, handle(5) | 8, 0x1_0002), Err(0x20));
     assert_eq!(remap(&mut guest, handle(0xffff) | 8, 0xffff), Err(0x21));
@@ -88,6 +94,9 @@ fn invalid_irtes_fault() {
         (1, 1 << 20, 0x24),
         (1, 3 << 18, 0x24),
         (1, 1 << 18 | 0x999, 0x26),
+        (0x8005, 0, 0x24),
+        (0x8001, 1 << 20, 0x24),
+        (0x8001, 1 << 52, 0x24),
     ];
     for (low, high, reason) in cases {
         entry(&guest, 9, low, high);
@@ -262,4 +271,40 @@ fn table_does_not_wrap_around_the_address_space() {
     for index in [255, 256, 0xffff] {
         assert_eq!(remap(&mut guest, handle(index), 0), Err(0x23));
     }
+}
+
+#[test]
+fn posted_notification_has_an_xapic_destination_without_extended_mode() {
+    let mut guest = remapping(false);
+    posted(&guest, 0x20, false);
+    guest.poke(DESCRIPTOR + 32, 0xab00_00f2_0000);
+    let expected = RemappedInterrupt::Posted {
+        vector: 0x20,
+        descriptor: DESCRIPTOR,
+        notification: Some(Notification {
+            vector: 0xf2,
+            destination: 0xab,
+        }),
+    };
+    assert_eq!(remap(&mut guest, handle(3), 0), Ok(expected));
+    assert_eq!(guest.unit.counters().interrupts_remapped, 1);
+}
+
+#[test]
+fn interrupts_are_counted_and_fpd_suppresses_fault_records() {
+    let mut guest = remapping(true);
+    entry(&guest, 1, 0x41_0001, 0);
+    entry(&guest, 2, 2, 0);
+    for index in [1, 1, 1, 2, 2, 3] {
+        assert_eq!(remap(&mut guest, handle(index), 0).is_ok(), index == 1);
+    }
+    let counters = guest.unit.counters();
+    assert_eq!(
+        (counters.interrupts_remapped, counters.interrupt_entry_hits),
+        (3, 2)
+    );
+    assert_eq!(
+        (counters.interrupts_blocked, counters.faults_recorded),
+        (3, 1)
+    );
 }

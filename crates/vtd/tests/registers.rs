@@ -77,9 +77,12 @@ fn commands_toggle_one_status_each() {
     for command in [QIE, IRE, CFI, TE] {
         guest.command(command);
         assert_ne!(guest.get(GSTS) & command, 0);
+        assert_eq!(guest.unit.translates(), command == TE);
+        assert_eq!(guest.unit.remaps(), command != QIE);
     }
     guest.command(SRTP);
     guest.command(SIRTP);
+    guest.save_and_restore();
     assert_eq!(guest.get(GSTS), TE | SRTP | QIE | IRE | SIRTP | CFI);
     guest.drop_command(TE);
     assert_eq!(guest.get(GSTS), SRTP | QIE | IRE | SIRTP | CFI);

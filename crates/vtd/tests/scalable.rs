@@ -7,26 +7,30 @@ use vtd::{
     PageResponse, Pasid, Request, ResponseCode, Translation,
 };
 
-const CONTEXT: u64 = 0x8000;
-const DIRECTORY: u64 = 0x9000;
-const PASIDS: u64 = 0xa000;
-const REQUESTS: u64 = 0xb000;
+pub(crate) const CONTEXT: u64 = 0x8000;
+pub(crate) const DIRECTORY: u64 = 0x9000;
+pub(crate) const PASIDS: u64 = 0xa000;
+pub(crate) const REQUESTS: u64 = 0xb000;
 /// The context entry of the NIC, 00:02.0.
-const OWN: u64 = CONTEXT + 16 * 32;
-const SEVEN: Pasid = Pasid::new(7).unwrap();
+pub(crate) const OWN: u64 = CONTEXT + 16 * 32;
+pub(crate) const SEVEN: Pasid = Pasid::new(7).unwrap();
 
 /// PGTT.
-const FIRST: u64 = 1 << 6;
-const SECOND: u64 = 2 << 6;
-const NESTED: u64 = 3 << 6;
-const PASS: u64 = 4 << 6;
+pub(crate) const FIRST: u64 = 1 << 6;
+pub(crate) const SECOND: u64 = 2 << 6;
+pub(crate) const NESTED: u64 = 3 << 6;
+pub(crate) const PASS: u64 = 4 << 6;
 /// Four levels in the second stage.
-const AW_48: u64 = 2 << 2;
+pub(crate) const AW_48: u64 = 2 << 2;
 
 /// A guest whose NIC has everything enabled, PASID 3 for requests without one, and an empty PASID
 /// table.
-fn scalable() -> Guest {
-    let mut guest = Guest::new(Capabilities::scalable());
+pub(crate) fn scalable() -> Guest {
+    scalable_with(Capabilities::scalable())
+}
+
+pub(crate) fn scalable_with(capabilities: Capabilities) -> Guest {
+    let mut guest = Guest::new(capabilities);
     guest.wide = true;
     guest.poke(ROOT, CONTEXT | 1);
     guest.poke(OWN, DIRECTORY | 0b1_1101);
@@ -39,14 +43,14 @@ fn scalable() -> Guest {
     guest
 }
 
-fn pasid_entry(guest: &Guest, pasid: u64, words: [u64; 3]) {
+pub(crate) fn pasid_entry(guest: &Guest, pasid: u64, words: [u64; 3]) {
     for (offset, word) in (0..).step_by(8).zip(words) {
         guest.poke(PASIDS + pasid * 64 + offset, word);
     }
 }
 
 /// Maps a page in a first stage of four levels; `place` determines the address of each table.
-fn map_first(guest: &mut Guest, root: u64, iova: u64, leaf: u64) {
+pub(crate) fn map_first(guest: &mut Guest, root: u64, iova: u64, leaf: u64) {
     let mut table = root;
     for level in [4, 3, 2] {
         let at = table + (iova >> (3 + 9 * level) & 0x1ff) * 8;
@@ -59,7 +63,7 @@ fn map_first(guest: &mut Guest, root: u64, iova: u64, leaf: u64) {
     guest.poke(table + (iova >> 12 & 0x1ff) * 8, leaf);
 }
 
-fn ask(
+pub(crate) fn ask(
     guest: &mut Guest,
     pasid: Option<Pasid>,
     iova: u64,
@@ -418,7 +422,7 @@ fn a_flood_of_events_stops_the_queue_and_loses_none() {
     assert_eq!(taken, 100);
 }
 
-fn page_request(last: bool) -> PageRequest {
+pub(crate) fn page_request(last: bool) -> PageRequest {
     PageRequest {
         source_id: NIC,
         pasid: Some(SEVEN),

@@ -132,6 +132,29 @@ fn pass_through_is_single_mapping() {
     );
 }
 
+#[test]
+fn invalidation_updates_only_overlapping_mappings_of_its_domain() {
+    let (mut assigned, root) = Assigned::new(3);
+    assigned.submit(&[]).unwrap();
+    for index in 1..=4 {
+        assigned.guest.map(root, 4, index << 21, 0x60_0003, 2);
+    }
+    for (domain, iova, count) in [
+        (2, 0x20_0000, 0),
+        (1, 0x5f_f000, 1),
+        (1, 0x20_1000, 2),
+        (1, 0x60_0000, 3),
+    ] {
+        assigned.submit(&[[0x32 | domain << 16, iova]]).unwrap();
+        let found: Vec<_> = assigned.container.0.values().copied().collect();
+        assert_eq!(found, vec![page(0x60_0000, 0x20_0000, true); count]);
+    }
+    assert_eq!(
+        assigned.submit(&[[0x1_0032, 0x80_0000]]),
+        Err(ShadowError::TooManyMappings(3))
+    );
+}
+
 proptest! {
     /// After any mapping and invalidation, the copy equals a new one.
     #[test]

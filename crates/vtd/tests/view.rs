@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::common::{NIC, legacy};
 use vtd::vm_memory::iommu::IommuMemory;
-use vtd::vm_memory::{Bytes, GuestAddress, GuestMemory, GuestMemoryMmap, Permissions};
+use vtd::vm_memory::{Bytes, GuestAddress, GuestMemory, GuestMemoryMmap, Iommu, Permissions};
 use vtd::{DeviceView, Event, SourceId, Unit};
 
 type Behind = IommuMemory<GuestMemoryMmap, DeviceView<GuestMemoryMmap>>;
@@ -71,4 +71,17 @@ fn devices_are_isolated() {
     let view = DeviceView::new(unit, memory.clone(), SourceId::new(0, 9, 0));
     let other = IommuMemory::new(memory, view, true, ());
     assert!(other.read_obj::<u8>(GuestAddress(0x1000)).is_err());
+}
+
+#[test]
+fn view_sends_its_pasid() {
+    let (_, unit, memory) = behind();
+    let view = DeviceView::new(unit, memory, NIC).with_pasid(crate::scalable::SEVEN);
+    let refused = view.translate(GuestAddress(0x1000), 1, Permissions::Read);
+    assert!(
+        refused
+            .unwrap_err()
+            .to_string()
+            .contains("PASID in legacy mode")
+    );
 }

@@ -204,3 +204,52 @@ fn evictions_are_counted() {
     }
     assert_eq!(iotlb.counters().evictions, 1);
 }
+
+#[test]
+fn each_bit_of_an_incarnation_distinguishes_entries() {
+    let (tag, high) = key(0, 0, 0);
+    let mut keys = vec![(tag, high)];
+    for bit in 0..INCARNATION_BITS {
+        let (tag, high) = key(1 << bit, 0, 0);
+        assert_eq!(high & (PAGE | RIGHTS), 0);
+        let slot = Slot {
+            tag,
+            value: high | PAGE | RIGHTS,
+        };
+        assert!(slot.is(tag, high));
+        assert!(!keys.iter().any(|&(tag, high)| slot.is(tag, high)), "{bit}");
+        keys.push((tag, high));
+    }
+}
+
+/// Returns how many of `count` pages are cached after all were inserted.
+fn retained(entries: u32, count: u32, place: fn(u32) -> (u32, u64)) -> usize {
+    let mut iotlb = Iotlb::new(entries, 4);
+    let pages = (0..count).map(|index| {
+        let (pasid, iova) = place(index);
+        let space = Space {
+            domain: 1,
+            pasid,
+            kind: Kind::First,
+        };
+        let entry = Entry {
+            page: u64::from(index) << 12,
+            inside_bits: 12,
+            rights: Rights::READ,
+        };
+        (space, iova, entry)
+    });
+    for (space, iova, entry) in pages.clone() {
+        iotlb.insert(space, iova, entry);
+    }
+    let hits = pages.filter_map(|(space, iova, entry)| Some((iotlb.lookup(space, iova)?, entry)));
+    hits.inspect(|(found, entry)| assert_eq!(found, entry))
+        .count()
+}
+
+#[test]
+fn pages_and_pasids_are_spread_over_the_sets() {
+    assert_eq!(retained(256, 256, |index| (0, u64::from(index) << 12)), 256);
+    assert!(retained(256, 128, |index| (0, u64::from(index) << 30)) > 96);
+    assert!((3072..=4096).contains(&retained(1 << 14, 5000, |index| (index, 0))));
+}

@@ -183,6 +183,11 @@ impl Guest {
         found.map(|t| t.address).map_err(|f| f.reason.number())
     }
 
+    /// Also clears the caches and the counters.
+    pub(crate) fn save_and_restore(&mut self) {
+        self.unit = Unit::restore(*self.unit.capabilities(), &self.unit.state()).unwrap();
+    }
+
     pub(crate) fn events(&mut self) -> Vec<Event> {
         std::iter::from_fn(|| self.unit.next_event()).collect()
     }
