@@ -3,7 +3,8 @@
 use virtqueue::vm_memory::bitmap::AtomicBitmap;
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap};
 use virtqueue::{
-    Chain, Config, DeviceQueue, DriverQueue, HostRing, Layout, Notify, RingFeatures, Segment,
+    Area, Chain, Config, DeviceQueue, DriverQueue, HostRing, Layout, Notify, Ring, RingFeatures,
+    Segment,
 };
 
 type Tracked = GuestMemoryMmap<AtomicBitmap>;
@@ -56,5 +57,23 @@ fn each_side_marks_its_writes_dirty() {
             assert!(driver.take_used().unwrap().is_some());
         }
         assert!(memory.read_obj::<u32>(GuestAddress(0x8000)).is_ok());
+    }
+}
+
+#[test]
+fn used_element_marks_exactly_its_pages() {
+    let memory = Tracked::from_ranges(&[(GuestAddress(0), 0x10000)]).unwrap();
+    let config = Config {
+        layout: Layout::Split,
+        size: 8,
+        descriptors: 0x1000,
+        driver: 0x2000,
+        device: 0x3ff0,
+        features: RingFeatures::default(),
+    };
+    let ring = HostRing::new(&config.activate().unwrap(), &memory).unwrap();
+    for (index, pages) in [(2, &[3][..]), (3, &[3, 4]), (4, &[4])] {
+        ring.store_u32_pair(Area::Device, index, [1, 2]).unwrap();
+        assert_eq!(dirty(&memory), pages);
     }
 }

@@ -251,6 +251,18 @@ fn v3_an_avail_index_that_goes_back_is_refused() {
 }
 
 #[test]
+fn v3_chains_in_flight_count_towards_the_queue_size() {
+    let memory = memory();
+    split_descriptor(&memory, DESCRIPTORS, 0, fields(1, 0, 0));
+    make_available(&memory, &[0], 1);
+    let (mut queue, mut chain) = device(&plain(Layout::Split, 4), &memory);
+    let _head = queue.pop(&mut chain).unwrap().unwrap();
+    make_available(&memory, &[0], 5);
+    let jump = QueueError::AvailIndexJump { index: 5, next: 1 };
+    assert_eq!(queue.pop(&mut chain), Err(jump));
+}
+
+#[test]
 fn v3_a_head_outside_the_table_is_refused() {
     let memory = memory();
     make_available(&memory, &[4], 1);
@@ -597,6 +609,7 @@ fn split_fault(id: u32, written: u32, index: u16) -> DeviceFault {
     memory.write_obj(index, GuestAddress(DEVICE + 2)).unwrap();
     let fault = driver.take_used().expect_err("the device lies");
     assert_eq!(driver.take_used(), Err(fault), "and is not believed again");
+    assert_eq!(driver.fault(), Some(fault));
     fault
 }
 

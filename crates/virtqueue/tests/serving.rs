@@ -1,0 +1,128 @@
+//! The helpers for devices: `QueueServer`, `QueueSet`, batches, and copies to and from a chain.
+
+use crate::common::{BUFFERS, config, device, driver, memory, plain, segment};
+use virtqueue::vm_memory::{Bytes, GuestAddress};
+use virtqueue::{
+    Batch, BatchPolicy, DeviceCounters, EveryChains, Layout, Notify, NotifyCounters, QueueServer,
+    QueueSet, RingFeatures, Window,
+};
+
+#[test]
+fn server_takes_late_chains_and_adapts_to_the_queue() {
+    let memory = memory();
+    let mut server = QueueServer::default();
+    for (layout, buffers, in_order) in [
+        (Layout::Split, 1, false),
+        (Layout::Split, 8, true),
+        (Layout::Packed, 8, false),
+    ] {
+        let features = RingFeatures {
+            in_order,
+            ..RingFeatures::default()
+        };
+        let config = config(layout, 4 * buffers, features).activate().unwrap();
+        let mut driver = driver(&config, &memory);
+        let (mut device, _) = device(&config, &memory);
+        let mut chains = std::iter::repeat_n(vec![segment(BUFFERS, 1); buffers.into()], 3);
+        let mut submit = || {
+            if let Some(chain) = chains.next() {
+                driver.add(&chain, &[]).unwrap();
+            }
+            driver.publish().unwrap()
+        };
+        assert_eq!(submit(), Notify::Send);
+        let served = server.serve(&mut device, |_| {
+            assert_ne!(submit(), Notify::Send);
+            0
+        });
+        assert_eq!(served, Ok(Notify::Send));
+        device.count_kick();
+        let counts = *device.counts();
+        assert_eq!((counts.chains, counts.kicks, counts.flushes()), (3, 1, 1));
+        let rounds = if layout == Layout::Split { 3 } else { 1 };
+        assert_eq!(counts.kicks_disabled, rounds);
+        driver.disable_interrupts().unwrap();
+        let counts = *driver.counts();
+        assert_eq!((counts.chains, counts.publications), (3, 3));
+        assert_eq!((counts.interrupts_disabled, driver.free()), (1, buffers));
+    }
+}
+
+#[test]
+fn copies_start_and_end_anywhere_in_a_chain() {
+    let memory = memory();
+    let config = plain(Layout::Split, 8);
+    let mut driver = driver(&config, &memory);
+    let (mut device, mut chain) = device(&config, &memory);
+    let buffers = [(8, 3), (0, 2), (4, 3)].map(|(at, length)| segment(BUFFERS + at, length));
+    let offsets = [8, 9, 10, 0, 1, 4, 5, 6];
+    driver.add(&buffers, &buffers).unwrap();
+    let _ = driver.publish().unwrap();
+    let _head = device.pop(&mut chain).unwrap().unwrap();
+    assert_eq!((chain.readable_bytes(), chain.writable_bytes()), (8, 8));
+    for skip in 0..10_u8 {
+        for length in 0..10 {
+            let data = &b"abcdefghi"[..length];
+            let fitting = length.min(8_u8.saturating_sub(skip).into());
+            let mut expected = [0_u8; 12];
+            memory.write_obj(expected, GuestAddress(BUFFERS)).unwrap();
+            for (&offset, &byte) in offsets.iter().skip(skip.into()).zip(data) {
+                expected[offset] = byte;
+            }
+            assert_eq!(chain.write(&memory, skip.into(), data).unwrap(), fitting);
+            let found: [u8; 12] = memory.read_obj(GuestAddress(BUFFERS)).unwrap();
+            assert_eq!(found, expected);
+            let mut copy = vec![0; length];
+            let copied = chain.read(&memory, skip.into(), &mut copy).unwrap();
+            assert_eq!(copy[..copied], data[..fitting]);
+        }
+    }
+}
+
+#[test]
+#[should_panic(expected = "at most what is writable")]
+fn served_length_must_fit_the_chain() {
+    let memory = memory();
+    let config = plain(Layout::Split, 1);
+    let mut driver = driver(&config, &memory);
+    let (mut device, mut chain) = device(&config, &memory);
+    driver.add(&[], &[segment(BUFFERS, 4)]).unwrap();
+    let _ = driver.publish().unwrap();
+    let _ = device.serve(&mut chain, 1, |_| 5);
+}
+
+#[test]
+fn queue_set_resumes_a_queue() {
+    let memory = memory();
+    let config = plain(Layout::Split, 4);
+    let mut set = QueueSet::new(2);
+    for index in [1, 2] {
+        set.resume(index, device(&config, &memory).0);
+    }
+    let found = [0, 1, 2].map(|index| set.get(index).map(|queue| *queue.config()));
+    assert_eq!((set.count(), found), (2, [None, Some(config), None]));
+}
+
+#[test]
+fn window_starts_with_the_first_chain() {
+    let mut batch = Batch::default();
+    assert_eq!(Window(5).deadline(&batch), None);
+    batch.add(3, 10);
+    batch.add(4, 12);
+    assert_eq!((batch.chains, batch.bytes), (2, 7));
+    assert_eq!(Window(5).deadline(&batch), Some(15));
+    assert_eq!(EveryChains(5).deadline(&batch), None);
+}
+
+#[test]
+fn flushes_include_suppressed_interrupts() {
+    let counters = DeviceCounters {
+        interrupts: NotifyCounters {
+            sent: 2,
+            by_flag: 3,
+            by_event: 4,
+        },
+        ..DeviceCounters::default()
+    };
+    assert_eq!(counters.flushes(), 9);
+}
