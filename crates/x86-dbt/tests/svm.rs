@@ -5,6 +5,7 @@ mod events;
 mod intercepts;
 mod paging;
 mod random;
+mod state;
 
 use iced_x86::code_asm::*;
 use vm_memory::{Bytes, GuestAddress};

@@ -5,6 +5,10 @@
     reason = "addresses of 32-bit guests"
 )]
 
+mod protection;
+mod tasks;
+mod virtual_8086;
+
 use crate::common::{CODE, Guest, STACK};
 use crate::saved::handle;
 use iced_x86::code_asm::*;
@@ -803,4 +807,23 @@ fn instructions_have_at_most_15_bytes() {
         assert_eq!(guest.run(), Exit::Halt);
         assert_eq!(guest.gpr(6), expected, "{prefixes} prefixes and {last:#x}");
     }
+}
+
+#[test]
+fn stack_fault_of_a_call_precedes_the_fault_of_its_target() {
+    // The write caches page 0, whose TLB set the unmapped stack shares.
+    let mut guest = Guest::long_mode(|a| {
+        a.mov(qword_ptr(0), rax).unwrap();
+        a.mov(rsp, 1_u64 << 40 | 8).unwrap();
+        a.mov(rax, 1_u64 << 60).unwrap();
+        a.call(rax).unwrap();
+    });
+    guest.cpu.set_exception_stops(u32::MAX);
+    guest.run();
+    let fault = x86_dbt::StopReason::Exception {
+        vector: x86_dbt::Vector::PageFault,
+        error: Some(2),
+        address: Some(1 << 40),
+    };
+    assert_eq!(guest.cpu.take_stop(), Some(fault));
 }

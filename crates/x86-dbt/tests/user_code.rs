@@ -101,3 +101,13 @@ fn user_entries_match_page_tables() {
     guest.cpu.user_entries(0, &mut entries);
     assert_eq!(entries[..4], [5, 0, 1 << 63 | 0x2025, 0]);
 }
+
+#[test]
+fn user_entries_select_their_part_of_a_1_gib_page() {
+    let guest = guest();
+    // With the PAT bit, which is not part of the address.
+    guest.load_words(0x10_1008, 8, &[1 << 63 | 0x8000_10e5]);
+    let mut entries = [0; 512];
+    guest.cpu.user_entries(0x4061_2345, &mut entries);
+    assert_eq!(entries[1], 1 << 63 | 0x8060_1065);
+}

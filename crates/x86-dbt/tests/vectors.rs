@@ -25,7 +25,7 @@ fn cpuid() -> Option<Cpuid> {
 }
 
 /// 64-bit code with AVX enabled.
-fn guest(assemble: impl FnOnce(&mut CodeAssembler)) -> Option<Guest> {
+pub(crate) fn guest(assemble: impl FnOnce(&mut CodeAssembler)) -> Option<Guest> {
     let mut guest = Guest::long_mode(assemble).with_cpuid(cpuid()?);
     let mut state = guest.cpu.state();
     state.cr4 |= CR4_OSXSAVE;

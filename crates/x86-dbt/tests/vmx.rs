@@ -1,7 +1,10 @@
 //! A minimal hypervisor with minimal guests: the behaviour of VM entries and exits according to
 //! Intel's manual.
 
+mod entry_checks;
 mod exits;
+mod instructions;
+mod interrupts;
 mod paging;
 mod random;
 

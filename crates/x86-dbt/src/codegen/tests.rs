@@ -4,6 +4,7 @@ use core::mem::offset_of;
 
 use iced_x86::{Decoder, DecoderOptions, Instruction, Mnemonic, OpKind, Register};
 
+use super::emit::Code;
 use super::exchange::Exchanges;
 use super::guest_code::{Detail, GuestCode};
 use super::lower::{Lowering, Policy};
@@ -84,4 +85,41 @@ fn missing_template_calls_interpreter() {
         .collect();
     assert_eq!(calls, [(Register::RSP, offset_of!(Header, simulate))]);
     assert_eq!(lowered.untranslated, 1);
+}
+
+#[test]
+fn truncated_code_keeps_only_its_own_relocations() {
+    let code = |length: usize| Code {
+        bytes: vec![0x90; length],
+        bound: (0..length).map(|at| (at, 0)).collect(),
+        addresses: (0..length).collect(),
+        exits: (0..length).collect(),
+        sites: (0..length).collect(),
+        ..Code::default()
+    };
+    let mut truncated = code(4);
+    truncated.truncate(2);
+    assert_eq!(truncated, code(2));
+}
+
+#[test]
+fn nearby_accesses_share_a_tlb_lookup() {
+    let tlb_reads = |loads: &[u8]| {
+        let lowered = lower(&[loads, b"\xe9\x00\x10\x00\x00"].concat());
+        let host = decode(&lowered.code.bytes, 0);
+        let is_tlb = |i: &&Instruction| {
+            i.memory_base() == Register::RSP && i.memory_index() != Register::None
+        };
+        let is_hot = |i: &&Instruction| {
+            !lowered
+                .cold
+                .iter()
+                .any(|cold| cold.contains(&(i.ip() as usize)))
+        };
+        host.iter().filter(is_hot).filter(is_tlb).count()
+    };
+    // mov eax, [rbx]; mov ecx, [rbx + 8]; mov ebp, [rbx + 16], and the same with three bases.
+    let shared = tlb_reads(b"\x8b\x03\x8b\x4b\x08\x8b\x6b\x10");
+    let separate = tlb_reads(b"\x8b\x03\x8b\x4a\x08\x8b\x6e\x10");
+    assert!(shared < separate, "{shared} {separate}");
 }

@@ -380,3 +380,20 @@ pub(super) fn with_numbers(
     let cold = std::mem::take(&mut lowered.cold);
     with_entry_check(id, called, &lowered.code, cold, pages, block.rip())
 }
+
+#[cfg(test)]
+mod tests {
+    use vm_memory::{GuestAddress, GuestMemoryMmap};
+
+    use super::*;
+
+    #[test]
+    fn code_cache_is_a_quarter_of_ram_within_limits() {
+        for (ram_mib, cache_mib) in [(2, 256), (1200, 300), (2100, 512)] {
+            let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), ram_mib << 20)]);
+            let translator = Translator::new(&Ram::new(memory.unwrap()).unwrap()).unwrap();
+            let end = translator.arena.room(0, 0).unwrap().cold;
+            assert_eq!(end, cache_mib << 20);
+        }
+    }
+}

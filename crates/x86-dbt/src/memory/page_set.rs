@@ -44,6 +44,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn pages_below_64_gib_need_no_hashing() {
+        let mut set = PageSet::default();
+        set.insert(0xff_ffff);
+        set.insert(0x100_0000);
+        assert_eq!(Vec::from_iter(set.sparse), [0x100_0000]);
+    }
+
+    #[test]
     fn sparse_pages_use_little_memory() {
         let mut set = PageSet::default();
         let pages = [0, 63, 64, DENSE - 1, DENSE, (1 << 40) - 1, u64::MAX / PAGE];

@@ -5,7 +5,7 @@ use vm_memory::bitmap::AtomicBitmap;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap};
 use x86_dbt::{
     Clock, Cpu, Cpuid, Exit, Features, InterruptSource, Mmio, PortIo, Ram, Registers, Segment,
-    State, SteadyTsc, Vendor,
+    State, SteadyTsc, StopReason, Vendor,
 };
 
 pub(crate) const CODE: u64 = 0x1000;
@@ -145,6 +145,53 @@ impl Guest {
 
     pub(crate) fn read_u32(&self, at: u64) -> u32 {
         self.memory.read_obj(GuestAddress(at)).unwrap()
+    }
+
+    /// Stores the low `size` bytes of each word.
+    pub(crate) fn load_words(&self, at: u64, size: u64, words: &[u64]) {
+        for (index, word) in (0..).zip(words) {
+            self.load(
+                at + index * size,
+                &word.to_le_bytes()[..size.try_into().unwrap()],
+            );
+        }
+    }
+
+    /// Reads words of `size` bytes.
+    pub(crate) fn read_words<const N: usize>(&self, at: u64, size: u64) -> [u64; N] {
+        std::array::from_fn(|index| self.read_u64(at + index as u64 * size) & !0 >> (64 - 8 * size))
+    }
+
+    /// Executes one instruction in `state`. Returns the next state, or the vector and error code
+    /// of an exception, which is not delivered.
+    pub(crate) fn execute(&mut self, state: &State, code: &[u8]) -> Result<State, (u8, u16)> {
+        let at = state.segments[1].base + state.registers.rip;
+        self.load(at, code);
+        self.cpu.memory_written(at, code.len() as u64);
+        self.cpu.set_state(state);
+        self.cpu.set_exception_stops(u32::MAX);
+        self.run_for(1);
+        match self.cpu.take_stop() {
+            Some(StopReason::Exception { vector, error, .. }) => {
+                Err((vector as u8, error.unwrap_or(0)))
+            }
+            _ => Ok(self.cpu.state()),
+        }
+    }
+
+    /// CS, RIP, SS and RSP.
+    pub(crate) fn position(&self) -> [u64; 4] {
+        let State {
+            segments,
+            registers,
+            ..
+        } = self.cpu.state();
+        [
+            segments[1].selector.into(),
+            registers.rip,
+            segments[2].selector.into(),
+            registers.gpr[4],
+        ]
     }
 
     /// Runs until HLT, a shutdown or the deadline.

@@ -1,0 +1,105 @@
+//! Memory and register forms of instructions that random programs seldom complete.
+
+use iced_x86::code_asm::*;
+use x86_dbt::Exit;
+
+use crate::common::{CODE, Guest, STACK};
+
+const DATA: u64 = 0x5000;
+
+#[test]
+fn division_uses_the_width_of_its_memory_operand() {
+    for translated in [None, Some(0)] {
+        for (operand, is_signed, expected) in [
+            (dword_ptr(DATA), false, (14, 2)),
+            (dword_ptr(DATA), true, (14, 2)),
+            (qword_ptr(DATA), false, (3, 79)),
+            (qword_ptr(DATA), true, (3, 79)),
+        ] {
+            let mut guest = Guest::long_mode(|a| {
+                // Fills the TLB, so that translated code takes its fast path.
+                a.mov(rbx, qword_ptr(DATA)).unwrap();
+                a.mov(rax, 3_u64 << 32 | 100).unwrap();
+                match is_signed {
+                    true => a.idiv(operand).unwrap(),
+                    false => a.div(operand).unwrap(),
+                }
+                a.hlt().unwrap();
+            });
+            guest.load_words(DATA, 4, &[7, 1]);
+            guest.cpu.set_translation(translated);
+            assert_eq!(guest.run(), Exit::Halt);
+            assert_eq!((guest.gpr(0), guest.gpr(2)), expected);
+        }
+    }
+}
+
+#[test]
+fn indirect_jumps_and_calls_are_near_or_far_by_their_opcode() {
+    let mut guest = Guest::real_mode(|a| a.nop().unwrap());
+    let mut state = guest.cpu.state();
+    state.registers.gpr[3] = DATA;
+    for (prefix, size) in [(&[][..], 2), (&[0x66], 4)] {
+        guest.load_words(DATA, size, &[0x34, 0x12]);
+        for (form, modrm, segment, target, pushed) in [
+            ("JMP BX", 0xe3, 0, DATA, 0),
+            ("JMP [BX]", 0x27, 0, 0x34, 0),
+            ("JMP FAR [BX]", 0x2f, 0x12, 0x34, 0),
+            ("CALL BX", 0xd3, 0, DATA, 1),
+            ("CALL [BX]", 0x17, 0, 0x34, 1),
+            ("CALL FAR [BX]", 0x1f, 0x12, 0x34, 2),
+        ] {
+            guest
+                .execute(&state, &[prefix, &[0xff, modrm]].concat())
+                .unwrap();
+            assert_eq!(
+                guest.position(),
+                [segment, target, 0, STACK - pushed * size],
+                "{form}"
+            );
+        }
+    }
+}
+
+#[test]
+fn loop_and_jcxz_test_cx_and_zf() {
+    let mut guest = Guest::real_mode(|a| a.nop().unwrap());
+    let mut state = guest.cpu.state();
+    for (count, zf) in [(0, false), (1, false), (1, true), (2, false), (2, true)] {
+        state.registers.gpr[1] = 0x7_0000 | u64::from(count);
+        state.registers.rflags = 2 | u64::from(zf) << 6;
+        let left = u16::wrapping_sub(count, 1);
+        for (opcode, is_taken, after) in [
+            (0xe0, left != 0 && !zf, left),
+            (0xe1, left != 0 && zf, left),
+            (0xe2, left != 0, left),
+            (0xe3, count == 0, count),
+        ] {
+            let found = guest.execute(&state, &[opcode, 1]).unwrap().registers;
+            let expected = (CODE + 2 + u64::from(is_taken), 0x7_0000 | u64::from(after));
+            assert_eq!(
+                (found.rip, found.gpr[1]),
+                expected,
+                "{opcode:#x} {count} {zf}"
+            );
+        }
+    }
+}
+
+#[test]
+fn system_registers_are_stored_as_16_bits_in_memory() {
+    let mut guest = Guest::protected_mode(|a| a.nop().unwrap());
+    let mut state = guest.cpu.state();
+    (state.ldtr.selector, state.tr.selector) = (0x28, 0x30);
+    state.registers.gpr[0] = DATA;
+    // SLDT, STR and SMSW, to [EAX] and to EAX.
+    for (opcode, modrm, value) in [(0, 0, 0x28), (0, 8, 0x30), (1, 0x20, 0x11)] {
+        guest.load(DATA, &[0xff; 4]);
+        guest.execute(&state, &[0x0f, opcode, modrm]).unwrap();
+        assert_eq!(guest.read_words(DATA, 2), [value, 0xffff]);
+        guest
+            .execute(&state, &[0x0f, opcode, 0xc0 | modrm])
+            .unwrap();
+        assert_eq!(guest.gpr(0), value);
+    }
+}

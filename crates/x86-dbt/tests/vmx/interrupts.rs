@@ -1,0 +1,147 @@
+//! The preemption timer, interrupt windows and the virtual APIC. Intel SDM volume 3, 25.5 and 29.
+
+use super::*;
+
+const VIRTUAL_APIC: u64 = 0x4_0000;
+const APIC_ACCESS: u64 = 0x4_1000;
+const POSTED: u64 = 0x4_2040;
+
+#[test]
+fn preemption_timer_counts_every_32_tsc_ticks() {
+    for translated in [None, Some(0)] {
+        // INC EBX in an endless loop.
+        let mut host = Host::with_bytes(Mode::Long, &[0xff, 0xc3, 0xeb, 0xfc]);
+        host.guest.cpu.set_translation(translated);
+        host.add(PIN, 1 << 6);
+        host.put(0x482e, 100);
+        // The timer ends the first run, and the exit starts the second.
+        host.load_table(WRITES, host.writes.clone());
+        assert_eq!(host.guest.run(), Exit::Deadline);
+        assert_eq!(host.run(), Some(52));
+        // The TSC counts instructions, and the first period may be incomplete.
+        let executed = 2 * host.guest.gpr(3);
+        assert!((99 * 32..=100 * 32).contains(&executed), "{executed}");
+    }
+}
+
+#[test]
+fn windows_and_monitor_trap_exit_at_their_instruction() {
+    for (control, reason, executed) in [(1 << 22, 8, 0), (1 << 27, 37, 1), (1 << 2, 7, 3)] {
+        // NOP; STI; NOP; NOP; HLT
+        let mut host = Host::with_bytes(Mode::Long, &[0x90, 0xfb, 0x90, 0x90, 0xf4]);
+        host.add(PIN, 0x28);
+        host.add(PROCESSOR, control);
+        assert_eq!(
+            (host.run(), host.get(RIP)),
+            (Some(reason), GUEST_CODE + executed)
+        );
+    }
+}
+
+fn with_virtual_apic(secondary: u64, code: &dyn Fn(&mut CodeAssembler)) -> Host {
+    let mut host = Host::new(Mode::Long, |a| {
+        code(a);
+        a.db(VMCALL).unwrap();
+    });
+    host.add(PIN, 1);
+    host.add(PROCESSOR, 1 << 21 | 1 << 28);
+    host.add(SECONDARY, secondary);
+    host.put(0x2012, VIRTUAL_APIC);
+    host.put(0x2014, APIC_ACCESS);
+    host
+}
+
+#[test]
+fn apic_accesses_are_virtualized_or_exit() {
+    // The last column: the exit reason, its qualification, and the register or the value read.
+    for (secondary, offset, written, expected) in [
+        (0x001, 0x080, None, [BY_VMCALL, 0, 0x55]),
+        (0x001, 0x084, None, [44, 0x84, 0]),
+        (0x001, 0x030, None, [44, 0x30, 0]),
+        (0x101, 0x030, None, [BY_VMCALL, 0, 0x55]),
+        (0x101, 0x390, None, [44, 0x390, 0]),
+        (0x001, 0x080, Some(0x130), [BY_VMCALL, 0, 0x30]),
+        (0x001, 0x080, Some(0x2f), [43, 0, 0x2f]),
+        (0x001, 0x0b0, Some(1), [44, 0x10b0, 0x55]),
+        (0x101, 0x0b0, Some(1), [56, 0xb0, 1]),
+        (0x201, 0x0b0, Some(1), [BY_VMCALL, 0, 0]),
+        (0x101, 0x310, Some(0x1234_5678), [BY_VMCALL, 0, 0x1200_0000]),
+        (0x201, 0x300, Some(0x4_0041), [BY_VMCALL, 0, 0x4_0041]),
+        (0x101, 0x300, Some(0x4_0041), [56, 0x300, 0x4_0041]),
+        (0x201, 0x300, Some(0x4_0001), [56, 0x300, 0x4_0001]),
+        (0x201, 0x300, Some(0x41), [56, 0x300, 0x41]),
+    ] {
+        let register = dword_ptr(APIC_ACCESS + offset);
+        let mut host = with_virtual_apic(secondary, &|a| match written {
+            Some(value) => a.mov(register, value).unwrap(),
+            None => a.mov(ebx, register).unwrap(),
+        });
+        host.put(0x401c, 3);
+        for at in [0x80, offset] {
+            host.guest.load(VIRTUAL_APIC + at, &[0x55]);
+        }
+        let reason = host.run().unwrap();
+        let value = match written {
+            Some(_) => host.guest.read_u64(VIRTUAL_APIC + offset),
+            None => host.guest.gpr(3),
+        };
+        assert_eq!(
+            [reason, host.get(QUALIFICATION), value],
+            expected,
+            "{secondary:#x} {offset:#x}"
+        );
+    }
+}
+
+#[test]
+fn posted_and_self_interrupts_arrive_by_priority() {
+    let write_msr = |a: &mut CodeAssembler, index: u32, value: u32| {
+        a.mov(ecx, index).unwrap();
+        a.mov(eax, value).unwrap();
+        a.wrmsr().unwrap();
+    };
+    let mut host = with_virtual_apic(0x310, &|a| {
+        write_msr(a, 0x808, 0x40);
+        write_msr(a, 0x83f, 0x65);
+        a.sti().unwrap();
+        a.nop().unwrap();
+        // A zero in the log separates the interrupts that TPR has held back.
+        a.shl(rbx, 8).unwrap();
+        write_msr(a, 0x808, 0x12);
+    });
+    // The handler appends PPR to a log in RBX.
+    let handler = assembled(64, 0x5000, |a| {
+        a.mov(ecx, 0x80a).unwrap();
+        a.rdmsr().unwrap();
+        a.shl(rbx, 8).unwrap();
+        a.or(rbx, rax).unwrap();
+        write_msr(a, 0x80b, 0);
+        a.iretq().unwrap();
+    });
+    host.guest.load(0x5000, &handler);
+    host.guest.load_words(GDT + 16, 8, &[0x00cf_9300_0000_ffff]);
+    for vector in [0x43, 0x65, 0xa7] {
+        host.guest
+            .load_words(IDT + 16 * vector, 2, &[0x5000, 8, 0x8e00]);
+    }
+    host.writes.extend([
+        (0x6816, GDT),
+        (0x4810, 23),
+        (0x6818, IDT),
+        (IDT_LIMIT, 0xfff),
+    ]);
+    // Vectors 22h, 43h and A7h are posted, and the EOI of 43h exits.
+    host.guest
+        .load_words(POSTED, 4, &[0, 1 << 2, 1 << 3, 0, 0, 1 << 7, 0, 0, 3]);
+    host.writes
+        .extend([(2, 0xf2), (0x2016, POSTED), (0x201e, 1 << 3)]);
+    host.add(PIN, 1 << 7);
+    host.add(EXIT_CONTROLS, 1 << 15);
+    host.guest.bare.vector = Some(0xf2);
+    assert_eq!((host.run(), host.get(QUALIFICATION)), (Some(45), 0x43));
+    assert_eq!(host.guest.gpr(3), 0xa060_0040);
+    assert_eq!(host.guest.read_words(POSTED, 8), [0, 0, 0, 0, 2]);
+    assert_eq!(host.guest.bare.mmio, [(0xb0, 0)], "EOI of the notification");
+    let ppr_isr_irr = [0xa0, 0x120, 0x210].map(|at| host.guest.read_u32(VIRTUAL_APIC + at));
+    assert_eq!(ppr_isr_irr, [0x12, 0, 1 << 2]);
+}
