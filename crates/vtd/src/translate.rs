@@ -132,6 +132,10 @@ impl Unit {
         if !context.is_valid_address(request.address.0) || privileged && !context.privileged {
             return None;
         }
+        // A cached large page may include the interrupt range.
+        if in_interrupt_range(request.address.0) && request.pasid.is_none() {
+            return None;
+        }
         let entry = self.iotlb.lookup(space, request.address.0)?;
         let translation = finish(&entry, request);
         let granted = permits(request.kind, &translation);

@@ -222,3 +222,13 @@ fn context_cache_evicts_without_confusing_requesters() {
         assert_eq!(guest.translate(source, 0, Read).unwrap().address, expected);
     }
 }
+
+#[test]
+fn cached_large_page_does_not_translate_the_interrupt_range() {
+    let (mut guest, root) = legacy();
+    guest.map(root, 4, 0xfee0_0000, 0x20_0003, 2);
+    for _ in 0..2 {
+        assert_eq!(guest.write(0xfee0_0000), Err(0xe));
+        assert_eq!(guest.write(0xfef0_0000), Ok(0x30_0000));
+    }
+}
