@@ -191,7 +191,7 @@ impl<R: Ring> PackedDevice<R> {
         // The count is limited to one lap between flushes.
         self.unsignalled = self
             .unsignalled
-            .map(|slots| (slots + head.slots).min(self.size));
+            .map(|slots| slots.saturating_add(head.slots).min(self.size));
         Ok(())
     }
 

@@ -219,3 +219,22 @@ fn policies_control_batch_flush() {
     }
     assert_eq!(shown, [0, 2, 4, 8]);
 }
+
+#[test]
+fn two_laps_of_the_largest_packed_ring_still_interrupt() {
+    let memory = memory();
+    let mut config = config(Layout::Packed, 0x8000, FLAGS);
+    config.descriptors = 0x10_0000;
+    let config = config.activate().unwrap();
+    let mut driver = driver(&config, &memory);
+    let (mut device, mut chain) = device(&config, &memory);
+    for _ in 0..2 {
+        driver.add(&vec![segment(BUFFERS, 1); 0x8000], &[]).unwrap();
+        let _ = driver.publish().unwrap();
+        let head = device.pop(&mut chain).unwrap().unwrap();
+        device.complete(head, 0).unwrap();
+        assert_eq!(device.publish(), Ok(true));
+        assert!(driver.take_used().unwrap().is_some());
+    }
+    assert_eq!(device.settle(), Ok(Notify::Send));
+}
