@@ -87,6 +87,7 @@ fn task_switch_checks_the_new_task() {
         ("CS is absent", GDT + 0x1d, 0x1f, (11, 0x18)),
         ("SS is read-only", GDT + 0x25, 0xf1, (10, 0x20)),
         ("SS has DPL 2", GDT + 0x25, 0xd3, (10, 0x20)),
+        ("SS has RPL 2", SECOND_TSS + 0x50, 0x22, (10, 0x20)),
         ("SS is absent", GDT + 0x25, 0x73, (12, 0x20)),
         ("DS is execute-only", GDT + 0x45, 0xf9, (10, 0x40)),
         ("DS has DPL 2", GDT + 0x45, 0xd3, (10, 0x40)),

@@ -245,7 +245,7 @@ impl Cpu {
         })?;
         let stack_selector = image.selectors[usize::from(SS)];
         let stack = self.task_segment(p, stack_selector, |segment, cpl| {
-            segment.is_writable() && segment.dpl() == cpl
+            segment.is_writable() && segment.dpl() == cpl && rpl(stack_selector) == cpl
         });
         let stack = stack.map_err(|fault| match fault.vector {
             crate::cpu::exception::Vector::SegmentNotPresent => ss(code_of(stack_selector)),
