@@ -1,4 +1,4 @@
-//! Virtual-8086 mode and its extensions, and transfers in real mode. Intel SDM volume 3, chapter 21.
+//! Virtual-8086 mode and its extensions, and real-mode transfers. Intel SDM volume 3, chapter 21.
 
 use super::protection::in_ring;
 use super::*;
