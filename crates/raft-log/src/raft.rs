@@ -500,3 +500,26 @@ impl Raft {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Membership;
+
+    #[test]
+    fn renumbered_ticket_releases_the_same_messages() {
+        let mut options = Options::new(1, 1);
+        options.pre_vote = false;
+        let mut raft = Raft::new(options, &Boot::first(Membership::of([1, 2, 3])), 0).unwrap();
+        (0..6).for_each(|_| raft.campaign(0));
+        raft.stored(0, 3);
+        let mut renumbered = raft.clone();
+        assert_eq!(renumbered.renumber_tickets(), 3);
+        for ticket in 1..=3 {
+            raft.stored(0, 3 + ticket);
+            renumbered.stored(0, ticket);
+            assert_eq!(renumbered.out, raft.out);
+            assert_eq!(renumbered.writing.len(), raft.writing.len());
+        }
+    }
+}

@@ -1,15 +1,22 @@
 //! All tests in one program, so that shared code is compiled once.
 
+mod cluster;
 mod etcd_scripts;
 mod exam;
 mod extensions;
+mod file_transfer;
 mod model;
 mod mutations;
 mod programs;
+mod replication;
 mod rules;
 mod scripts;
 mod simulation;
 mod snapshot_traffic;
+mod timers;
+mod validation;
 mod wal;
 mod wal_files;
 mod wal_rules;
+mod wal_segments;
+mod wal_storage;

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use raft_log::follower_reads::{FollowerReads, Routed};
 use raft_log::snapshot_files::{FileError, FileReader, FileWriter, Manifest};
 use raft_log::wal::{Memory, Wal, WalError};
-use raft_log::{Action, Body, Boot, Membership, Message, Options, Position, Raft};
+use raft_log::{Action, Body, Boot, Membership, Message, Options, Position, Raft, ReadError};
+
+use crate::cluster::{append, follower, reply};
 
 /// The leader of a cluster of one, with its first entry applied.
 fn leader() -> Raft {
@@ -112,5 +114,22 @@ fn read_index_for_earlier_incarnation_is_ignored() {
     assert_eq!(
         receive(5),
         Some(Routed::Local(Action::ReadReady { id: 9, index: 1 }))
+    );
+}
+
+#[test]
+fn read_fails_if_the_server_asked_is_no_longer_leader() {
+    let (mut raft, mut reads) = (follower(|_| {}), FollowerReads::new(5));
+    reply(&mut raft, 2, append(1..=1, 0));
+    let (_, request) = reads.request(&raft, 9).unwrap();
+    let sent = FollowerReads::new(0).receive(&mut follower(|_| {}), 0, 3, request);
+    let Some(Routed::Send(3, response)) = sent else {
+        panic!("no response: {sent:?}");
+    };
+    let failed = Routed::Local(Action::ReadFailed { id: 9 });
+    assert_eq!(reads.receive(&mut raft, 0, 2, response), Some(failed));
+    assert_eq!(
+        reads.request(&leader(), 9),
+        Err(ReadError::NotLeader { leader: Some(1) })
     );
 }

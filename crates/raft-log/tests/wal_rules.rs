@@ -164,6 +164,7 @@ fn a_header_lost_twice_is_noticed_if_anything_follows() {
     assert_eq!(recovery.boot.entries, []); // it may have replaced the first
     assert_eq!(recovery.boot.hard_state.floor, at(2, 5));
     assert!(recovery.damage.contains(&Damage::Lost { sequence: 3 }));
+    assert_eq!(states(&recovery)[4..], [State::Intact; 4]);
 }
 
 #[test]

@@ -1,0 +1,205 @@
+//! The size of the durable log's segments, and entries that are kept for slow followers.
+
+use std::ops::RangeInclusive;
+
+use raft_log::wal::{Memory, Recovery, State, Storage, Wal};
+use raft_log::{Boot, Entry, HardState, Membership, Payload, Write};
+
+use crate::cluster::{at, snapshot};
+use crate::scripts::entries;
+
+fn create() -> Wal<Memory> {
+    Wal::create(Memory::default(), 4096, &Boot::joining()).unwrap()
+}
+
+fn store(wal: &mut Wal<Memory>, write: Write) {
+    wal.append(write).unwrap();
+    wal.sync().unwrap();
+}
+
+fn write(entries: Vec<Entry>) -> Write {
+    Write {
+        entries: entries.into(),
+        ..Write::default()
+    }
+}
+
+fn append_singly(wal: &mut Wal<Memory>, term: u64, indexes: RangeInclusive<u64>) {
+    for entry in entries(term, indexes) {
+        store(wal, write(vec![entry]));
+    }
+}
+
+fn compact(wal: &mut Wal<Memory>, index: u64, discard_log: bool) {
+    let snapshot = Some(snapshot(at(2, index), b""));
+    store(
+        wal,
+        Write {
+            snapshot,
+            discard_log,
+            ..Write::default()
+        },
+    );
+}
+
+fn reopen(wal: Wal<Memory>) -> Wal<Memory> {
+    let (mut wal, _) = Wal::open(wal.into_storage(), 4096).unwrap();
+    wal.keep_history(u64::MAX).unwrap();
+    wal
+}
+
+fn old_files(wal: &Wal<Memory>) -> Vec<String> {
+    let mut names = wal.storage().list().unwrap();
+    names.retain(|name| name.ends_with(".old"));
+    names
+}
+
+/// A header has 160 bytes. A new log has two records of 352 bytes together, and room for six.
+#[test]
+fn segment_ends_when_either_of_its_files_is_full() {
+    for (count, length, expected) in [
+        (1, 3584, &[4096][..]),
+        (1, 3585, &[4096, 8192]),
+        (4, 0, &[4096]),
+        (5, 0, &[4096, 8192]),
+        (30, 0, &[4096, 20480]),
+        (1, 70_000, &[4096, 73728]),
+    ] {
+        let (mut wal, mut batch) = (create(), entries(1, 1..=count));
+        batch[0].payload = Payload::Command(vec![1; length].into());
+        store(&mut wal, write(batch));
+        let segments = Recovery::read(wal.storage()).unwrap().segments;
+        let sizes: Vec<_> = segments.iter().map(|segment| segment.bytes).collect();
+        assert_eq!(sizes, expected, "{count} entries, {length} bytes");
+    }
+}
+
+#[test]
+fn only_a_new_hard_state_syncs_header_copies_immediately() {
+    let mut wal = create();
+    for (term, batch, is_settled) in [
+        (1, vec![], true),
+        (1, entries(1, 1..=1), false),
+        (2, entries(2, 2..=2), true),
+    ] {
+        let hard_state = Some(HardState {
+            term,
+            ..HardState::default()
+        });
+        store(
+            &mut wal,
+            Write {
+                hard_state,
+                ..write(batch)
+            },
+        );
+        assert_eq!(wal.is_settled(), is_settled);
+    }
+}
+
+#[test]
+fn history_has_the_latest_version_of_each_entry_within_its_limit() {
+    let mut wal = create();
+    wal.keep_history(u64::MAX).unwrap();
+    append_singly(&mut wal, 1, 1..=10);
+    append_singly(&mut wal, 2, 8..=20);
+    compact(&mut wal, 12, false);
+    let names = [
+        "0000000000000000-6-1-4.old",
+        "0000000000000001-6-5-7.old",
+        "0000000000000002-6-8-b.old",
+    ];
+    assert_eq!(old_files(&wal), names);
+    let log = [entries(1, 1..=7), entries(2, 8..=20)].concat();
+    for _ in 0..2 {
+        assert_eq!(wal.first_index(), 1);
+        assert_eq!(*wal.entries(1, u64::MAX), log);
+        // Each entry counts as 25 bytes.
+        for (bytes, count) in [(0, 2), (74, 2), (75, 3), (150, 6)] {
+            assert_eq!(*wal.entries(1, bytes), log[..count]);
+        }
+        wal = reopen(wal);
+    }
+    // The live segments count towards the limit of `first_index`, too.
+    wal.keep_history(2 * 4096).unwrap();
+    assert_eq!(old_files(&wal), names[1..]);
+    assert_eq!(wal.first_index(), 8);
+    assert_eq!(*wal.entries(4, 0), []);
+    wal.keep_history(0).unwrap();
+    assert_eq!((wal.first_index(), old_files(&wal).len()), (21, 0));
+}
+
+#[test]
+fn history_starts_after_missing_segment_or_installed_snapshot() {
+    let mut wal = reopen(create());
+    append_singly(&mut wal, 2, 1..=17);
+    compact(&mut wal, 17, false);
+    let second = old_files(&wal).remove(1);
+    wal.storage_mut().remove(&second).unwrap();
+    wal = reopen(wal);
+    assert_eq!(wal.first_index(), 11);
+    append_singly(&mut wal, 2, 18..=19);
+    compact(&mut wal, 30, true);
+    for last in [31, 32] {
+        append_singly(&mut wal, 2, last..=last);
+        assert_eq!(*wal.entries(31, 0), entries(2, 31..=last));
+    }
+    assert_eq!((wal.first_index(), old_files(&wal).len()), (31, 0));
+}
+
+#[test]
+fn only_an_installed_snapshot_voids_later_entries_even_if_corrupt() {
+    for (installed, kept, kept_if_corrupt) in [(false, 2, 3), (true, 0, 0)] {
+        let mut wal = create();
+        append_singly(&mut wal, 2, 1..=3);
+        compact(&mut wal, 1, installed);
+        let mut disk = wal.into_storage();
+        let recovery = Recovery::read(&disk).unwrap();
+        assert_eq!(recovery.boot.entries.len(), kept);
+        let payload = recovery.segments[0].records[5].offset + 160;
+        disk.flip("0000000000000000.log", 8 * payload);
+        assert_eq!(
+            Recovery::read(&disk).unwrap().boot.entries.len(),
+            kept_if_corrupt
+        );
+    }
+}
+
+/// The payload fills one sector with the bytes that also stand in for unreadable ones.
+#[test]
+fn unreadable_sector_damages_exactly_the_payloads_in_it() {
+    for (sector, expected) in [
+        (0, State::Repairable),
+        (1, State::Corrupt),
+        (2, State::Intact),
+    ] {
+        let (mut wal, mut batch) = (create(), entries(1, 1..=1));
+        batch[0].payload = Payload::Command([0xff; 512].into());
+        store(&mut wal, write(batch));
+        let mut disk = wal.into_storage();
+        disk.lose_sector("0000000000000000.log", 512 * sector);
+        assert_eq!(
+            Recovery::read(&disk).unwrap().segments[0].records[2].state,
+            expected
+        );
+    }
+}
+
+#[test]
+fn largest_membership_is_read_back() {
+    for (members, is_whole) in [(127, true), (128, false)] {
+        let boot = Boot::first(Membership::of(0..members));
+        let wal = Wal::create(Memory::default(), 4096, &boot).unwrap();
+        assert_eq!(Recovery::read(wal.storage()).unwrap().is_whole(), is_whole);
+    }
+}
+
+#[test]
+fn entries_are_read_across_windows_of_256_kib() {
+    let (mut wal, mut batch) = (create(), entries(1, 1..=4));
+    for (entry, byte) in batch.iter_mut().zip(1..) {
+        entry.payload = Payload::Command(vec![byte; 150_000].into());
+    }
+    store(&mut wal, write(batch.clone()));
+    assert!(*wal.entries(1, u64::MAX) == batch);
+}
