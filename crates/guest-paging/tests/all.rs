@@ -13,7 +13,10 @@ mod nested_model;
 mod rights;
 mod shadow;
 mod shadow_allocations;
+mod shadow_checker;
+mod shadow_events;
 mod shadow_mutations;
+mod stages;
 mod tlb;
 mod two_stages;
 mod vtd;
@@ -21,5 +24,6 @@ mod walk;
 
 mod support {
     pub(crate) mod guest;
+    pub(crate) mod shadowed;
     pub(crate) mod tables;
 }

@@ -188,3 +188,51 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn requests_are_counted() {
+    let memory = memory();
+    laid_out(&memory);
+    let pinned = PinnedMemory::new(&memory).unwrap();
+    let mut direct = Direct::new(FIRST, FRAMES, 256..512, || {});
+    direct.load_root(&pinned, 16).unwrap();
+    // An absent entry may have any bits, and a leaf all flags.
+    let updates = [
+        update(19, 1, 0),
+        update(18, 1, !1),
+        update(19, 300, 0xfff0_0000_0001_5fff),
+        update(20, 0, 0),
+    ];
+    assert_eq!(direct.mmu_update(&pinned, &updates).unwrap_err().done, 3);
+    direct.pin(&pinned, 20, 1).unwrap();
+    direct.unpin(&pinned, 20).unwrap();
+    direct.unpin(&pinned, 20).unwrap_err();
+    assert_eq!(direct.references(20), 0);
+    let expected = direct::Counters {
+        hypercalls: 5,
+        updates: 3,
+        validated_entries: 6 * 512,
+        validations: 5,
+        flushes: 1,
+        refusals: 2,
+    };
+    assert_eq!(*direct.counters(), expected);
+    assert_eq!(direct.state_bytes(), size_of_val(&direct) + 32 * 8);
+}
+
+#[test]
+fn leaf_entry_needs_a_table_at_each_level() {
+    let memory = memory();
+    let pinned = PinnedMemory::new(&memory).unwrap();
+    store(&memory, 16, 3, 0x1_1007);
+    store(&memory, 17, 5, 0x1_2007);
+    let gva = Gva(3 << 39 | 5 << 30 | 7 << 21 | 9 << 12);
+    for (entry, expected) in [
+        (0x1_3007, Some(Hpa(0x1_3048))),
+        (0x1_3006, None),
+        (0x87, None),
+    ] {
+        store(&memory, 18, 7, entry);
+        assert_eq!(direct::leaf_entry(&pinned, 16, gva), expected);
+    }
+}

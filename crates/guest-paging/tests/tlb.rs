@@ -428,6 +428,8 @@ fn invalidation_scope_matches_sdm() {
         left_after(|tlb| tlb.invvpid(Invvpid::SingleExceptGlobals(1))),
         all_but(|&(vpid, _, page)| vpid == 1 && page == "page")
     );
+    let global = Invpcid::Address(1, Gva(0x20_1000));
+    assert_eq!(left_after(|tlb| tlb.invpcid(tagged, global)), ALL);
     let of_vpid_1 = all_but(|&(vpid, ..)| vpid == 1);
     for what in [Invvpid::SingleContext(1), Invvpid::AllContexts] {
         assert_eq!(left_after(|tlb| tlb.invvpid(what)), of_vpid_1);
@@ -501,4 +503,76 @@ fn stage_cache_avoids_most_nested_references() {
     cache.invalidate();
     assert_eq!(count(0x5000), 24);
     assert_eq!((cache.hits(), cache.walks()), (5, 10));
+}
+
+impl World {
+    /// Returns the number of entries that a translation loads.
+    fn loads(&mut self, tag: Tag, gva: u64, access: Access) -> u64 {
+        let (tlb, context) = (&mut self.tlb, &self.contexts[0]);
+        let before = tlb.counters().references;
+        _ = tlb.translate(&self.memory, context, tag, Gva(gva), access, &mut ());
+        tlb.counters().references - before
+    }
+}
+
+/// SDM 4.10.4.1.
+#[test]
+fn page_fault_invalidates_only_its_address_in_its_pcid() {
+    let mut world = World::new(
+        TlbSize {
+            structure_entries: 8,
+            ..SMALL
+        },
+        None,
+    );
+    world.memory.store(0x5000, 0x25);
+    for (pcid, gva, access, loads) in [
+        (1, 0, READ, 4),
+        (1, 0x20_1000, READ, 2),
+        (2, 0, READ, 4),
+        (1, 0, WRITE, 4),
+        (2, 0, READ, 0),
+        (1, 0x20_1000, READ, 0),
+        (2, 0x2000, READ, 1),
+        (1, 0x20_3000, READ, 1),
+        (1, 0, READ, 4),
+    ] {
+        assert_eq!(
+            world.loads(tag(pcid), gva, access),
+            loads,
+            "{pcid} {gva:#x}"
+        );
+    }
+    let counters = world.tlb.counters();
+    assert_eq!(
+        (counters.hits, counters.short_walks, counters.full_walks),
+        (2, 3, 4)
+    );
+    world.tlb.invlpg(tag(1), Gva(0));
+    assert_eq!(
+        [1, 2].map(|pcid| world.loads(tag(pcid), 0x3000, READ)),
+        [4, 1]
+    );
+}
+
+#[test]
+fn full_caches_replace_their_entries_in_turn() {
+    let mut world = World::new(SMALL, None);
+    for pcid in 1..=4 {
+        assert_eq!(world.loads(tag(pcid), 0, READ), 4);
+    }
+    for (gva, loads) in [
+        (0, 0),
+        (0x1000, 1),
+        (0x2000, 1),
+        (0x3000, 1),
+        (0, 0),
+        (0x1000, 0),
+    ] {
+        assert_eq!(
+            [3, 4].map(|pcid| world.loads(tag(pcid), gva, READ)),
+            [loads; 2]
+        );
+    }
+    assert_eq!(world.loads(tag(2), 0, READ), 4);
 }
