@@ -288,3 +288,17 @@ fn other_roots_are_evicted_first_when_tables_run_out() {
     vm.fill(0x1000);
     assert_eq!((vm.shadow.tables(), vm.host(0)), (8, Some(HOST)));
 }
+
+#[test]
+fn host_change_may_extend_beyond_guest_memory() {
+    let mut vm = Shadowed::new(config());
+    let addresses = [0x8000, 0x9000, LARGE];
+    for gva in addresses {
+        vm.fill(gva);
+    }
+    vm.shadow.machine_changed(Gpa(0x9000)..Gpa(u64::MAX));
+    assert_eq!(
+        addresses.map(|gva| vm.host(gva)),
+        [Some(HOST + 0x8000), None, None]
+    );
+}

@@ -77,7 +77,11 @@ impl<S: ShadowSink> Shadow<S> {
     /// Drops the cached machine addresses of the pages in `range`. Must be called before one is
     /// moved, swapped out or made read-only.
     pub fn machine_changed(&mut self, range: Range<Gpa>) {
-        if let Ok(pages) = self.pages(&range)
+        // Frames above the limit are never mapped.
+        let end = range
+            .end
+            .min(Gpa(u64::from(self.store.frame_count()) << 12));
+        if let Ok(pages) = self.pages(&(range.start..end))
             && self.keeps(Step::ForgetMoved)
         {
             for gfn in pages {
