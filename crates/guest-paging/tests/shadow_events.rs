@@ -302,3 +302,17 @@ fn host_change_may_extend_beyond_guest_memory() {
         [Some(HOST + 0x8000), None, None]
     );
 }
+
+/// No TLB can have an entry for an address that was never mapped, so the guest need not flush it.
+#[test]
+fn new_path_to_shared_directory_has_no_stale_entries() {
+    for (at, entry, alias) in [(0x2008, 0x3027, 1 << 30), (0x1008, 0x2027, 1 << 39)] {
+        let mut vm = Shadowed::new(config());
+        vm.fill(0x9000);
+        assert_eq!(vm.fault(0x4048, Write), Resolution::Filled);
+        vm.store(0x4048, 0xa067);
+        vm.announce(at, entry);
+        vm.fill(alias);
+        assert_eq!(vm.host(alias + 0x9000), Some(HOST + 0xa000));
+    }
+}

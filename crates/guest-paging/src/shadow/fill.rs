@@ -274,7 +274,13 @@ impl<S: ShadowSink> Shadow<S> {
     ) -> TableId {
         let found = self.store.find(role);
         if role.is_guest() && self.keeps(Step::ResyncOnLink) {
-            self.resync_frame(guest, role.gfn);
+            if found.is_some() && role.level > 1 {
+                // The new path also leads to the tables below. Searching for those could take one
+                // step for each path to them, of which a guest can create millions.
+                self.resync_all(guest);
+            } else {
+                self.resync_frame(guest, role.gfn);
+            }
         }
         found.unwrap_or_else(|| self.create(role))
     }
