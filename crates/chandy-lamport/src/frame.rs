@@ -171,6 +171,7 @@ mod tests {
     #[test]
     fn oversized_frame_is_rejected_from_header() {
         assert_eq!(decode(&[101, 0, 0, 0], 100), Err(FrameError::Long(101)));
+        assert_eq!(decode(&[100, 0, 0, 0], 100), Ok(None));
     }
 
     fn borrowed(wire: &Wire<Vec<u8>>) -> Wire<&[u8]> {

@@ -98,5 +98,7 @@ mod tests {
         let all = KeyGroups::new(KeyGroups::MAX).unwrap();
         assert_eq!(all.of_hash(u64::MAX), KeyGroups::MAX - 1);
         assert_eq!(all.of_hash(0), 0);
+        // XXH3 of the empty input is 0x2d06_8005_38d3_94c2.
+        assert_eq!(all.of(b""), 0x2d06 >> 1);
     }
 }

@@ -2,8 +2,11 @@
 
 mod all_interleavings;
 mod coordination;
+mod coordinator_steps;
 mod lai_yang;
+mod manifests;
 mod planted_bugs;
+mod process_steps;
 mod random_graphs;
 mod savepoints;
 mod schemas;

@@ -287,3 +287,54 @@ fn each_skipped_field_must_have_a_default() {
             .contains("`value.a`")
     );
 }
+
+#[test]
+fn numbers_widen_only_without_loss() {
+    assert_eq!(
+        migrate((-3i16, -4i32, 'a', 5u64)),
+        Ok((-3f32, -4f64, "a".to_owned(), 5u128))
+    );
+    for refused in [
+        migrate::<u32>(1i8).err(),
+        migrate::<u32>(1u64).err(),
+        migrate::<f32>(1u32).err(),
+    ] {
+        assert_eq!(refused.as_deref(), Some("record"));
+    }
+    let error = from_bytes::<String>(&to_bytes(&[0u64]).unwrap()).unwrap_err();
+    assert!(
+        error
+            .to_string()
+            .ends_with("written as u64 and is read as string")
+    );
+    let bytes = to_bytes(&[127u64, 128, 16_383, 16_384]).unwrap();
+    assert!(
+        bytes.ends_with(b"\x7f\x80\x01\xff\x7f\x80\x80\x01"),
+        "LEB128"
+    );
+}
+
+#[test]
+fn recursive_type_has_a_finite_schema_and_is_skipped_to_a_limit() {
+    let nested = |depth| {
+        (0..depth).fold(Status::Open, |inner, _| Status::Split {
+            parts: vec![inner],
+        })
+    };
+    let [shallow, deep] = [40, 50].map(|depth| to_bytes(&[nested(depth)]).unwrap());
+    // Each level adds a variant and a length, and takes three of the 128 levels of skipping.
+    assert_eq!(deep.len() - shallow.len(), 2 * 10);
+    assert_eq!(from_bytes(&deep), Ok(vec![nested(50)]));
+    assert_eq!(from_bytes(&shallow), Ok(vec![IgnoredAny]));
+    let error = from_bytes::<IgnoredAny>(&deep).unwrap_err();
+    assert!(error.to_string().ends_with("too large to skip"));
+}
+
+#[test]
+fn every_value_of_a_state_file_is_migrated() {
+    let mut old = Keyed::<u64, u64>::new(groups(), 0..1);
+    (1..4).for_each(|key| old.insert(key, key));
+    let mut new = Keyed::<u64, i64>::new(groups(), 0..1);
+    new.restore(&old.to_bytes()).unwrap();
+    assert_eq!([1, 2, 3].map(|key| new.get(&key)), [&1, &2, &3].map(Some));
+}

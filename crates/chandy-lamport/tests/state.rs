@@ -4,7 +4,7 @@ use std::borrow::BorrowMut;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use chandy_lamport::{KeyGroups, Keyed};
+use chandy_lamport::{KeyGroups, Keyed, StateError, Written};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use serde::Serialize;
@@ -202,4 +202,71 @@ fn zero_sized_key_can_be_inserted_and_removed() {
         loaded.load(&file).expect("it was written");
         assert_eq!(loaded.get(&()), left.as_ref());
     }
+}
+
+#[test]
+fn batch_that_grows_the_tables_leaves_a_snapshot_unchanged() {
+    let mut state = Keyed::<u16, u32>::new(groups(), 0..16);
+    let count = |state: &mut Keyed<u16, u32>, keys: Range<u16>| {
+        state.change_each(keys.collect(), |key| *key, || 0, |_, sum, _| *sum += 1)
+    };
+    assert!(state.is_empty());
+    assert_eq!(
+        [0..1_000, 0..1_000].map(|keys| count(&mut state, keys)),
+        [Some(()); 2]
+    );
+    assert!(!state.is_empty());
+    // The square root of the number of buckets, of which 7/16 to 7/8 are in use.
+    assert!((33..48).contains(&state.pace()));
+    state.snapshot(None);
+    assert!(state.write(10).is_none());
+    assert_eq!(count(&mut state, 1_000..5_000), Some(()));
+    assert_eq!(count(&mut state, 0..500), Some(()));
+    assert_eq!(
+        [0, 500, 4_999].map(|key| state.get(&key)),
+        [&3, &2, &1].map(Some)
+    );
+    let mut loaded = Keyed::<u16, u32>::new(groups(), 0..16);
+    loaded
+        .load(&state.write(usize::MAX).unwrap().into_bytes())
+        .unwrap();
+    assert_eq!(contents(&loaded), (0..1_000).map(|key| (key, 2)).collect());
+    assert_eq!(count(&mut Keyed::new(groups(), 0..1), 0..100), None);
+    assert_eq!(loaded.load(b"other"), Err(StateError::Magic));
+}
+
+#[test]
+fn removals_are_forgotten_only_after_pending_snapshots() {
+    let full = || {
+        let mut state = Keyed::new(groups(), 0..16);
+        (0..3u64).for_each(|key| state.insert(key, key));
+        state
+    };
+    let mut state = full();
+    for key in 0..3 {
+        state.remove(&key);
+        state.snapshot(None);
+    }
+    state.forget_removed(1);
+    for expected in [&[1, 2][..], &[2], &[], &[0, 1]] {
+        let file = state
+            .write(usize::MAX)
+            .map_or_else(|| state.to_bytes(), Written::into_bytes);
+        let mut loaded = full();
+        loaded.load(&file).unwrap();
+        assert_eq!(
+            Vec::from_iter((0..3).filter(|key| loaded.get(key).is_some())),
+            expected
+        );
+    }
+}
+
+#[test]
+fn large_values_shorten_a_write_step() {
+    let mut state = Keyed::new(groups(), 0..16);
+    (0..20u32).for_each(|key| state.insert(key, "x".repeat(16_000)));
+    state.snapshot(None);
+    // Each value counts as 500 buckets, so a step ends after two.
+    let calls = (1..).find(|_| state.write(1_000).is_some());
+    assert!(matches!(calls, Some(10 | 11)), "{calls:?}");
 }

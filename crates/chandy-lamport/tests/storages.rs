@@ -171,3 +171,13 @@ fn missing_directory_is_an_error() {
     fs::remove_dir(folder.path().join("gone")).unwrap();
     assert!(recover(&storage, &Schedule::every(1)).is_err());
 }
+
+#[test]
+fn unusable_file_is_not_reported_as_missing() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut storage = Directory::open(folder.path()).unwrap();
+    fs::create_dir(folder.path().join("a")).unwrap();
+    assert!(storage.is_lasting());
+    storage.read("a").unwrap_err();
+    storage.delete("a").unwrap_err();
+}

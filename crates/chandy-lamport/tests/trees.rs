@@ -262,3 +262,68 @@ fn a_key_that_is_too_long_is_refused() {
     ));
     assert!(tree.remove(&long).is_err());
 }
+
+#[test]
+fn changed_keys_take_a_quarter_of_the_cache_and_at_least_2_mib() {
+    for (cache_bytes, fitting) in [(1 << 20, 34), (12 << 20, 52)] {
+        let folder = tempfile::tempdir().unwrap();
+        let trees = Trees::open(folder.path(), cache_bytes).unwrap();
+        let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
+        let (first, _) = tree.snapshot(None);
+        let key = |number: u8| number.to_string() + &"k".repeat(60_000);
+        for number in 0..=fitting {
+            assert!(tree.remembers(first));
+            // A key is listed once for each snapshot.
+            for _ in 0..2 {
+                tree.change(&key(number), || number, |sum| *sum += 1)
+                    .unwrap();
+            }
+        }
+        assert!(!tree.remembers(first));
+        assert_eq!(
+            [7, 99].map(|number| tree.get(&key(number)).unwrap()),
+            [Some(9), None]
+        );
+
+        let (second, files) = tree.snapshot(None);
+        // A long file is allocated once, because doubling would take it to 32 MiB.
+        assert_eq!(bytes(files)[0].capacity() >> 20, 16);
+        assert_eq!(
+            format!("{trees:?}, {tree:?}"),
+            "1 trees, groups 0..16 on disk"
+        );
+        let (third, _) = tree.snapshot(Some(second));
+        tree.forget(third);
+        assert_eq!(
+            [second, third].map(|epoch| tree.remembers(epoch)),
+            [false, true]
+        );
+    }
+}
+
+#[test]
+fn load_leaves_a_pending_increment_unchanged_and_reports_other_types() {
+    let folder = tempfile::tempdir().unwrap();
+    let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+    let mut tree = KeyedTree::<u16, u32>::new(&trees, groups(), 0..16).unwrap();
+    let mut table = Keyed::<u16, u32>::new(groups(), 0..16);
+    let (base, _) = tree.snapshot(None);
+    tree.change(&1, || 5, |_| ()).unwrap();
+    let (_, increment) = tree.snapshot(Some(base));
+    table.insert(1, 6);
+    tree.load(&table.to_bytes()).unwrap();
+    let file = bytes(increment).remove(0);
+    assert!(file.capacity() < 1 << 10);
+    table.load(&file).unwrap();
+    assert_eq!(table.get(&1), Some(&5));
+
+    let mut other = KeyedTree::<u32, String>::new(&trees, groups(), 0..16).unwrap();
+    let error = other.load(&file).unwrap_err();
+    assert!(
+        error
+            .schema_error()
+            .unwrap()
+            .to_string()
+            .contains("keys cannot be migrated")
+    );
+}

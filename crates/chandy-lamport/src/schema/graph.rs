@@ -212,3 +212,37 @@ impl Schema {
         node
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn references_stay_inside_and_alternatives_lead_forward() {
+        for (member, alternative, expected) in
+            [(1, 1, true), (2, 1, false), (1, 0, false), (1, 2, false)]
+        {
+            let mut schema = Schema::default();
+            schema.member(0, ("field", 0), None);
+            let root = &mut schema.nodes[0];
+            (root.members[0].node, root.alternative) = (member, Some(alternative));
+            assert_eq!(schema.is_valid(), expected);
+            schema.nodes.clear();
+            assert!(!schema.is_valid());
+        }
+    }
+
+    #[test]
+    fn vector_is_described_only_after_an_element() {
+        let names = [
+            "(u8, alloc::string::String)",
+            "alloc::vec::Vec<u8>",
+            "app::Account",
+        ];
+        let mut schema = Schema::default();
+        for expected in [[true, false, false], [true, true, false]] {
+            assert_eq!(names.map(|name| schema.describes_builtin(name)), expected);
+            schema.member(0, ("", 0), None);
+        }
+    }
+}

@@ -72,6 +72,10 @@ mod tests {
     #[test]
     fn hash_values_are_stable() {
         assert_eq!(stable_hash(&7u64), 0x3e6b_1a5d_7366_adbb);
+        assert_eq!(
+            [stable_hash(&7u8), stable_hash(&7u16), stable_hash(&7u32)],
+            [stable_hash(&7u64); 3]
+        );
         assert_eq!(stable_hash("word"), 0xe00a_07c9_9877_1624);
     }
 

@@ -105,3 +105,24 @@ fn size(key: &[u8], value: &[u8]) -> usize {
 
 /// The memory that an entry takes in addition to its bytes.
 const ENTRY: usize = 80;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_of_the_increment_are_kept_within_the_limit() {
+        let mut sets = OldValueSets::default();
+        drop(sets.add(0, 1, 0));
+        let [fitting, small] = [ENTRY + 8, ENTRY + 7].map(|bytes| sets.add(2, 3, bytes));
+        assert_eq!(sets.0.len(), 2);
+        for epoch in [2, 3, 3, 4] {
+            sets.keep(&"key".into(), epoch, b"value");
+            assert_eq!(
+                fitting.take(b"key"),
+                Some((epoch == 3).then(|| "value".into()))
+            );
+        }
+        assert_eq!(small.take(b"key"), None);
+    }
+}
