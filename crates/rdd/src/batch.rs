@@ -154,3 +154,29 @@ pub(crate) fn prefix_length<T: Data>(values: &[T], limit: usize) -> usize {
     }
     length
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_are_limited_in_number_and_bytes() {
+        assert_eq!([batch_of::<u8>(), batch_of::<[u8; 64]>()], [1024, 512]);
+        assert_eq!(prefix_length(&[0u64; 9], 17), 3);
+        for (bytes, expected) in [(100, [4, 1]), (256 << 10, [3, 2])] {
+            let values = vec!["x".repeat(bytes - deep_size(&String::new())); 5];
+            assert_eq!(prefix_length(&values, 2 * bytes), 2);
+            let mut lengths = Vec::new();
+            let mut sink = |batch: Vec<String>| {
+                lengths.push(batch.len());
+                Ok(())
+            };
+            let mut batcher = Batcher::new(4, &mut sink);
+            for value in values {
+                batcher.push(value).unwrap();
+            }
+            batcher.flush().unwrap();
+            assert_eq!(lengths, expected);
+        }
+    }
+}

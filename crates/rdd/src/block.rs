@@ -301,6 +301,7 @@ mod tests {
         let values = vec![(300u32, "one".to_owned())];
         assert_eq!(encode(&values), bytes);
         assert_eq!(decode(bytes), Ok(values));
+        assert_eq!(digest(bytes).to_le_bytes(), bytes[20..28]);
     }
 
     #[test]

@@ -211,3 +211,35 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
         runs.add(&run)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_env::TestEnv;
+
+    /// Returns the number of values after which the table is first spilled.
+    fn first_spill(limit: usize, keys: u64, value: &str, add: fn(&mut String, String)) -> u64 {
+        let env = TestEnv::new(limit);
+        let mut table = Combiner::new(&TaskContext::new(&env, 0), 0, &add);
+        let spills = |count: &u64| {
+            table
+                .add(count % keys, value.to_owned(), &|first| first, &add)
+                .unwrap();
+            table.keys() == 0
+        };
+        (1..1_000).find(spills).unwrap()
+    }
+
+    #[test]
+    fn table_spills_when_keys_or_states_exceed_the_limit() {
+        let append = |state: &mut String, value: String| state.push_str(&value);
+        let entry = 8 + deep_size(&String::new()) + size_of::<(u64, String)>() + 16;
+        assert_eq!(first_spill(10 * entry, 99, "", append), 11);
+        assert_eq!(first_spill(10_000, 1, &"x".repeat(1_000), append), 10);
+        // Hidden growth is found by the measurements after 1, 66 and 164 updates, once the table is
+        // more than three quarters full.
+        let grow = |state: &mut String, _| state.push_str(&"x".repeat(1_000));
+        assert_eq!(first_spill(88_000, 1, "", grow), 1 + 66);
+        assert_eq!(first_spill(89_000, 1, "", grow), 1 + 164);
+    }
+}

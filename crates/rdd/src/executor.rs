@@ -142,3 +142,16 @@ pub(crate) fn digest_of(outputs: &[Output]) -> Result<u64, TaskError> {
 pub(crate) fn buffer_bytes(memory_bytes: usize, workers: u32) -> usize {
     (memory_bytes / 3 / workers as usize).max(256 << 10)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buffers_share_a_third_of_the_budget() {
+        assert_eq!(
+            [buffer_bytes(12 << 20, 2), buffer_bytes(0, 2)],
+            [2 << 20, 256 << 10]
+        );
+    }
+}

@@ -166,3 +166,17 @@ impl<K: Key> Partitioner<(K, u32)> for Pieces {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heavy_key_is_spread_over_consecutive_partitions() {
+        assert_eq!([25, 26, 100].map(|count| pieces(count, 100, 4)), [1, 2, 4]);
+        let partition = |piece| Pieces { partitions: 4 }.partition(&(7u64, piece));
+        for piece in 0..4 {
+            assert_eq!(partition(piece + 1), (partition(piece) + 1) % 4);
+        }
+    }
+}

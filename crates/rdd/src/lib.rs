@@ -53,6 +53,8 @@ mod stats;
 #[cfg(any(feature = "threads", feature = "processes"))]
 mod store;
 mod task;
+#[cfg(test)]
+mod test_env;
 #[cfg(feature = "threads")]
 mod threads;
 mod wide;

@@ -251,3 +251,32 @@ const TRIAL: usize = 32 * 1024;
 const SAMPLE_EVERY: usize = 16;
 /// A key is heavy if it has at least one in this many samples.
 const HEAVY_PART: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_env::TestEnv;
+
+    #[test]
+    fn only_heavy_keys_are_combined_if_most_keys_of_the_trial_are_new() {
+        let (env, parts) = (TestEnv::new(usize::MAX), Parts::from(4));
+        let add = |sum: &mut usize, value| *sum += value;
+        for (keys, expected) in [(TRIAL / 2, vec![4]), (TRIAL / 2 + 1, vec![2, 1, 1])] {
+            let mut side = MapSide::new(&TaskContext::new(&env, 0), &parts, &add);
+            let trial = (0..TRIAL - 1).map(|key| (if key < keys { key } else { 0 }, 1));
+            for batch in [trial.collect(), vec![(16, 1)], [(0, 1), (16, 1)].repeat(2)] {
+                side.add_all(batch, &|first| first, &add).unwrap();
+            }
+            let mut pairs: Vec<(usize, usize)> = Vec::new();
+            for output in side.finish().unwrap() {
+                let pieces = output.block().values::<Vec<(usize, usize)>>().unwrap();
+                assert_eq!(pieces.iter().filter(|piece| !piece.is_empty()).count(), 16);
+                pairs.extend(pieces.concat());
+            }
+            let sums =
+                |key| Vec::from_iter(pairs.iter().filter(|pair| pair.0 == key).map(|pair| pair.1));
+            assert_eq!(sums(16), expected);
+            assert_eq!(sums(0).len(), expected.len().min(2));
+        }
+    }
+}

@@ -191,3 +191,40 @@ impl<T> OpenBlock<Vec<T>> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_env::TestEnv;
+
+    #[test]
+    fn output_is_the_same_in_memory_and_spilled() {
+        for (limit, files, shallow) in [(48, 0, 24), (47, 1, 0)] {
+            let env = TestEnv::new(limit);
+            let task = TaskContext::new(&env, 0);
+            let mut writer = BlockWriter::in_pieces(&task, 2, 2, Output::pieces);
+            for (bucket, value) in [0, 1, 1, 2, 3, 3].into_iter().zip(0u64..) {
+                writer.push(bucket, value).unwrap();
+            }
+            let output = writer.finish().unwrap().remove(1);
+            assert_eq!(
+                (
+                    env.spill_files(),
+                    output.bytes_shallow(),
+                    output.deep_size()
+                ),
+                (files, shallow, 24)
+            );
+            assert_eq!(
+                crate::decode(&output.bytes()),
+                Ok(vec![vec![3u64], vec![4, 5]])
+            );
+            assert_eq!(
+                OpenBlock::<Vec<u64>>::new(&output.block())
+                    .unwrap()
+                    .piece_length(1),
+                2
+            );
+        }
+    }
+}

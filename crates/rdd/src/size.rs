@@ -199,3 +199,24 @@ members! {
     SerializeStruct: serialize_field(Name) => field | skip_field;
     SerializeStructVariant: serialize_field(Name) => field | skip_field;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(serde::Serialize)]
+    struct Label(String);
+
+    #[test]
+    fn heap_data_is_found_inside_wrappers() {
+        let (text, bytes) = (|| "x".repeat(100), ALLOCATION + 100);
+        assert_eq!(deep_size(&(7u32, Label(text()))), 4 + bytes);
+        assert_eq!(deep_size(&Ok::<_, ()>(Some(text()))), 2 * TAG + bytes);
+        assert_eq!(
+            total_size(&[None, Some(text())]),
+            size_of::<String>() + TAG + bytes
+        );
+        assert_eq!(Measurement::of(&Some(Some(()))).somes, 2);
+        assert_eq!((deep_size(&7u32), total_size(&[7u32; 3])), (4, 12));
+    }
+}

@@ -309,3 +309,32 @@ fn is_compressed(path: &Path) -> bool {
 const LINES_PER_BATCH: usize = 256;
 const READ_BYTES: usize = 256 * 1024;
 const LINE_BYTES_MAX: usize = 256 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_env::TestEnv;
+
+    #[test]
+    fn borrowed_lines_come_in_bounded_batches() {
+        let (env, file) = (TestEnv::new(0), tempfile::NamedTempFile::new().unwrap());
+        for (bytes, count, expected) in [(1, 300, [256, 44]), (256 << 10, 4, [3, 1])] {
+            let line = "x".repeat(bytes);
+            fs::write(&file, format!("{line}\n").repeat(count)).unwrap();
+            let (path, mut lengths) = (file.path().to_owned(), Vec::new());
+            let mut reader = |lines: &[String]| {
+                assert!(lines.iter().all(|found| *found == line));
+                lengths.push(lines.len());
+                Ok(())
+            };
+            lend(&path, (0, 1), &TaskContext::new(&env, 0), &mut reader).unwrap();
+            assert_eq!(lengths, expected);
+        }
+    }
+
+    #[test]
+    fn zeros_and_lone_carriage_returns_are_not_plain() {
+        let samples: [&[u8]; 4] = [b"a", b"a\r\n", b"a\r", b"a\0\n\0"];
+        assert_eq!(samples.map(seems_plain), [true, true, false, false]);
+    }
+}

@@ -219,3 +219,18 @@ fn estimate(registers: &[u8]) -> u64 {
 }
 
 const REGISTERS: usize = 4096;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn linear_counting_needs_a_small_estimate_and_an_empty_register() {
+        // 4096 ln 2; then the paper's raw estimate with an alpha of 0.72111.
+        for (empty, rank, expected) in [(2048, 1, 2_839), (0, 1, 5_907), (1, 2, 11_806)] {
+            let mut registers = [rank; REGISTERS];
+            registers[..empty].fill(0);
+            assert_eq!(estimate(&registers), expected);
+        }
+    }
+}

@@ -243,3 +243,58 @@ impl BlockStore {
             .collect())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::task::StorageLevel::{DiskOnly, MemoryAndDisk, MemoryOnly};
+
+    /// Partition 0 of datasets 0 to 3: in memory, on disk, or absent.
+    fn places(store: &BlockStore) -> String {
+        let place = |block: Block| block.on_disk().map_or('m', |_| 'd');
+        (0..4)
+            .map(|rdd| store.cached(RddId(rdd), 0).map_or('-', place))
+            .collect()
+    }
+
+    #[test]
+    fn least_recently_used_blocks_of_other_datasets_are_evicted() {
+        let directory = tempfile::tempdir().unwrap();
+        // Two thirds of the budget are for blocks.
+        let store = BlockStore::new(directory.path(), 300);
+        for (rdd, partition, level, bytes, expected) in [
+            (1, 0, MemoryOnly, 100, "-m--"),
+            (0, 0, MemoryAndDisk, 100, "mm--"),
+            (2, 0, MemoryOnly, 201, "mm--"),
+            (3, 0, DiskOnly, 1, "mm-d"),
+            (2, 0, MemoryOnly, 100, "dmmd"),
+            (1, 1, MemoryOnly, 100, "dm-d"),
+            (1, 2, MemoryOnly, 100, "dm-d"),
+        ] {
+            let output = Output::of(vec![0u8; bytes]);
+            let holders = vec![5, usize::from(level == DiskOnly)];
+            store.cache((RddId(rdd), partition), level, &output, holders);
+            assert_eq!(places(&store), expected);
+        }
+        for (thread, expected) in [(5, "dm-d"), (1, "dm--")] {
+            store.lose(thread);
+            assert_eq!((&*places(&store), store.used()), (expected, 200));
+        }
+        store.unpersist(RddId(1));
+        assert_eq!((&*places(&store), store.used()), ("d---", 0));
+    }
+
+    #[test]
+    fn shuffle_blocks_take_half_of_the_budget_and_are_compacted_above_an_eighth() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = BlockStore::new(directory.path(), 8 * 48);
+        let mut kept = Vec::new();
+        for (capacity, used) in [(99, 48), (0, 96), (0, 144), (0, 192), (0, 192)] {
+            let output = Output::of(vec![String::with_capacity(99)]);
+            let stored = store.keep(&[output]).unwrap().remove(0);
+            let values = stored.block().values::<String>().unwrap();
+            assert_eq!((values[0].capacity(), store.used()), (capacity, used));
+            kept.push(stored);
+        }
+    }
+}

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rdd::scheduler::{
-    Action, AttemptId, Event, JobId, Limits, Pool, Scheduler, Sharing, StageId, StagePlan, WorkerId,
+    Action, AttemptId, Event, Failure, JobId, Limits, Pool, Scheduler, Sharing, StageId, StagePlan,
+    WorkerId,
 };
 
 /// A job with one stage, or with two where the second needs the first.
@@ -132,4 +133,37 @@ fn many_jobs_keep_all_slots_busy() {
         let least = u64::try_from(tasks).unwrap() * 10 / 20;
         assert!((least..least + 30).contains(&last), "{last} for {least}");
     }
+}
+
+#[test]
+fn withdrawn_job_frees_its_slots_and_jobs_without_workers_time_out() {
+    let (mut pool, mut out) = (Pool::new(Sharing::Fair), Vec::new());
+    pool.join(WorkerId(0), 2, 0, &mut out);
+    let scheduler = Scheduler::new(vec![StagePlan::new(9, vec![])], Limits::default(), 0);
+    let [first, second] = [0, 0].map(|now| pool.submit(scheduler.clone(), now, &mut out));
+    assert_eq!((pool.jobs(), pool.next_deadline()), (2, None));
+    for _ in 0..2 {
+        pool.withdraw(first, 1, &mut out);
+    }
+    let launched: Vec<_> = out.drain(..).map(|(job, _)| job).collect();
+    assert_eq!(launched, [first, first, second, second]);
+    pool.lose(WorkerId(0), 5, &mut out);
+    assert_eq!(pool.next_deadline(), Some(10_000_005));
+    pool.tick(10_000_005, &mut out);
+    assert_eq!(out, [(second, Action::JobFailed(Failure::NoWorkers))]);
+}
+
+#[test]
+fn fair_sharing_counts_running_tasks_not_finished_ones() {
+    let (mut pool, mut out) = (Pool::new(Sharing::Fair), Vec::new());
+    let scheduler = Scheduler::new(vec![StagePlan::new(9, vec![])], Limits::default(), 0);
+    let [_, second] = [0, 0].map(|now| pool.submit(scheduler.clone(), now, &mut out));
+    pool.join(WorkerId(0), 2, 0, &mut out);
+    let done = Event::Done {
+        attempt: AttemptId(1),
+        records: 0,
+        digest: None,
+    };
+    pool.handle(second, done, 1, &mut out);
+    assert!(matches!(out.pop(), Some((job, Action::Launch { .. })) if job == second));
 }

@@ -257,3 +257,76 @@ fn job_without_workers_times_out() {
         [Action::JobFailed(Failure::NoWorkers)]
     );
 }
+
+/// Finished tasks took 100 ms for 100 records.
+#[test]
+fn backup_needs_half_of_the_stage_finished_and_150_percent_left() {
+    for (finished, records, now, backups) in [
+        (3, 40, 100_000, 0),
+        (3, 39, 100_000, 1),
+        (2, 39, 100_000, 0),
+        (5, 0, 199_999, 0),
+        (5, 0, 200_000, 1),
+    ] {
+        let limits = Limits {
+            backup_interval: 0,
+            ..Limits::default()
+        };
+        let mut scheduler = Scheduler::new(vec![StagePlan::new(6, vec![])], limits, 0);
+        for worker in 0..3 {
+            handle(&mut scheduler, joined(worker, 0), 0);
+        }
+        for attempt in 1..=finished {
+            handle(&mut scheduler, done(attempt, 0), 100_000);
+        }
+        handle(
+            &mut scheduler,
+            Event::Progress {
+                attempt: AttemptId(6),
+                records,
+            },
+            now,
+        );
+        handle(&mut scheduler, Event::Tick, now);
+        assert_eq!(
+            scheduler.launched(),
+            6 + backups,
+            "{finished} {records} {now}"
+        );
+    }
+}
+
+#[test]
+fn deadline_exists_only_while_a_backup_is_possible() {
+    for (backup_percent, deadline) in [(150, Some(40_000)), (0, None)] {
+        let limits = Limits {
+            backup_percent,
+            ..Limits::default()
+        };
+        let mut scheduler = Scheduler::new(plan(1, 1), limits, 0);
+        handle(&mut scheduler, joined(0, 0), 20_000);
+        handle(&mut scheduler, Event::Tick, 39_999);
+        assert_eq!(scheduler.next_deadline(), deadline);
+    }
+}
+
+#[test]
+fn repeated_fetch_failures_end_the_job() {
+    let mut scheduler = Scheduler::new(plan(1, 1), Limits::default(), 0);
+    handle(&mut scheduler, joined(0, 0), 0);
+    handle(&mut scheduler, done(1, 0), 0);
+    for times in 1..=16 {
+        // The partition does not exist, so only the reader runs again.
+        let attempt = AttemptId(scheduler.launched());
+        let missing = Event::FetchFailed {
+            attempt,
+            stage: StageId(0),
+            partition: 1,
+        };
+        let failed = Action::JobFailed(Failure::Fetch {
+            stage: StageId(1),
+            times,
+        });
+        assert_eq!(handle(&mut scheduler, missing, 0) == [failed], times == 16);
+    }
+}

@@ -66,3 +66,20 @@ fn number(folder: &Path) -> Option<u32> {
         .parse()
         .ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_go_to_the_following_workers() {
+        let root = tempfile::tempdir().unwrap();
+        let directories = ["worker-0", "worker-1", "worker-2", "worker-10", "other"]
+            .map(|name| root.path().join(name));
+        directories.iter().try_for_each(fs::create_dir).unwrap();
+        write(&directories[2], (RddId(1), 3), 2, b"block").unwrap();
+        assert_eq!(read(&directories[1], RddId(1), 3).unwrap(), b"block");
+        let has_copy = directories.map(|directory| directory.join("kept-1-3").exists());
+        assert_eq!(has_copy, [true, false, false, true, false]);
+    }
+}

@@ -1,0 +1,191 @@
+//! Runs the tests of `cluster.rs` with a real driver and worker. A gateway with a single executor
+//! stands in for Ballista, which takes minutes to build.
+#![cfg(all(unix, feature = "cluster"))]
+
+use std::collections::HashMap;
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::{env, fs, thread};
+
+use rdd::cluster_protocol::{
+    ADDRESS_VARIABLE, Blob, ByteBuf, Invocation, Location, Request, Status, WORKER_VARIABLE,
+    WorkerRequest, WorkerSetup, from_bytes, greet, receive, send, to_bytes, write_frame,
+};
+
+struct Gateway {
+    listener: TcpListener,
+    socket: UnixListener,
+    directory: PathBuf,
+    blobs: Mutex<HashMap<Vec<u8>, ByteBuf>>,
+    /// Whether a new executor replaces the one whose worker has exited.
+    loses_executor: bool,
+}
+
+#[derive(Default)]
+struct Executor {
+    number: u32,
+    worker: Option<(Child, UnixStream)>,
+    files: u64,
+    tasks: u64,
+}
+
+fn ok(value: impl serde::Serialize) -> Vec<u8> {
+    to_bytes(&Ok::<_, String>(value)).unwrap()
+}
+
+impl Gateway {
+    fn blob(&self, blob: Blob) -> ByteBuf {
+        self.blobs.lock().unwrap()[&to_bytes(&blob).unwrap()].clone()
+    }
+
+    /// Serves one connection; returns the number of tasks that it submitted.
+    fn serve(self: &Arc<Self>, mut stream: TcpStream) -> u64 {
+        greet(&stream).unwrap();
+        let mut executor = Executor::default();
+        while let Ok(request) = receive(&mut stream) {
+            let reply = match request {
+                Request::Open => ok(1u64),
+                Request::Attach(_) | Request::AwaitEnd => ok(()),
+                Request::Status => ok(Status {
+                    scheduler_port: 0,
+                    executors: vec![executor.number.to_string()],
+                    slots: 3,
+                }),
+                Request::Put(blob, bytes) => {
+                    self.blobs
+                        .lock()
+                        .unwrap()
+                        .insert(to_bytes(&blob).unwrap(), bytes);
+                    ok(())
+                }
+                Request::Get(blob) => ok(self.blob(blob)),
+                Request::Run(stage, partitions) => {
+                    let run = |partition| Some(self.run_task(&mut executor, stage, partition));
+                    ok(Vec::from_iter(partitions.into_iter().map(run)))
+                }
+            };
+            write_frame(&mut stream, &reply).unwrap();
+        }
+        if let Some((child, stream)) = executor.worker {
+            drop(stream);
+            assert!(child.wait_with_output().unwrap().status.success());
+        }
+        executor.tasks
+    }
+
+    fn start_worker(self: &Arc<Self>) -> (Child, UnixStream) {
+        let invocation: Invocation = from_bytes(&self.blob(Blob::Invocation)).unwrap();
+        let child = Command::new(env::current_exe().unwrap())
+            .args(&invocation.arguments[1..])
+            .envs(invocation.variables)
+            .env(WORKER_VARIABLE, self.directory.join("socket"))
+            .env("TMPDIR", &self.directory)
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(self.directory.join("log")).unwrap())
+            .spawn()
+            .unwrap();
+        let (mut stream, _) = self.socket.accept().unwrap();
+        let setup = WorkerSetup {
+            gateway: self.listener.local_addr().unwrap().to_string(),
+            session: 1,
+            directory: self.directory.clone(),
+        };
+        send(&mut stream, &setup).unwrap();
+        let (gateway, (connection, _)) = (self.clone(), self.listener.accept().unwrap());
+        thread::spawn(move || gateway.serve(connection));
+        (child, stream)
+    }
+
+    fn run_task(self: &Arc<Self>, executor: &mut Executor, stage: u64, partition: u64) -> ByteBuf {
+        let (child, stream) = executor.worker.get_or_insert_with(|| self.start_worker());
+        let path = |file: u64| self.directory.join(file.to_string());
+        executor.tasks += 1;
+        send(stream, &(stage, partition)).unwrap();
+        while let Ok(request) = receive(stream) {
+            let reply = match request {
+                WorkerRequest::Create => {
+                    executor.files += 1;
+                    let (file, executor) = (executor.files, executor.number.to_string());
+                    to_bytes(&(Location { executor, file }, path(file))).unwrap()
+                }
+                WorkerRequest::Fetch(location, range) => {
+                    assert_eq!(location.executor, executor.number.to_string());
+                    ok((path(location.file), range))
+                }
+                WorkerRequest::Done => return self.blob(Blob::Report(stage, partition)),
+            };
+            write_frame(stream, &reply).unwrap();
+        }
+        let status = child.wait().unwrap();
+        executor.worker = None;
+        executor.number += u32::from(self.loses_executor);
+        let log = fs::read_to_string(self.directory.join("log")).unwrap();
+        to_bytes(&Err::<(), _>(format!("{status}: {log}")))
+            .unwrap()
+            .into()
+    }
+}
+
+/// Runs a test in its own process; returns the number of tasks.
+fn run(test: &str, loses_executor: bool) -> u64 {
+    let directory = tempfile::tempdir().unwrap();
+    let gateway = Arc::new(Gateway {
+        listener: TcpListener::bind("127.0.0.1:0").unwrap(),
+        socket: UnixListener::bind(directory.path().join("socket")).unwrap(),
+        directory: directory.path().into(),
+        blobs: Mutex::default(),
+        loses_executor,
+    });
+    let address = format!("ballista://{}", gateway.listener.local_addr().unwrap());
+    let server = thread::spawn(move || gateway.serve(gateway.listener.accept().unwrap().0));
+    let output = Command::new(env::current_exe().unwrap())
+        .args(["--nocapture", "--exact", &format!("cluster::{test}")])
+        .env(ADDRESS_VARIABLE, address)
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains(" 1 passed"),
+        "{output:?}"
+    );
+    server.join().unwrap()
+}
+
+#[test]
+fn worker_replays_values_and_results_of_the_driver() {
+    assert_eq!(run("closures_see_the_values_of_the_driver", false), 3 * 2);
+    assert_eq!(
+        run("checkpoints_are_written_restored_and_removed", false),
+        6 * 3
+    );
+}
+
+#[test]
+fn each_shuffle_is_written_once() {
+    // Six shuffles of three tasks, one of four, and four actions.
+    let tasks = 6 * 3 + 4 + (4 + 4 + 16 + 4);
+    assert_eq!(run("tasks_read_other_partitions_of_shuffles", false), tasks);
+}
+
+#[test]
+fn lost_map_outputs_are_recomputed() {
+    // Maps, the fault, maps again, and two actions. If the executor stays, two fetches fail first.
+    for (loses_executor, failed) in [(true, 0), (false, 2)] {
+        let tasks = run(
+            "spilled_blocks_and_copies_survive_a_lost_worker",
+            loses_executor,
+        );
+        assert_eq!(tasks, 4 + 1 + failed + 4 + 2 + 4);
+    }
+}
+
+#[test]
+fn failing_task_gets_four_attempts() {
+    let tasks = run(
+        "programs_that_cannot_be_replayed_fail_only_on_a_cluster",
+        false,
+    );
+    assert_eq!(tasks, 4 * 2 + 4);
+}

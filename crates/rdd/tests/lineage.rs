@@ -1,0 +1,96 @@
+//! Descriptions of lineages and jobs, and partitioners.
+#![cfg(feature = "threads")]
+
+use rdd::scheduler::StageId;
+use rdd::{Context, Dependency, Partitioner, RangePartitioner, Rdd, ShuffleId, collect_job};
+
+/// A cached source and a shuffled one, in a union.
+fn example(context: &Context) -> Rdd<(u64, u64)> {
+    let cached = context.parallelize(vec![], 2).cache();
+    cached.union(&context.parallelize(vec![], 4).partition_by(3))
+}
+
+#[test]
+fn lineage_is_drawn_as_text_and_graphs() {
+    let rdd = example(&Context::local(2).unwrap());
+    assert_eq!(
+        format!("{rdd:?}"),
+        "(5) union [3]
+  | (2) parallelize [0] MemoryOnly
+  | (3) partitionBy [2]
+    +-(4) parallelize [1]\n"
+    );
+    let (dot, svg) = (rdd.lineage().to_dot(), rdd.lineage().to_svg());
+    for part in [
+        "2 partitions\", style=filled]",
+        "r1 -> r2 [style=dashed];",
+        "r2 -> r3;",
+    ] {
+        assert!(dot.contains(part), "{dot}");
+    }
+    // Boxes of 130 by 36 are on a grid of 170 by 52, within a margin of 16.
+    for part in [
+        r#"width="526" height="120""#,
+        r#"<rect x="16" y="16" width="130" height="36" fill="lightgrey""#,
+        r#"<line x1="146" y1="86" x2="186" y2="34" stroke="black" stroke-dasharray"#,
+        r#"<text x="361" y="30">union</text><text x="361" y="44">5 partitions</text>"#,
+    ] {
+        assert!(svg.contains(part), "{svg}");
+    }
+}
+
+#[test]
+fn job_describes_its_stages() {
+    let context = Context::local(2).unwrap();
+    let rdd = example(&context);
+    let job = collect_job(&rdd);
+    assert_eq!(format!("{context:?}"), "Context { parallelism: 2, .. }");
+    assert_eq!(
+        format!("{job:?}"),
+        r#"[("parallelize", 4, []), ("union", 5, [StageId(0)])]"#
+    );
+    assert_eq!(
+        [0, 1].map(|stage| job.reads_own_partition(StageId(stage))),
+        [true, false]
+    );
+    assert_eq!(
+        [0, 1].map(|shuffle| job.reduces(ShuffleId(shuffle))),
+        [Some(3), None]
+    );
+    assert_ne!(
+        job.fingerprint(),
+        collect_job(&rdd.coalesce(5)).fingerprint()
+    );
+    let shuffled = rdd.lineage().dependencies()[1].parent();
+    assert_eq!(shuffled.operator(), "partitionBy");
+    assert!(matches!(shuffled.dependencies(), [Dependency::Wide(wide)] if wide.reduces() == 3));
+}
+
+#[test]
+fn range_partitioners_are_equal_only_with_equal_bounds_and_direction() {
+    for (descending, expected) in [(false, [0, 1, 1, 2]), (true, [2, 1, 1, 0])] {
+        let ranges = RangePartitioner::from_sample((0..9u64).collect(), 3, descending);
+        assert_eq!([3, 4, 6, 7].map(|key| ranges.partition(&key)), expected);
+        assert_eq!((ranges.partitions(), ranges.id().partitions), (3, 3));
+        let id = |bound, descending| RangePartitioner::new(vec![bound, 3u64], descending).id();
+        for bound in 4..12 {
+            assert_eq!(id(bound, descending) == ranges.id(), bound == 6);
+            assert_ne!(id(bound, true), id(bound, false));
+        }
+    }
+}
+
+#[test]
+fn partition_of_more_than_twice_the_average_size_is_sampled_again() {
+    for (sizes, expected) in [([60, 15, 15], 3), ([61, 15, 14], 4)] {
+        let context = Context::local(2).unwrap();
+        let computed = context.counter();
+        let of_tasks = computed.clone();
+        let keys = context.generate(3, move |p| {
+            of_tasks.add(1);
+            0u64..sizes[p]
+        });
+        keys.range_partitioner(3, false).unwrap();
+        assert_eq!(computed.value(), expected);
+    }
+}
