@@ -1,7 +1,7 @@
 //! All interleavings of a small graph.
 
 use std::collections::HashSet;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, BuildHasherDefault, Hasher};
 use std::vec;
 use std::vec::Vec;
 
@@ -25,7 +25,7 @@ pub struct Explored {
 ///
 /// The first violated invariant, with the steps that led there.
 pub fn explore(setup: Setup, states_max: usize) -> Result<Explored, (Violation, Vec<Step>)> {
-    let hasher = RandomState::new();
+    let hasher = BuildHasherDefault::<WordHasher>::default();
     let mut seen = HashSet::new();
     let mut explored = Explored::default();
     let mut trail = Vec::new();
@@ -63,4 +63,41 @@ pub fn explore(setup: Setup, states_max: usize) -> Result<Explored, (Violation, 
     explored.states = seen.len();
     explored.complete = true;
     Ok(explored)
+}
+
+/// Mixes after each word. A state consists of hundreds of short fields, for each of which the
+/// standard hasher would also update its buffer.
+#[derive(Default)]
+struct WordHasher(u64);
+
+impl Hasher for WordHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        let (words, rest) = bytes.as_chunks();
+        for word in words {
+            self.write_u64(u64::from_ne_bytes(*word));
+        }
+        for byte in rest {
+            self.write_u8(*byte);
+        }
+    }
+
+    fn write_u8(&mut self, number: u8) {
+        self.write_u64(number.into());
+    }
+
+    fn write_u32(&mut self, number: u32) {
+        self.write_u64(number.into());
+    }
+
+    fn write_usize(&mut self, number: usize) {
+        self.write_u64(number as u64);
+    }
+
+    fn write_u64(&mut self, number: u64) {
+        self.0 = seeded_rng::splitmix64(&mut (self.0 ^ number));
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
 }
