@@ -233,7 +233,7 @@ fn long_mode() -> (Guest, State) {
 }
 
 #[test]
-fn long_mode_gates_use_64_bit_offsets_and_stacks() {
+fn gates_use_64_bit_offsets_and_stacks_in_long_mode() {
     let (mut guest, mut state) = long_mode();
     state.cpl = 3;
     state.segments[1] = Segment::flat(CODE3, 0xa068);
