@@ -189,7 +189,7 @@ impl Iotlb {
         usize::try_from(set).expect("below the number of sets")
     }
 
-    /// Caches a translation, and replaces an earlier one of the same page.
+    /// Caches a translation, and replaces earlier ones of `iova` with this or a smaller page size.
     ///
     /// # Panics
     ///
@@ -202,6 +202,10 @@ impl Iotlb {
             None => self.incarnate(space),
         };
         self.sizes[size] = true;
+        // A lookup tries small pages first, so a stale one would hide the new entry.
+        for smaller in 0..size {
+            self.remove(incarnation, smaller, iova);
+        }
         let (tag, high) = key(incarnation, size, iova);
         let index = self.index(tag, high);
         let set = &mut self.sets[index].0;

@@ -94,6 +94,10 @@ proptest! {
                     let page = number << 30;
                     let entry = Entry { page, inside_bits, rights: Rights::READ };
                     iotlb.insert(space, iova, entry);
+                    prop_assert_eq!(iotlb.lookup(space, iova), Some(entry));
+                    for size in SIZES.into_iter().filter(|&size| size < inside_bits) {
+                        model.pages.remove(&(space, size, iova >> size));
+                    }
                     model.pages.insert((space, inside_bits, iova >> inside_bits), page);
                 }
                 Step::Lookup(space, iova) => {
