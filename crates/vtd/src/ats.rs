@@ -48,7 +48,9 @@ impl Unit {
         };
         let page = write.or(read);
         Ok(DeviceTranslation {
-            address: page.map_or(0, |page| page.address >> 12 << 12),
+            address: page.map_or(0, |page| {
+                page.address >> page.inside_bits << page.inside_bits
+            }),
             inside_bits: page.map_or(12, |page| page.inside_bits),
             read: read.is_some(),
             write: write.is_some(),

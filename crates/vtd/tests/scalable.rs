@@ -364,6 +364,9 @@ fn ats_translation_requests_are_served() {
         (found.address, found.read, found.write),
         (0x5000, true, false)
     );
+    guest.map(root, 4, 0x20_0000, 0x60_0000 | 1 << 7 | 1, 2);
+    let large = ask(&mut guest, 0x20_3000).unwrap();
+    assert_eq!((large.address, large.inside_bits), (0x60_0000, 21));
     let found = ask(&mut guest, 0x2000).unwrap();
     assert_eq!((found.read, found.write), (false, false));
     assert_eq!(guest.get(FSTS), 0, "a page that is not there is no fault");
@@ -463,6 +466,12 @@ fn page_request_gets_response() {
     let first = 1 | 1 << 8 | u64::from(NIC.0) << 16 | 7 << 32;
     assert_eq!(guest.peek(REQUESTS + 32), first);
     assert_eq!(guest.peek(REQUESTS + 40), 0x1000 | 5 << 3 | 7);
+    guest.set(PQT, 0);
+    assert_eq!(
+        guest.get_quad(PQT),
+        0,
+        "Linux resets the tail when it enables the queue"
+    );
     guest.set(PRS, PRS_PPR);
     guest.submit(&[[9 | 1 << 4 | u64::from(NIC.0) << 16 | 7 << 32, 5 << 3 | 4]]);
     let response = PageResponse {
