@@ -32,10 +32,33 @@ impl InterruptCache {
 
     /// Invalidates the aligned group of `2^mask` entries that contains `index`; `mask` is 0 to 31.
     pub(crate) fn invalidate(&mut self, index: u16, mask: u32) {
-        for entry in &mut self.entries {
+        let count = 1 << mask.min(ENTRIES.ilog2());
+        let first = (usize::from(index) % ENTRIES) & !(count - 1);
+        for entry in &mut self.entries[first..first + count] {
             if entry.is_some_and(|(found, _)| u32::from(found ^ index) >> mask == 0) {
                 *entry = None;
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalidation_removes_exactly_the_aligned_group() {
+        for (mask, expected) in [
+            (0, 1029..1030),
+            (2, 1028..1032),
+            (10, 1024..1524),
+            (31, 500..1524),
+        ] {
+            let mut cache = InterruptCache::new();
+            (500..1524).for_each(|index| cache.insert(index, [1, 0]));
+            cache.invalidate(1029, mask);
+            let removed = (500..1524).filter(|&index| cache.get(index).is_none());
+            assert!(removed.eq(expected), "mask {mask}");
         }
     }
 }

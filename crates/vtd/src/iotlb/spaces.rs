@@ -32,6 +32,7 @@ pub enum Kind {
 #[derive(Clone, Debug)]
 pub(super) struct Spaces {
     domains: Vec<Domain>,
+    /// Empty until a PASID is used.
     pasids: Vec<[PasidSlot; 4]>,
     victim: u8,
     /// The last incarnation assigned.
@@ -65,7 +66,7 @@ impl Spaces {
     pub(super) fn new(domain_bits: u8) -> Self {
         Self {
             domains: vec![Domain::default(); 1 << domain_bits],
-            pasids: vec![[PasidSlot::default(); 4]; SETS],
+            pasids: Vec::new(),
             victim: 0,
             last: 0,
             floor: 0,
@@ -90,7 +91,8 @@ impl Spaces {
 
     fn of_pasid(&self, space: Space, domain: &Domain) -> Option<u64> {
         let name = name(space);
-        let found = self.pasids[set(name)].iter().find(|one| one.name == name)?;
+        let ways = self.pasids.get(set(name))?;
+        let found = ways.iter().find(|one| one.name == name)?;
         let mut floor = self.floor.max(domain.floor);
         if space.kind == Kind::Nested {
             floor = floor.max(domain.nested_floor);
@@ -118,6 +120,7 @@ impl Spaces {
     /// If a space is replaced here, it simply gets a new incarnation when it is used again.
     fn name(&mut self, space: Space, incarnation: u64) {
         let name = name(space);
+        self.pasids.resize(SETS, Default::default());
         let ways = &mut self.pasids[set(name)];
         let way = ways.iter().position(|one| one.name == name);
         let way = way.or_else(|| ways.iter().position(|one| one.name == 0));
@@ -153,7 +156,7 @@ impl Spaces {
             Kind::SecondFlags => self.domains[domain].second[1] = 0,
             Kind::First | Kind::Nested => {
                 let name = name(space);
-                for one in &mut self.pasids[set(name)] {
+                for one in self.pasids.get_mut(set(name)).into_iter().flatten() {
                     if one.name == name {
                         *one = PasidSlot::default();
                     }
