@@ -26,6 +26,7 @@ mod translate;
 mod unit;
 #[cfg(feature = "iommu")]
 mod view;
+mod walk;
 
 pub use ats::DeviceTranslation;
 pub use capabilities::{Capabilities, Features};

@@ -1,0 +1,280 @@
+//! Page walks of the first stage, the second stage or both, and the reasons of their faults.
+
+use guest_paging::nested::{Cause, Ground, Purpose, Stage, StageAccess};
+use guest_paging::x86::{Access, AccessKind as PagingKind, Attributes, Privilege};
+use guest_paging::{Gpa, Gva, Reference, SearchedMemory, Unbacked, WalkError, vtd, walk};
+use vm_memory::GuestMemory;
+
+use crate::context::{Context, First, Second, TranslationType};
+use crate::fault::{AccessKind, Reason};
+use crate::iotlb::{Entry, Rights};
+use crate::translate::Request;
+
+/// The entry found by a walk, or the reason of a fault.
+type Walked = Result<Entry, Reason>;
+
+impl Context {
+    pub(crate) fn walk<M: GuestMemory + ?Sized>(
+        &self,
+        memory: &SearchedMemory<'_, M>,
+        request: &Request,
+    ) -> Walked {
+        match &self.way {
+            TranslationType::PassThrough => unreachable!("nothing is walked"),
+            TranslationType::Second(second) => self.walk_second(memory, second, request),
+            TranslationType::First(first) => walk_first(memory, first, request),
+            TranslationType::Nested(first, second) => walk_nested(memory, first, second, request),
+        }
+    }
+
+    fn walk_second<M: GuestMemory + ?Sized>(
+        &self,
+        memory: &SearchedMemory<'_, M>,
+        second: &Second,
+        request: &Request,
+    ) -> Walked {
+        let mut found = None;
+        // An AtomicOp reads and writes: the structures must permit both.
+        for kind in paging_kinds(request.kind) {
+            let access = StageAccess {
+                kind,
+                purpose: Purpose::Translated,
+                user_address: false,
+            };
+            let input = Gpa(request.address.0);
+            match walk(memory, &second.context, input, access, &mut ()) {
+                Ok(translation) => found = Some(translation),
+                Err(error) => {
+                    let absent = self.scalable && is_absent(memory, second, input, access);
+                    return Err(second_reason(self.scalable, absent, second.levels(), error));
+                }
+            }
+        }
+        let translation = found.expect("one kind at least");
+        // If a page's dirty flag may be clear, the device must translate again for a write.
+        let write = translation.write && (!second.flags || request.kind.writes());
+        let mut rights = Rights::USER;
+        rights.set(Rights::READ, translation.read);
+        rights.set(Rights::WRITE, write);
+        rights.set(Rights::PRIVILEGED_WRITE, write);
+        rights.set(Rights::SNOOP, translation.snoop);
+        Ok(Entry {
+            page: page(translation.address.0, translation.size as u8),
+            inside_bits: translation.size as u8,
+            rights,
+        })
+    }
+}
+
+impl Second {
+    pub(crate) fn levels(&self) -> u8 {
+        (self.width - 12) / 9
+    }
+}
+
+/// Returns whether the walk ends at an entry without any permission.
+fn is_absent<M: GuestMemory + ?Sized>(
+    memory: &SearchedMemory<'_, M>,
+    second: &Second,
+    input: Gpa,
+    access: StageAccess,
+) -> bool {
+    let mut last = Last(None);
+    let _ = guest_paging::probe(memory, &second.context, input, access, &mut last);
+    last.0.is_some_and(|reference| reference.entry & 3 == 0)
+}
+
+/// The last reference of a walk.
+struct Last(Option<Reference>);
+
+impl guest_paging::Observer for Last {
+    fn reference(&mut self, reference: Reference) {
+        self.0 = Some(reference);
+    }
+}
+
+fn second_reason(
+    scalable: bool,
+    absent: bool,
+    levels: u8,
+    error: WalkError<vtd::Fault, Unbacked>,
+) -> Reason {
+    match (error, scalable) {
+        (WalkError::Fault(vtd::Fault::BeyondWidth), false) => Reason::BeyondWidth,
+        (WalkError::Fault(vtd::Fault::BeyondWidth), true) => Reason::ScalableBeyondWidth,
+        (WalkError::Fault(vtd::Fault::Reserved), false) => Reason::TableReserved,
+        (WalkError::Fault(vtd::Fault::Reserved), true) => Reason::SecondReserved,
+        (WalkError::Fault(_), true) if absent => Reason::SecondNotPresent,
+        (WalkError::Fault(vtd::Fault::WriteDenied), false) => Reason::WriteDenied,
+        (WalkError::Fault(vtd::Fault::WriteDenied), true) => Reason::ScalableWriteDenied,
+        (WalkError::Fault(vtd::Fault::ReadDenied), false) => Reason::ReadDenied,
+        (WalkError::Fault(vtd::Fault::ReadDenied), true) => Reason::ScalableReadDenied,
+        (_, false) => Reason::TableInaccessible,
+        (WalkError::Table { level, .. }, true) if level == levels => Reason::SecondTopInaccessible,
+        (_, true) => Reason::SecondInaccessible,
+    }
+}
+
+fn first_access(request: &Request, kind: PagingKind) -> Access {
+    let privilege = if request.privileged && request.pasid.is_some() {
+        Privilege::Supervisor
+    } else {
+        Privilege::User
+    };
+    Access::new(kind, privilege)
+}
+
+fn walk_first<M: GuestMemory + ?Sized>(
+    memory: &SearchedMemory<'_, M>,
+    first: &First,
+    request: &Request,
+) -> Walked {
+    let mut found = None;
+    for kind in paging_kinds(request.kind) {
+        let access = first_access(request, kind);
+        let walked = walk(
+            memory,
+            &first.context,
+            Gva(request.address.0),
+            access,
+            &mut (),
+        );
+        found = Some(walked.map_err(|error| match error {
+            WalkError::Fault(fault) => first_fault(memory, first, request, fault),
+            WalkError::Table { level, .. } if level == first.levels => Reason::FirstTopInaccessible,
+            WalkError::Table { .. } => Reason::FirstInaccessible,
+            WalkError::Contended => Reason::FirstUpdateFailed,
+        })?);
+    }
+    let translation = found.expect("one kind at least");
+    let size = translation.size as u8;
+    Ok(Entry {
+        page: page(translation.gpa.0, size),
+        inside_bits: size,
+        rights: first_rights(first, translation.attributes),
+    })
+}
+
+fn first_rights(first: &First, attributes: Attributes) -> Rights {
+    let has = |flag| attributes.contains(flag);
+    let mut rights = Rights::READ;
+    rights.set(Rights::USER, has(Attributes::USER));
+    rights.set(Rights::WRITE, has(Attributes::WRITE | Attributes::DIRTY));
+    let privileged = has(Attributes::WRITE) || !first.write_protect;
+    rights.set(
+        Rights::PRIVILEGED_WRITE,
+        privileged && has(Attributes::DIRTY),
+    );
+    rights
+}
+
+/// Converts a page fault's error code to a reason: another walk shows which permission is missing.
+fn first_fault<T: guest_paging::TableMemory>(
+    memory: &T,
+    first: &First,
+    request: &Request,
+    fault: guest_paging::x86::PageFault,
+) -> Reason {
+    use guest_paging::x86::ErrorCode;
+    let code = fault.error_code;
+    if code.contains(ErrorCode::RESERVED) {
+        return Reason::FirstReserved;
+    }
+    if !code.contains(ErrorCode::PRESENT) {
+        return Reason::FirstNotPresent;
+    }
+    // Reads are only denied by U/S.
+    let read = first_access(request, PagingKind::Read);
+    let readable = guest_paging::probe(
+        memory,
+        &first.context,
+        Gva(request.address.0),
+        read,
+        &mut (),
+    );
+    if readable.is_ok() {
+        Reason::ScalableWriteDenied
+    } else {
+        Reason::UserDenied
+    }
+}
+
+fn walk_nested<M: GuestMemory + ?Sized>(
+    memory: &SearchedMemory<'_, M>,
+    first: &First,
+    second: &Second,
+    request: &Request,
+) -> Walked {
+    let stage = Stage::new(1, &second.context, Ground::new(memory, 1), ());
+    let mut found = None;
+    for kind in paging_kinds(request.kind) {
+        let access = first_access(request, kind);
+        let walked = walk(
+            &stage,
+            &first.context,
+            Gva(request.address.0),
+            access,
+            &mut (),
+        );
+        let translation = walked.map_err(|error| match error {
+            WalkError::Fault(fault) => first_fault(&stage, first, request, fault),
+            WalkError::Table { level, source, .. } => {
+                table_reason(level == first.levels, source.cause)
+            }
+            WalkError::Contended => Reason::FirstUpdateFailed,
+        })?;
+        let access = StageAccess {
+            kind,
+            purpose: Purpose::Translated,
+            user_address: false,
+        };
+        let at = translation.gpa;
+        // Walked directly instead of through the stage, to get the permissions.
+        let below = walk(memory, &second.context, at, access, &mut ());
+        let below = below.map_err(|error| match error {
+            WalkError::Fault(vtd::Fault::BeyondWidth) => Reason::FirstResultBeyondSecond,
+            error => {
+                let absent = is_absent(memory, second, at, access);
+                second_reason(true, absent, second.levels(), error)
+            }
+        })?;
+        found = Some((translation, below));
+    }
+    let (translation, below) = found.expect("one kind at least");
+    let inside_bits = (translation.size as u8).min(below.size as u8);
+    let mut rights = first_rights(first, translation.attributes);
+    if !below.write || second.flags && !request.kind.writes() {
+        rights -= Rights::WRITE | Rights::PRIVILEGED_WRITE;
+    }
+    rights.set(Rights::READ, below.read);
+    rights.set(Rights::SNOOP, below.snoop);
+    Ok(Entry {
+        page: page(below.address.0, inside_bits),
+        inside_bits,
+        rights,
+    })
+}
+
+/// The reason for an entry of the first stage that is inaccessible through the second.
+fn table_reason(top: bool, cause: Cause<Unbacked>) -> Reason {
+    use guest_paging::nested::StageFault;
+    match cause {
+        Cause::Stage(StageFault::Vtd(vtd::Fault::BeyondWidth)) => Reason::FirstBeyondSecond,
+        Cause::Stage(StageFault::Vtd(vtd::Fault::Reserved)) => Reason::SecondReserved,
+        Cause::Stage(StageFault::Vtd(vtd::Fault::WriteDenied)) => Reason::FirstUnwritable,
+        Cause::Stage(_) if top => Reason::FirstTopUnreadable,
+        Cause::Stage(_) => Reason::FirstUnreadable,
+        _ if top => Reason::FirstTopInaccessible,
+        _ => Reason::FirstInaccessible,
+    }
+}
+
+fn paging_kinds(kind: AccessKind) -> impl Iterator<Item = PagingKind> {
+    let read = kind.reads().then_some(PagingKind::Read);
+    read.into_iter()
+        .chain(kind.writes().then_some(PagingKind::Write))
+}
+
+fn page(address: u64, inside_bits: u8) -> u64 {
+    address & !((1 << inside_bits) - 1)
+}
