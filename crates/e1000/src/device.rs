@@ -100,7 +100,7 @@ pub struct GuestErrors {
 pub struct E1000 {
     pub(crate) compat: Compat,
     mac: [u8; 6],
-    registers: Box<[u32]>,
+    registers: Box<[u32; WORDS]>,
     pub(crate) interrupts: InterruptState,
     eeprom: EepromState,
     phy: PhyState,
@@ -171,11 +171,10 @@ impl E1000 {
     /// Creates an adapter in its power-on state, with a connected cable.
     #[must_use]
     pub fn new(config: E1000Config) -> Self {
-        let words = usize::try_from(END / 4).unwrap_or(0);
         let mut device = Self {
             compat: config.compat,
             mac: config.mac,
-            registers: vec![0; words].into_boxed_slice(),
+            registers: Box::new([0; WORDS]),
             interrupts: InterruptState::default(),
             eeprom: EepromState::new(config.mac),
             phy: PhyState::new(),
@@ -187,7 +186,7 @@ impl E1000 {
             now: 0,
             counts: E1000Counters::default(),
             errors: GuestErrors::default(),
-            exits: vec![[0; 2]; words].into_boxed_slice(),
+            exits: vec![[0; 2]; WORDS].into_boxed_slice(),
             is_page_readable: false,
             segment: Vec::new(),
             received: Vec::new(),
@@ -577,7 +576,7 @@ impl TryFrom<E1000State> for E1000 {
         check(state.phy.is_valid(), "phy")?;
         let packet = state.transmitter.packet.len();
         check(packet <= crate::PACKET_MAX, "transmitter")?;
-        device.registers = state.registers.into_boxed_slice();
+        device.registers.copy_from_slice(&state.registers);
         device.interrupts = state.interrupts;
         device.eeprom = state.eeprom;
         device.phy = state.phy;
@@ -618,6 +617,8 @@ fn index(register: u32) -> usize {
     usize::try_from(register / 4).unwrap_or(0)
 }
 
+/// Number of registers.
+const WORDS: usize = END as usize / 4;
 /// Page size of the host.
 const PAGE: u64 = 4096;
 const MDIC_INTERRUPT: u32 = 1 << 29;

@@ -72,6 +72,24 @@ impl E1000 {
             return RxOutcome::Filtered;
         }
         let strips = tagged && self.register(CTRL) & CTRL_VME != 0;
+        let outcome = if strips || frame.len() < FRAME_MIN || self.check_sequence() > 0 {
+            self.deliver_copy(memory, frame, strips)
+        } else {
+            self.deliver(memory, frame, None)
+        };
+        if outcome == RxOutcome::Delivered {
+            self.count_received(frame);
+        }
+        outcome
+    }
+
+    /// Delivers a frame with padding and frame check sequence, and without its tag if `strips`.
+    fn deliver_copy<M: GuestMemory + ?Sized>(
+        &mut self,
+        memory: &M,
+        frame: &[u8],
+        strips: bool,
+    ) -> RxOutcome {
         let mut bytes = std::mem::take(&mut self.received);
         bytes.clear();
         bytes.extend_from_slice(frame);
@@ -88,9 +106,6 @@ impl E1000 {
         bytes.resize(bytes.len() + self.check_sequence(), 0);
         let outcome = self.deliver(memory, &bytes, tag);
         self.received = bytes;
-        if outcome == RxOutcome::Delivered {
-            self.count_received(frame);
-        }
         outcome
     }
 
@@ -106,15 +121,12 @@ impl E1000 {
             self.interrupts.raise(ICR_RXO);
             return RxOutcome::NoBuffers;
         }
-        let count = bytes.len().div_ceil(self.buffer_size());
-        let checks = self.checks(bytes);
-        for (index, piece) in (1..).zip(bytes.chunks(self.buffer_size())) {
-            if index == count {
-                self.fill_descriptor(memory, piece, tag, checks, true);
-            } else {
-                self.fill_descriptor(memory, piece, None, Checks::IGNORE, false);
-            }
+        let (mut rest, size) = (bytes, self.buffer_size());
+        while rest.len() > size {
+            self.fill_descriptor(memory, &rest[..size], None, Checks::IGNORE, false);
+            rest = &rest[size..];
         }
+        self.fill_descriptor(memory, rest, tag, self.checks(bytes), true);
         self.after_delivery();
         RxOutcome::Delivered
     }

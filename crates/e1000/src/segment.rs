@@ -113,18 +113,21 @@ fn put_checksum(frame: &mut [u8], start: u8, offset: u8, end: u16) {
 
 /// The ones' complement sum of RFC 1071.
 pub(crate) fn sum(bytes: &[u8]) -> u16 {
-    let (words, rest) = bytes.as_chunks::<4>();
-    let mut sum = 0_u64;
+    // Byte order only matters for the result (section 2, B). Carries would prevent vector code, so
+    // the upper halves are added separately, and the sum of the lower ones follows from the total.
+    let (words, rest) = bytes.as_chunks::<8>();
+    let tail = (rest.iter().rev()).fold(0, |word, &byte| word << 8 | u64::from(byte));
+    let (mut total, mut upper) = (tail, tail >> 32);
     for word in words {
-        sum += u64::from(u32::from_be_bytes(*word));
+        let word = u64::from_le_bytes(*word);
+        total = total.wrapping_add(word);
+        upper += word >> 32;
     }
-    let mut tail = [0; 4];
-    tail[..rest.len()].copy_from_slice(rest);
-    sum += u64::from(u32::from_be_bytes(tail));
+    let sum = upper + total.wrapping_sub(upper << 32);
     // Fold twice, as the first addition may cause a carry beyond 32 bits.
     let sum = (sum >> 32) + (sum & 0xffff_ffff);
     let sum = (sum >> 32) + (sum & 0xffff_ffff);
-    folded(u32::try_from(sum).unwrap_or(u32::MAX))
+    folded(u32::try_from(sum).unwrap_or(u32::MAX)).swap_bytes()
 }
 
 pub(crate) fn folded(sum: u32) -> u16 {
@@ -182,6 +185,15 @@ mod tests {
         );
         assert_eq!(sum(&[0x01]), 0x0100);
         assert_eq!(sum(&[0xff; 65536]), 0xffff);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn checksum_equals_the_sum_of_16_bit_words(bytes: Vec<u8>) {
+            let word = |pair: &[u8]| u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]);
+            let expected = folded(bytes.chunks(2).map(word).map(u32::from).sum());
+            assert_eq!(sum(&bytes), expected);
+        }
     }
 
     #[test]

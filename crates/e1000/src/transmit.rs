@@ -164,9 +164,9 @@ impl E1000 {
             self.errors.long_packets += 1;
             return;
         }
-        transmitter.packet.resize(before + length, 0);
-        let into = &mut transmitter.packet[before..];
-        if memory.read_slice(into, GuestAddress(address)).is_err() {
+        let (from, packet) = (GuestAddress(address), &mut transmitter.packet);
+        if memory.write_all_volatile_to(from, packet, length).is_err() {
+            packet.resize(before + length, 0);
             transmitter.bad = true;
             log::debug!("dropped a packet: cannot read its buffer at {address:#x}");
             self.errors.faults += 1;
