@@ -1,15 +1,19 @@
 //! The adapter: its registers, and the interaction of its parts.
 
+mod access;
+mod state;
+
 use std::collections::VecDeque;
 use std::fmt;
 
 use vm_memory::GuestMemory;
 
 use crate::eeprom::EepromState;
-use crate::interrupts::{Delay, Direction, InterruptCounters, InterruptState};
+use crate::interrupts::{Delay, InterruptCounters, InterruptState};
 use crate::phy::PhyState;
 use crate::registers::*;
 use crate::transmit::TransmitState;
+pub use state::{E1000State, InvalidState};
 
 /// The reference to follow where the manual and QEMU's model differ.
 ///
@@ -122,42 +126,6 @@ pub struct E1000 {
     pub(crate) received: Vec<u8>,
 }
 
-/// Saved state of an [`E1000`]; untrusted until `TryFrom` accepts it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct E1000State {
-    /// Whether to follow Intel's manual or QEMU where they differ.
-    pub compat: Compat,
-    /// The MAC address after reset.
-    pub mac: [u8; 6],
-    /// All registers, by offset / 4.
-    pub registers: Vec<u32>,
-    /// Interrupt causes, masks and timers.
-    pub interrupts: InterruptState,
-    /// Saved state of the EEPROM.
-    pub eeprom: EepromState,
-    /// Saved state of the PHY.
-    pub phy: PhyState,
-    /// Saved state of the transmitter.
-    pub transmitter: TransmitState,
-    /// Whether TDT was written but not processed yet.
-    pub kicked: bool,
-    /// Whether a cable is connected.
-    pub cable: bool,
-    /// IOADDR.
-    pub io_address: u32,
-    /// The current time in nanoseconds.
-    pub now: u64,
-}
-
-/// A field of a saved state has a value that the adapter can never have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("e1000 state: field {field} is out of range")]
-pub struct InvalidState {
-    /// The name of the field in the state structure.
-    pub field: &'static str,
-}
-
 impl E1000 {
     /// PCI vendor id.
     pub const VENDOR: u16 = 0x8086;
@@ -216,83 +184,6 @@ impl E1000 {
         self.looped.clear();
         self.kicked = false;
         self.update_link_status();
-    }
-
-    /// Reads BAR 0, and fills all of `data`.
-    ///
-    /// Registers have 32 bits. An access of eight bytes reads two; a shorter or unaligned one
-    /// returns a part of the register, with the side effects of a complete read.
-    pub fn read(&mut self, offset: u64, data: &mut [u8]) {
-        let (aligned, skip) = (offset & !3, offset & 3);
-        let skip = usize::try_from(skip).unwrap_or(0);
-        if skip != 0 || !data.len().is_multiple_of(4) {
-            log::debug!("unaligned register read at {offset:#x}");
-            self.errors.bad_accesses += 1;
-        }
-        let mut words = aligned;
-        let mut filled = 0;
-        let mut from = skip;
-        while filled < data.len() {
-            let word = self.read_register(words).to_le_bytes();
-            let count = (4 - from).min(data.len() - filled);
-            data[filled..filled + count].copy_from_slice(&word[from..from + count]);
-            filled += count;
-            from = 0;
-            // Saturates, so that no access wraps around to the first register.
-            words = words.saturating_add(4);
-        }
-        self.update_irq();
-    }
-
-    /// Writes BAR 0. Only aligned 32-bit writes have an effect, and 64-bit writes to two registers.
-    pub fn write(&mut self, offset: u64, data: &[u8]) {
-        let (words, rest) = data.as_chunks::<4>();
-        if !rest.is_empty() || !offset.is_multiple_of(4) {
-            log::debug!("ignored an unaligned register write at {offset:#x}");
-            self.errors.bad_accesses += 1;
-            return;
-        }
-        for (index, word) in (0..).zip(words) {
-            self.write_register(offset.saturating_add(4 * index), u32::from_le_bytes(*word));
-        }
-        self.update_irq();
-    }
-
-    /// Sets whether the host maps the first page of registers as readable memory for the guest.
-    /// Such reads cause no exits, so they are not counted; and the adapter does not notice them, so
-    /// ICR is not cleared by a read, on which drivers rely. Not part of the state.
-    pub fn set_readable_page(&mut self, is_readable: bool) {
-        self.is_page_readable = is_readable;
-    }
-
-    /// Reads BAR 1: IOADDR at 0, IODATA at 4 (13.2.2).
-    pub fn io_read(&mut self, offset: u64, data: &mut [u8]) {
-        self.counts.io_exits += 1;
-        let value = match (offset, data.len()) {
-            (0, 4) => self.io_address,
-            (4, 4) => self.read_register(self.io_address.into()),
-            _ => 0,
-        };
-        data.fill(0);
-        let count = data.len().min(4);
-        data[..count].copy_from_slice(&value.to_le_bytes()[..count]);
-        self.update_irq();
-    }
-
-    /// Writes BAR 1.
-    pub fn io_write(&mut self, offset: u64, data: &[u8]) {
-        self.counts.io_exits += 1;
-        let Ok(value) = <[u8; 4]>::try_from(data).map(u32::from_le_bytes) else {
-            log::debug!("ignored an I/O write at {offset:#x} that is not 32 bits wide");
-            self.errors.bad_accesses += 1;
-            return;
-        };
-        match offset {
-            0 => self.io_address = value,
-            4 => self.write_register(self.io_address.into(), value),
-            _ => {}
-        }
-        self.update_irq();
     }
 
     /// Returns whether a write has left work for [`process`](Self::process).
@@ -373,138 +264,6 @@ impl E1000 {
             .filter(|exits| exits.reads + exits.writes > 0)
     }
 
-    /// Returns the NIC's state. Pending work is included; frames waiting for loopback are lost, as
-    /// on a network.
-    #[must_use]
-    pub fn state(&self) -> E1000State {
-        E1000State {
-            compat: self.compat,
-            mac: self.mac,
-            registers: self.registers.to_vec(),
-            interrupts: self.interrupts.clone(),
-            eeprom: self.eeprom.clone(),
-            phy: self.phy.clone(),
-            transmitter: self.transmitter.clone(),
-            kicked: self.kicked,
-            cable: self.cable,
-            io_address: self.io_address,
-            now: self.now,
-        }
-    }
-
-    fn read_register(&mut self, offset: u64) -> u32 {
-        if self.is_page_readable && offset < PAGE {
-            return match u32::try_from(offset).unwrap_or(0) {
-                ICR | ICS => self.interrupts.icr,
-                IMS => self.interrupts.ims,
-                IMC => 0,
-                EECD => self.eeprom.read_eecd(),
-                register => self.register(register),
-            };
-        }
-        let Some(register) = self.counted(offset, 0) else {
-            return 0;
-        };
-        match register {
-            ICR => self.interrupts.read_icr(),
-            IMS => self.interrupts.ims,
-            // Like ICR, but without clearing it: the manual calls ICS write-only, but real adapters
-            // return a value, which VxWorks' driver uses (QEMU, hw/net/e1000.c).
-            ICS => self.interrupts.icr,
-            IMC => 0,
-            EECD => self.eeprom.read_eecd(),
-            _ if is_statistic(register) => self.read_statistic(register),
-            _ => self.register(register),
-        }
-    }
-
-    fn write_register(&mut self, offset: u64, value: u32) {
-        let Some(register) = self.counted(offset, 1) else {
-            return;
-        };
-        match register {
-            CTRL => self.write_ctrl(value),
-            EECD => self.eeprom.write_eecd(value),
-            EERD => {
-                let value = self.eeprom.read_by_eerd(value);
-                self.set_register(EERD, value);
-            }
-            MDIC => self.write_mdic(value),
-            ICR => self.interrupts.icr &= !value,
-            ICS => self.interrupts.raise(value),
-            IMS => self.interrupts.ims |= value & ICR_CAUSES,
-            IMC => self.interrupts.ims &= !value,
-            RDTR | TIDV => self.write_delay(register, value),
-            WUS => {
-                let left = self.register(WUS) & !value;
-                self.set_register(WUS, left);
-            }
-            _ => self.store(register, value),
-        }
-        if register == TDT || register == TCTL {
-            self.kicked = true;
-        }
-    }
-
-    fn store(&mut self, register: u32, value: u32) {
-        let writable = writable(register);
-        let kept = self.register(register) & !writable;
-        self.set_register(register, kept | value & writable);
-    }
-
-    fn write_ctrl(&mut self, value: u32) {
-        if value & CTRL_RST != 0 {
-            return self.reset();
-        }
-        if value & CTRL_PHY_RST != 0 {
-            self.phy = PhyState::new();
-            self.phy.set_link(self.cable);
-        }
-        self.set_register(CTRL, value & !(CTRL_RST | CTRL_PHY_RST));
-        let was_up = self.link();
-        self.update_link_status();
-        if self.link() != was_up {
-            self.interrupts.raise(ICR_LSC);
-        }
-    }
-
-    fn write_mdic(&mut self, value: u32) {
-        let was_up = self.link();
-        let answer = self.phy.access(value, self.now);
-        self.set_register(MDIC, answer);
-        self.update_link_status();
-        if self.link() != was_up {
-            self.interrupts.raise(ICR_LSC);
-        }
-        if value & MDIC_INTERRUPT != 0 {
-            self.interrupts.raise(ICR_MDAC);
-        }
-    }
-
-    /// 13.4.30: writing the flush bit ends a running delay.
-    fn write_delay(&mut self, register: u32, value: u32) {
-        let direction = if register == RDTR {
-            Direction::Receive
-        } else {
-            Direction::Transmit
-        };
-        if value & FLUSH != 0 && self.interrupts.is_delayed(direction) {
-            self.interrupts.expire(direction);
-        }
-        self.store(register, value);
-    }
-
-    /// Counts an exit. Returns `None` if there is no such register.
-    fn counted(&mut self, offset: u64, write: usize) -> Option<u32> {
-        let register = u32::try_from(offset).ok().filter(|&offset| offset < END);
-        let register = register.map(|offset| offset & !3);
-        match register {
-            Some(register) => self.exits[index(register)][write] += 1,
-            None => self.errors.bad_accesses += 1,
-        }
-        register
-    }
-
     /// Updates the link status in STATUS: cable, SLU, and no negotiation in progress.
     fn update_link_status(&mut self) {
         let up = self.cable && !self.phy.is_negotiating() && self.register(CTRL) & CTRL_SLU != 0;
@@ -552,46 +311,6 @@ impl E1000 {
     }
 }
 
-impl TryFrom<E1000State> for E1000 {
-    type Error = InvalidState;
-
-    fn try_from(state: E1000State) -> Result<Self, InvalidState> {
-        let check = |valid, field| {
-            if valid {
-                Ok(())
-            } else {
-                Err(InvalidState { field })
-            }
-        };
-        let mut device = Self::new(E1000Config {
-            mac: state.mac,
-            compat: state.compat,
-        });
-        check(
-            state.registers.len() == device.registers.len() && in_range(&state.registers),
-            "registers",
-        )?;
-        check(state.interrupts.is_valid(), "interrupts")?;
-        check(state.eeprom.is_valid(), "eeprom")?;
-        check(state.phy.is_valid(), "phy")?;
-        let packet = state.transmitter.packet.len();
-        check(packet <= crate::PACKET_MAX, "transmitter")?;
-        device.registers.copy_from_slice(&state.registers);
-        device.interrupts = state.interrupts;
-        device.eeprom = state.eeprom;
-        device.phy = state.phy;
-        device.transmitter = state.transmitter;
-        device.kicked = state.kicked;
-        device.cable = state.cable;
-        device.io_address = state.io_address;
-        device.now = state.now;
-        let shown = device.register(STATUS);
-        device.update_link_status();
-        check(device.register(STATUS) == shown, "cable")?;
-        Ok(device)
-    }
-}
-
 impl fmt::Debug for E1000 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("E1000")
@@ -603,15 +322,6 @@ impl fmt::Debug for E1000 {
     }
 }
 
-/// Returns whether all registers have values that a write can cause.
-fn in_range(registers: &[u32]) -> bool {
-    [
-        RDLEN, TDLEN, RDH, RDT, TDH, TDT, RDTR, TIDV, RDBAL, TDBAL, ITR, RADV, TADV,
-    ]
-    .into_iter()
-    .all(|register| registers[index(register)] & !writable(register) == 0)
-}
-
 #[inline]
 fn index(register: u32) -> usize {
     usize::try_from(register / 4).unwrap_or(0)
@@ -619,6 +329,3 @@ fn index(register: u32) -> usize {
 
 /// Number of registers.
 const WORDS: usize = END as usize / 4;
-/// Page size of the host.
-const PAGE: u64 = 4096;
-const MDIC_INTERRUPT: u32 = 1 << 29;

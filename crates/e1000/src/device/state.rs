@@ -1,0 +1,114 @@
+//! Saving an adapter, and checking a saved state before it is restored.
+
+use super::{Compat, E1000, E1000Config, index};
+use crate::eeprom::EepromState;
+use crate::interrupts::InterruptState;
+use crate::phy::PhyState;
+use crate::registers::*;
+use crate::transmit::TransmitState;
+
+/// Saved state of an [`E1000`]; untrusted until `TryFrom` accepts it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct E1000State {
+    /// Whether to follow Intel's manual or QEMU where they differ.
+    pub compat: Compat,
+    /// The MAC address after reset.
+    pub mac: [u8; 6],
+    /// All registers, by offset / 4.
+    pub registers: Vec<u32>,
+    /// Interrupt causes, masks and timers.
+    pub interrupts: InterruptState,
+    /// Saved state of the EEPROM.
+    pub eeprom: EepromState,
+    /// Saved state of the PHY.
+    pub phy: PhyState,
+    /// Saved state of the transmitter.
+    pub transmitter: TransmitState,
+    /// Whether TDT was written but not processed yet.
+    pub kicked: bool,
+    /// Whether a cable is connected.
+    pub cable: bool,
+    /// IOADDR.
+    pub io_address: u32,
+    /// The current time in nanoseconds.
+    pub now: u64,
+}
+
+/// A field of a saved state has a value that the adapter can never have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("e1000 state: field {field} is out of range")]
+pub struct InvalidState {
+    /// The name of the field in the state structure.
+    pub field: &'static str,
+}
+
+impl E1000 {
+    /// Returns the NIC's state. Pending work is included; frames waiting for loopback are lost, as
+    /// on a network.
+    #[must_use]
+    pub fn state(&self) -> E1000State {
+        E1000State {
+            compat: self.compat,
+            mac: self.mac,
+            registers: self.registers.to_vec(),
+            interrupts: self.interrupts.clone(),
+            eeprom: self.eeprom.clone(),
+            phy: self.phy.clone(),
+            transmitter: self.transmitter.clone(),
+            kicked: self.kicked,
+            cable: self.cable,
+            io_address: self.io_address,
+            now: self.now,
+        }
+    }
+}
+
+impl TryFrom<E1000State> for E1000 {
+    type Error = InvalidState;
+
+    fn try_from(state: E1000State) -> Result<Self, InvalidState> {
+        let check = |valid, field| {
+            if valid {
+                Ok(())
+            } else {
+                Err(InvalidState { field })
+            }
+        };
+        let mut device = Self::new(E1000Config {
+            mac: state.mac,
+            compat: state.compat,
+        });
+        check(
+            state.registers.len() == device.registers.len() && in_range(&state.registers),
+            "registers",
+        )?;
+        check(state.interrupts.is_valid(), "interrupts")?;
+        check(state.eeprom.is_valid(), "eeprom")?;
+        check(state.phy.is_valid(), "phy")?;
+        let packet = state.transmitter.packet.len();
+        check(packet <= crate::PACKET_MAX, "transmitter")?;
+        device.registers.copy_from_slice(&state.registers);
+        device.interrupts = state.interrupts;
+        device.eeprom = state.eeprom;
+        device.phy = state.phy;
+        device.transmitter = state.transmitter;
+        device.kicked = state.kicked;
+        device.cable = state.cable;
+        device.io_address = state.io_address;
+        device.now = state.now;
+        let shown = device.register(STATUS);
+        device.update_link_status();
+        check(device.register(STATUS) == shown, "cable")?;
+        Ok(device)
+    }
+}
+
+/// Returns whether all registers have values that a write can cause.
+fn in_range(registers: &[u32]) -> bool {
+    [
+        RDLEN, TDLEN, RDH, RDT, TDH, TDT, RDTR, TIDV, RDBAL, TDBAL, ITR, RADV, TADV,
+    ]
+    .into_iter()
+    .all(|register| registers[index(register)] & !writable(register) == 0)
+}
