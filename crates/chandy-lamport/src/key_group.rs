@@ -34,6 +34,7 @@ impl KeyGroups {
     /// The group of a key with this hash. It only depends on the upper half, so that tables can use
     /// the lower one.
     #[must_use]
+    #[inline]
     pub fn of_hash(self, hash: u64) -> u32 {
         let scaled = ((hash >> 32) * u64::from(self.0)) >> 32;
         u32::try_from(scaled).unwrap_or(0)

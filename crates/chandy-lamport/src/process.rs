@@ -218,7 +218,8 @@ impl<M: Clone> Process<M> {
                         // The cut was made: all later messages are after it, in any queue.
                         self.input_done(from, id);
                     } else {
-                        input.admit(from, wire, self.options.queue_max)?;
+                        input.check_room(from, self.options.queue_max)?;
+                        input.queue.push_back(wire);
                         self.barrier_arrived(id);
                     }
                 }
@@ -231,9 +232,11 @@ impl<M: Clone> Process<M> {
                 self.end_arrived(from);
             }
             Wire::Data { ref message, .. } => {
-                let message = message.clone();
-                input.admit(from, wire, self.options.queue_max)?;
-                self.record_arrival(from, &message);
+                input.check_room(from, self.options.queue_max)?;
+                if !self.cuts.is_empty() {
+                    self.record_arrival(from, message);
+                }
+                self.inputs[from].queue.push_back(wire);
             }
         }
         Ok(())
@@ -423,11 +426,10 @@ impl<M> Incoming<M> {
         }
     }
 
-    fn admit(&mut self, from: Channel, wire: Wire<M>, queue_max: usize) -> Result<(), StepError> {
+    fn check_room(&self, from: Channel, queue_max: usize) -> Result<(), StepError> {
         if self.queue.len() >= queue_max {
             return Err(StepError::Full(from));
         }
-        self.queue.push_back(wire);
         Ok(())
     }
 }

@@ -252,3 +252,26 @@ fn marker_of_aborted_snapshot_is_ignored() {
     ];
     assert_eq!(run(&mut new(ChandyLamport), &inputs), []);
 }
+
+#[test]
+fn message_is_not_cloned_between_snapshots() {
+    struct Message;
+    impl Clone for Message {
+        fn clone(&self) -> Self {
+            panic!("only recorded messages are cloned")
+        }
+    }
+    for protocol in [ChandyLamport, Aligned, Unaligned] {
+        let mut process = Process::new(Options::new(protocol), [Edge::Forward], 0).unwrap();
+        let wire = Wire::Data {
+            colour: Id(0),
+            message: Message,
+        };
+        process.step(0, Input::Arrive { from: 0, wire }).unwrap();
+        process.step(0, Input::Next(0)).unwrap();
+        assert!(matches!(
+            process.outputs().next(),
+            Some(Output::Deliver { .. })
+        ));
+    }
+}

@@ -6,7 +6,7 @@ use core::hash::Hash;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::table::Keyed;
+use super::table::{KeyLocation, Keyed};
 use crate::schema::{Decoder, Encoder, Run, SchemaError, take};
 
 /// Why bytes are not valid state.
@@ -54,16 +54,38 @@ where
     /// Bytes that were not written by a snapshot, or types that cannot be
     /// [migrated](crate::schema); some entries may have been added to the state.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), SchemaError> {
+        // A snapshot lists one table after the other. Collecting a table's entries first gives its
+        // size, which saves all rehashing.
+        let (mut table, mut entries) = (0, Vec::new());
         read(bytes, |key, value| {
+            if !self.is_here(&key) {
+                return Ok(());
+            }
+            let previous = core::mem::replace(&mut table, KeyLocation::of(&key).table);
+            if table != previous || value.is_none() {
+                self.set_all(previous, &mut entries);
+            }
             match value {
-                _ if !self.is_here(&key) => {}
-                Some(value) => self.set(key, value),
+                Some(value) => entries.push((key, value)),
                 None => _ = self.remove(&key),
             }
             Ok::<_, SchemaError>(())
         })?;
+        self.set_all(table, &mut entries);
         self.settle();
         Ok(())
+    }
+
+    /// Moves `entries`, whose keys all belong to `table`, into the state.
+    fn set_all(&mut self, table: usize, entries: &mut Vec<(K, V)>) {
+        let table = &mut self.tables[table].table;
+        // The keys of an increment may exist already, and a snapshot in progress counts buckets.
+        if table.is_empty() && self.walks.is_empty() {
+            table.reserve(entries.len(), |entry| KeyLocation::of(&entry.key).hash);
+        }
+        for (key, value) in entries.drain(..) {
+            self.set(key, value);
+        }
     }
 
     /// Loaded keys are in the base, so that increments need not contain their removal.
