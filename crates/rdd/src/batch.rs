@@ -91,6 +91,22 @@ pub(crate) fn map_batch<T, U: Data>(
     }
 }
 
+/// Like [`Vec::retain`], but small elements are moved without a branch, which the processor could
+/// not predict.
+pub(crate) fn filter_batch<T: Data>(batch: &mut Vec<T>, keep: impl Fn(&T) -> bool) {
+    if const { needs_drop::<T>() || size_of::<T>() > 32 } {
+        return batch.retain(keep);
+    }
+    let (values, mut kept) = (batch.as_mut_slice(), 0);
+    for index in 0..values.len() {
+        let value = values[index].clone();
+        let is_kept = keep(&value);
+        values[kept] = value;
+        kept += usize::from(is_kept);
+    }
+    batch.truncate(kept);
+}
+
 /// Outputs the elements of a source in batches.
 pub(crate) fn in_batches<T: Data>(
     values: impl IntoIterator<Item = T>,

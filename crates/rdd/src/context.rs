@@ -13,8 +13,9 @@ use crate::deep_drop::DeepDrop;
 use crate::job::{Job, JobError};
 use crate::lineage::{Dependency, Lineage, MapWork, Shuffle};
 use crate::partitioner::PartitionerId;
-use crate::rdd::{Compute, Rdd};
+use crate::rdd::{Compute, CowSink, Rdd, Sink};
 use crate::replay::ReplayLog;
+use crate::task::{Halt, TaskContext};
 
 /// Runs jobs. Implemented by executors.
 pub trait Runner: Send + Sync {
@@ -99,7 +100,7 @@ impl Context {
         // Workers consume the iterator too, since the rest of the program may depend on that.
         let values: Vec<T> = values.into_iter().collect();
         let values = self.values_of_driver(Box::new(|| values));
-        self.rdd(
+        self.stored_rdd(
             "parallelize",
             partitions,
             vec![],
@@ -107,7 +108,7 @@ impl Context {
             move |partition, task, sink| {
                 let bound = |i: usize| i * values.len() / partitions;
                 let values = &values[bound(partition)..bound(partition + 1)];
-                in_slices(values, task, &mut |batch| sink(batch.to_vec()))
+                in_slices(values, task, &mut |batch| sink(batch.into()))
             },
         )
     }
@@ -191,11 +192,7 @@ impl Context {
         partitions: usize,
         dependencies: Vec<Dependency>,
         partitioner: Option<PartitionerId>,
-        compute: impl Fn(
-            usize,
-            &crate::task::TaskContext<'_>,
-            crate::rdd::Sink<'_, T>,
-        ) -> Result<(), crate::task::Halt>
+        compute: impl Fn(usize, &TaskContext<'_>, Sink<'_, T>) -> Result<(), Halt>
         + Send
         + Sync
         + 'static,
@@ -207,6 +204,34 @@ impl Context {
             partitioner,
             Box::new(compute),
         )
+    }
+
+    /// Like [`Self::rdd`], for elements that exist already: they are only cloned for an operator
+    /// that needs ownership.
+    pub(crate) fn stored_rdd<T: Data>(
+        &self,
+        operator: &'static str,
+        partitions: usize,
+        dependencies: Vec<Dependency>,
+        partitioner: Option<PartitionerId>,
+        read: impl Fn(usize, &TaskContext<'_>, CowSink<'_, T>) -> Result<(), Halt>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Rdd<T> {
+        let read = Arc::new(DeepDrop::new(read));
+        let lent = read.clone();
+        let mut rdd = self.rdd(
+            operator,
+            partitions,
+            dependencies,
+            partitioner,
+            move |p, task, sink| read.get()(p, task, &mut |batch| sink(batch.into_owned())),
+        );
+        rdd.lend = Some(Arc::new(move |p, task, reader| {
+            lent.get()(p, task, &mut |batch| reader(&batch))
+        }));
+        rdd
     }
 
     /// The part of [`Self::rdd`] that is compiled once per element type instead of per closure.

@@ -1,6 +1,6 @@
 //! Operators that compute each partition from a bounded number of parent partitions.
 
-use crate::batch::{BATCH, Batcher, batch_of, map_batch};
+use crate::batch::{BATCH, Batcher, batch_of, filter_batch, map_batch};
 use crate::data::Data;
 use crate::lineage::Dependency;
 use crate::rdd::Rdd;
@@ -42,7 +42,7 @@ impl<T: Data> Rdd<T> {
             self.lineage.partitioner.clone(),
             move |p, task, sink| {
                 parent.partition(p, task, &mut |mut batch| {
-                    batch.retain(&keep);
+                    filter_batch(&mut batch, &keep);
                     if batch.is_empty() {
                         Ok(())
                     } else {

@@ -29,7 +29,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             None => parts.0.partition(key),
         });
         let dependencies = vec![Dependency::Wide(shuffle.clone())];
-        self.context.rdd(
+        self.context.stored_rdd(
             "partitionBy",
             count,
             dependencies,

@@ -34,8 +34,8 @@ pub(crate) type Compute<T> =
 pub(crate) type Reader<'a, T> = &'a mut dyn FnMut(&[T]) -> Result<(), Halt>;
 pub(crate) type ComputeRef<T> =
     dyn Fn(usize, &TaskContext<'_>, Reader<'_, T>) -> Result<(), Halt> + Send + Sync;
-
-type CowSink<'a, T> = &'a mut dyn FnMut(Cow<'_, [T]>) -> Result<(), Halt>;
+/// Receives stored batches by reference, and decoded ones by value.
+pub(crate) type CowSink<'a, T> = &'a mut dyn FnMut(Cow<'_, [T]>) -> Result<(), Halt>;
 type ReadPersisted<T> = fn(&Rdd<T>, usize, &TaskContext<'_>, CowSink<'_, T>) -> Result<(), Halt>;
 
 impl<T> Clone for Rdd<T> {

@@ -10,7 +10,7 @@ use crate::data::Data;
 use crate::disk_block::{Chunk, ChunkWriter, DiskBlock, encode_chunks};
 use crate::lineage::Shuffle;
 use crate::output::{Assemble, Output};
-use crate::rdd::{Rdd, Sink};
+use crate::rdd::{CowSink, Rdd};
 use crate::size::{deep_size, total_size};
 use crate::task::{FetchError, Halt, TaskContext, TaskError};
 
@@ -139,7 +139,7 @@ impl Shuffle {
         &self,
         reduce: usize,
         task: &TaskContext<'_>,
-        sink: Sink<'_, T>,
+        sink: CowSink<'_, T>,
     ) -> Result<(), Halt> {
         for map in 0..self.maps() {
             let block = task.env().fetch(self.id, map, reduce)?;
@@ -147,11 +147,11 @@ impl Shuffle {
             if let Some(block) = block.on_disk() {
                 for chunk in block.chunks_of(0) {
                     task.count_records(chunk.count)?;
-                    sink(block.read(chunk).map_err(&lost)?)?;
+                    sink(block.read(chunk).map_err(&lost)?.into())?;
                 }
             } else {
                 let values = block.values::<T>().map_err(lost)?;
-                in_slices(&values, task, &mut |batch| sink(batch.to_vec()))?;
+                in_slices(&values, task, &mut |batch| sink(batch.into()))?;
             }
         }
         Ok(())

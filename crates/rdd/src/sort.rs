@@ -52,7 +52,7 @@ impl<T: Data> Rdd<T> {
                     }
                 };
                 let mut sorter = Sorter::new(task, &sort);
-                shuffle.read(p, task, &mut |batch| sorter.add(batch))?;
+                shuffle.read(p, task, &mut |batch| sorter.add(batch.into_owned()))?;
                 sorter.finish(&compare, sink)
             }))
     }

@@ -94,3 +94,20 @@ fn partition_of_more_than_twice_the_average_size_is_sampled_again() {
         assert_eq!(computed.value(), expected);
     }
 }
+
+#[test]
+fn join_clones_only_the_matching_values_of_a_shuffle() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Value(u64);
+    impl Clone for Value {
+        fn clone(&self) -> Self {
+            assert_eq!(self.0, 7);
+            Self(self.0)
+        }
+    }
+    let context = Context::local(1).unwrap();
+    let left = context.generate(1, |_| (0..100).map(|key| (key, Value(key))));
+    let joined = left.join(&context.parallelize([(7, 'x')], 1), 2);
+    let found = joined.values().map(|(value, other)| (value.0, other));
+    assert_eq!(found.collect().unwrap(), [(7, 'x')]);
+}
