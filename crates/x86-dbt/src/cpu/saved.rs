@@ -253,7 +253,7 @@ impl Cpu {
         self.check_saved(saved)?;
         if self.is_near(saved) {
             let left = self.pcid();
-            self.replace_state(&self.accepted(&saved.state, false), false);
+            self.replace_state(&self.accepted(&saved.state, false), saved.pdptes, false);
             self.tlb.put_back(&saved.tlb, (left, self.pcid()));
             debug_assert!(SavedTlb::of(&self.tlb.translations) == saved.tlb);
         } else {
@@ -264,7 +264,8 @@ impl Cpu {
             let worlds = self.check_worlds(saved)?;
             self.restore_svm(saved.svm.as_ref());
             self.restore_vmx(saved.vmx.as_ref());
-            self.replace_state(&self.accepted(&saved.state, self.is_in_guest()), true);
+            let state = self.accepted(&saved.state, self.is_in_guest());
+            self.replace_state(&state, saved.pdptes, true);
             self.set_a20(saved.a20);
             self.tlb.translations = translations;
             self.tlb.translations.begin_changes();
@@ -273,7 +274,6 @@ impl Cpu {
         }
         self.restore_vectors(saved.vectors.as_ref());
         self.set_pause_exit(saved.pause_exit);
-        self.set_latched_pdptes(saved.pdptes);
         (self.ticks, self.run.partial_reps) = (saved.ticks, saved.partial_reps);
         self.faulted = (saved.fault_tick, saved.faults);
         self.nmi_blocked = saved.nmi_blocked;

@@ -134,13 +134,17 @@ impl Cpu {
     pub fn set_state(&mut self, state: &State) {
         let state = &self.accepted(state, false);
         self.reset_svm();
-        self.replace_state(state, true);
+        let is_pae =
+            state.cr0 & CR0_PG != 0 && state.cr4 & CR4_PAE != 0 && state.efer & EFER_LMA == 0;
+        // A reserved bit cannot fault here; such an entry faults when it is used.
+        let pdptes = is_pae.then(|| self.latch_pdptes(state.cr3).unwrap_or_default());
+        self.replace_state(state, pdptes.flatten(), true);
     }
 
     /// Replaces the state by an [accepted](Self::accepted) one, in the host or the guest that the
     /// processor executes. Without a flush, CR3 must be the only changed register that translations
     /// depend on.
-    pub(crate) fn replace_state(&mut self, state: &State, flushes: bool) {
+    pub(crate) fn replace_state(&mut self, state: &State, pdptes: Option<[u64; 4]>, flushes: bool) {
         (self.system.cr0, self.system.cr4, self.system.efer) = (state.cr0, state.cr4, state.efer);
         (self.system.cr2, self.system.cr3) = (state.cr2, state.cr3);
         self.system.seg = state.segments;
@@ -154,11 +158,7 @@ impl Cpu {
         self.fx.set_image(&state.fx);
         self.halted = state.halted;
         self.events = EVENT_POLL | if state.halted { EVENT_HALT } else { 0 };
-        self.system.pdptes = None;
-        if self.is_pae(self.system.cr0, self.system.cr4) {
-            // A reserved bit cannot fault here; such an entry faults when it is used.
-            self.system.pdptes = self.latch_pdptes(self.system.cr3).ok().flatten();
-        }
+        self.system.pdptes = pdptes;
         match flushes {
             true => self.paging_changed(),
             false => {

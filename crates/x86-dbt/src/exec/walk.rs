@@ -119,13 +119,6 @@ impl Cpu {
         self.tell(|observer, context| observer.root_loaded(context));
     }
 
-    /// Sets PDPTEs that were latched earlier, independent of the current contents of memory.
-    pub(crate) fn set_latched_pdptes(&mut self, pdptes: Option<[u64; 4]>) {
-        self.system.pdptes = pdptes;
-        let pdptes = self.paging_pdptes();
-        self.derived.paging.set_pdptes(pdptes);
-    }
-
     pub(crate) fn paging_pdptes(&self) -> Pdptes {
         self.system.pdptes.map_or(Pdptes::Memory, Pdptes::Latched)
     }
