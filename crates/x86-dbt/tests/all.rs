@@ -26,6 +26,7 @@ mod oracle;
 mod outside_writes;
 mod parallel;
 mod physical_bits;
+mod prefixes;
 mod prewalk;
 mod processors;
 mod refills;

@@ -161,10 +161,7 @@ impl Lowering<'_> {
         let mut temps: [Option<TempReg>; 2] = [None; 2];
         for n in 0..i.op_count() {
             match i.op_kind(n) {
-                OpKind::Memory => {
-                    moved.set_segment_prefix(Register::None);
-                    replace(&mut moved, n);
-                }
+                OpKind::Memory => replace(&mut moved, n),
                 OpKind::Register if i.op_register(n).is_gpr() => {
                     let register = i.op_register(n);
                     let number = gpr_number(register);
@@ -257,9 +254,12 @@ impl Lowering<'_> {
     }
 
     pub(super) fn encode(&mut self, i: &Instruction) {
+        // A guest's prefix would add the host's FS or GS base, also to a spilled register's slot.
+        let mut i = *i;
+        i.set_segment_prefix(Register::None);
         self.encoder
             .set_buffer(std::mem::take(&mut self.code.bytes));
-        let encoded = self.encoder.encode(i, 0);
+        let encoded = self.encoder.encode(&i, 0);
         self.code.bytes = self.encoder.take_buffer();
         self.refused |= encoded.is_err();
     }

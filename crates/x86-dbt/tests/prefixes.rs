@@ -1,0 +1,102 @@
+//! Each prefix on each instruction whose registers the translator must move: RSP, and R13 to R15.
+//!
+//! A prefix without a meaning for the guest's instruction may have one for the host's.
+
+use std::collections::BTreeMap;
+
+use iced_x86::{Decoder, DecoderOptions, FlowControl};
+
+use crate::common::Guest;
+
+const DATA: u64 = 0x5000;
+const PROGRAMS: u64 = 0x11_0000;
+/// `or byte [r13], 0` fills the TLB, so that translated code takes its fast path.
+const TOUCH: &[u8] = b"\x41\x80\x4d\x00\x00";
+/// REX and `ModRM`.
+const OPERANDS: [(u8, u8); 6] = [
+    (0x41, 0xc5), // r13d, eax
+    (0x49, 0xc5), // r13, rax
+    (0x4c, 0xf0), // rax, r14
+    (0x4d, 0xf7), // r15, r14
+    (0x44, 0xf4), // esp, r14d
+    (0x4d, 0x75), // [r13 + 16], r14
+];
+
+/// One encoding of each unprivileged instruction that does not branch.
+fn instructions(prefix: u8, (rex, modrm): (u8, u8)) -> impl Iterator<Item = Vec<u8>> {
+    let mut by_opcode = BTreeMap::new();
+    for map in [&b""[..], b"\x0f", b"\x0f\x38", b"\x0f\x3a"] {
+        for opcode in 0..=255 {
+            // In a group, the register field selects the instruction.
+            for extension in 0..8 {
+                let bytes = [
+                    &[prefix, rex],
+                    map,
+                    &[opcode, modrm ^ extension << 3, 16],
+                    &[1; 8],
+                ]
+                .concat();
+                let i = Decoder::new(64, &bytes, DecoderOptions::NONE).decode();
+                if i.flow_control() == FlowControl::Next && !i.is_privileged() {
+                    by_opcode
+                        .entry(i.code())
+                        .or_insert_with(|| bytes[..i.len()].to_vec());
+                }
+            }
+        }
+    }
+    by_opcode.into_values()
+}
+
+fn compare_engines(prefix: u8) {
+    let cases = OPERANDS
+        .into_iter()
+        .flat_map(|operands| instructions(prefix, operands));
+    let cases: Vec<_> = (PROGRAMS..).step_by(32).zip(cases).collect();
+    let mut guests = [None, Some(0)].map(|threshold| {
+        let mut guest = Guest::long_mode(|a| a.nop().unwrap());
+        guest.cpu.set_translation(threshold);
+        for (at, code) in &cases {
+            guest.load(*at, &[TOUCH, code, b"\xf4"].concat());
+        }
+        guest
+    });
+    let mut state = guests[0].cpu.state();
+    state.registers.gpr = std::array::from_fn(|number| 0x4000 + 0x11 * number as u64);
+    // A short repetition, and a division that does not overflow.
+    state.registers.gpr[1..3].copy_from_slice(&[3, 0]);
+    state.registers.gpr[13] = DATA;
+    (state.segments[4].base, state.segments[5].base) = (16, 32);
+    // Floating-point code is only translated if x87 exceptions are masked.
+    state.fx[..2].copy_from_slice(&0x37f_u16.to_le_bytes());
+    for (at, code) in &cases {
+        state.registers.rip = *at;
+        let [interpreted, translated] = guests.each_mut().map(|guest| {
+            guest.load(DATA, &Vec::from_iter(1..=64));
+            guest.cpu.set_state(&state);
+            (
+                guest.run_for(16),
+                guest.cpu.state(),
+                guest.read_words::<8>(DATA, 8),
+            )
+        });
+        assert_eq!(translated, interpreted, "{code:02x?}");
+    }
+    assert!(cases.len() > 1000);
+    assert!(guests[1].cpu.translator_stats().units > cases.len() as u64 / 2);
+}
+
+#[test]
+fn segment_prefixes_do_not_reach_the_host() {
+    [0x64, 0x65].into_iter().for_each(compare_engines);
+}
+
+#[test]
+fn size_prefixes_are_translated_as_interpreted() {
+    [0x66, 0x67].into_iter().for_each(compare_engines);
+}
+
+#[test]
+fn repeat_prefixes_are_translated_as_interpreted() {
+    [0xf2, 0xf3].into_iter().for_each(compare_engines);
+}
