@@ -34,8 +34,7 @@ pub(crate) fn choose(
     if is_recorded && config.processor.engine == EngineArg::Kvm {
         bail!("--record and --replay need the dbt engine: KVM counts no instructions");
     }
-    let uses_snapshot =
-        is_recorded || config.state.save.is_some() || config.state.restore.is_some();
+    let uses_snapshot = is_recorded || config.state.saves_or_restores();
     if config.processor.cpus > 1 && uses_snapshot && config.processor.engine == EngineArg::Kvm {
         bail!(
             "--cpus with --save or --restore needs the dbt engine: snapshots on KVM support only one vCPU"

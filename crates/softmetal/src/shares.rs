@@ -44,10 +44,7 @@ fn virtio_fs_obstacle(config: &Config) -> Option<&'static str> {
         ),
         (config.payload.write_initrd.is_some(), "with --write-initrd"),
         // A warm snapshot is taken before the directories are mounted.
-        (
-            !program.warm && (state.save.is_some() || state.restore.is_some()),
-            "with snapshots",
-        ),
+        (!program.warm && state.saves_or_restores(), "with snapshots"),
         (
             state.is_recorded() || state.gdb.is_some(),
             "with recordings or gdb",
@@ -66,8 +63,7 @@ fn virtio_fs_obstacle(config: &Config) -> Option<&'static str> {
 
 /// Whether the host's root is shared over virtio-fs even if the other directories are not.
 pub(crate) fn has_virtio_fs_root(config: &Config) -> bool {
-    let is_saved =
-        config.state.save.is_some() || config.state.restore.is_some() || config.program.warm;
+    let is_saved = config.state.saves_or_restores() || config.program.warm;
     config.storage.host_tools
         && config.storage.share_protocol.is_none()
         && config.processor.direct.is_some()

@@ -55,8 +55,7 @@ impl Config {
         let processor = &self.processor;
         // These runs keep the model of earlier releases.
         let repeats = processor.icount || self.state.is_recorded() || self.state.gdb.is_some();
-        let uses_snapshot =
-            self.state.save.is_some() || self.state.restore.is_some() || self.program.warm;
+        let uses_snapshot = self.state.saves_or_restores() || self.program.warm;
         let has_other_model = processor.svm
             || processor.vmx
             || processor.check.is_some()

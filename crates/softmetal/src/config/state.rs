@@ -40,6 +40,11 @@ impl StateArgs {
         self.record.is_some() || self.replay.is_some()
     }
 
+    /// Whether the run has `--save` or `--restore`.
+    pub(crate) fn saves_or_restores(&self) -> bool {
+        self.save.is_some() || self.restore.is_some()
+    }
+
     /// Whether the VM starts from a snapshot.
     pub(crate) fn is_resumed(&self) -> bool {
         self.restore.is_some() || self.replay.is_some()
