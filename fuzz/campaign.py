@@ -26,7 +26,7 @@ def build(targets: list[str]) -> Path:
     directory = Path(os.environ.get("CARGO_TARGET_DIR", FUZZ.parent / "target")).resolve()
     host = subprocess.check_output(["rustc", "--print=host-tuple"], text=True).strip()
     environment = {
-        "CARGO_PROFILE_RELEASE_OPT_LEVEL": "1",
+        "CARGO_PROFILE_RELEASE_OPT_LEVEL": "2",
         "CARGO_PROFILE_RELEASE_LTO": "off",
         "RUSTFLAGS": "-Cdebuginfo=0",
         **os.environ,

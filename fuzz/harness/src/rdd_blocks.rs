@@ -1,14 +1,19 @@
-//! Shuffle blocks and spill runs, hostile and damaged.
+//! Shuffle blocks, spill runs and a cluster's messages, hostile and damaged.
 
+use std::fmt::Debug;
 use std::path::PathBuf;
 
 use arbitrary::{Result, Unstructured};
+use rdd::cluster_protocol::{
+    Invocation, Request, Status, WorkerRequest, WorkerSetup, receive, send, write_frame,
+};
 use rdd::{RunReader, decode, encode};
+use serde::{Serialize, de::DeserializeOwned};
 
 use crate::Reached;
 use crate::damage::damage_bytes;
 
-const GOALS: &[&str] = &["run read", "damaged run refused"];
+const GOALS: &[&str] = &["run read", "damaged run refused", "message read"];
 
 type Element = (u64, (String, Option<Vec<u8>>));
 
@@ -25,7 +30,38 @@ pub fn rdd_blocks(data: &[u8]) -> Reached {
     let at = data.iter().map(|&byte| usize::from(byte)).sum::<usize>() % (8 * framed.len());
     framed[at / 8] ^= 1 << (at % 8);
     assert!(decode::<u8>(&framed).is_err(), "a changed block was read");
-    Reached::collect(GOALS, data, read_run)
+    let mut reached = Reached::collect(GOALS, data, read_run);
+    let Some((kind, body)) = data.split_first() else {
+        return reached;
+    };
+    let is_read = match kind % 5 {
+        0 => read_message::<Request>(body),
+        1 => read_message::<Status>(body),
+        2 => read_message::<Invocation>(body),
+        3 => read_message::<WorkerSetup>(body),
+        _ => read_message::<WorkerRequest>(body),
+    };
+    reached.add("message read", is_read);
+    reached
+}
+
+/// Returns whether `body` is a message, which must then arrive unchanged when it is sent on.
+fn read_message<T: Serialize + DeserializeOwned + Debug>(body: &[u8]) -> bool {
+    // Here, the first bytes are the length.
+    let _ = receive::<T>(&mut &body[..]);
+    // Random tags and lengths would rarely be small enough.
+    let shrink = |&byte| if byte < 0xe0 { byte % 8 } else { byte };
+    let mut stream = Vec::new();
+    write_frame(&mut stream, &Vec::from_iter(body.iter().map(shrink))).expect("a vector has room");
+    assert!(receive::<T>(&mut &stream[..stream.len() - 1]).is_err());
+    let Ok(message) = receive::<T>(&mut &stream[..]) else {
+        return false;
+    };
+    stream.clear();
+    send(&mut stream, &message).expect("a decoded message");
+    let again: T = receive(&mut &stream[..]).expect("an encoded message");
+    assert_eq!(format!("{again:?}"), format!("{message:?}"));
+    true
 }
 
 /// A damaged run may end early, but must yield no other values.
