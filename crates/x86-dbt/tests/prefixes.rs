@@ -75,7 +75,7 @@ fn compare_engines(prefix: u8) {
             guest.load(DATA, &Vec::from_iter(1..=64));
             guest.cpu.set_state(&state);
             (
-                guest.run_for(16),
+                guest.run_for(1000),
                 guest.cpu.state(),
                 guest.read_words::<8>(DATA, 8),
             )
