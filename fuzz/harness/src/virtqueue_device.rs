@@ -96,9 +96,9 @@ fn run_until_error(
     reached.add("notification", host.queue.counts().interrupts.sent);
     if let Some(error) = host.queue.error() {
         reached.add("damage detected", true);
-        assert_eq!(host.pop(config, false), Err(error));
-        assert_eq!(host.serve().0, Err(error));
-        assert_eq!(host.queue.enable_kicks(), Err(error));
+        // This may flush used elements, and the two memories must stay equal for the next queue.
+        host.assert_stopped(config, error);
+        guest.assert_stopped(config, error);
     }
     Ok(())
 }
@@ -112,6 +112,12 @@ impl<'m, R: Ring> Side<'m, R> {
             queue,
             heads: Vec::new(),
         }
+    }
+
+    fn assert_stopped(&mut self, config: &Config, error: QueueError) {
+        assert_eq!(self.pop(config, false), Err(error));
+        assert_eq!(self.serve().0, Err(error));
+        assert_eq!(self.queue.enable_kicks(), Err(error));
     }
 
     fn submit(&mut self, buffers: &Buffers) {
