@@ -8,6 +8,7 @@ use crate::ids::{Iova, SourceId};
 use crate::registers::TE;
 use crate::translate::{Request, Translation, in_interrupt_range};
 use crate::unit::Unit;
+use crate::walk;
 
 /// The response to a translation request (VT-d 4.2.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -48,9 +49,7 @@ impl Unit {
         };
         let page = write.or(read);
         Ok(DeviceTranslation {
-            address: page.map_or(0, |page| {
-                page.address >> page.inside_bits << page.inside_bits
-            }),
+            address: page.map_or(0, |page| walk::page(page.address, page.inside_bits)),
             inside_bits: page.map_or(12, |page| page.inside_bits),
             read: read.is_some(),
             write: write.is_some(),

@@ -275,6 +275,7 @@ fn paging_kinds(kind: AccessKind) -> impl Iterator<Item = PagingKind> {
         .chain(kind.writes().then_some(PagingKind::Write))
 }
 
-fn page(address: u64, inside_bits: u8) -> u64 {
+/// The base address of the page that contains `address`.
+pub(crate) fn page(address: u64, inside_bits: u8) -> u64 {
     address & !((1 << inside_bits) - 1)
 }
