@@ -68,7 +68,7 @@ pub enum FromGuest {
 pub struct Nat {
     addresses: UserAddresses,
     /// Handles all traffic that belongs to no TCP connection.
-    interface: Interface,
+    interface: Box<Interface>,
     sockets: SocketSet<'static>,
     queues: FrameQueues,
     dhcp: SocketHandle,

@@ -12,7 +12,7 @@ use super::{UserAddresses, UserNetworkCounts, dhcp};
 
 /// The router's network stack and services.
 pub(super) struct Router {
-    interface: Interface,
+    interface: Box<Interface>,
     sockets: SocketSet<'static>,
     services: Services,
     queues: FrameQueues,
@@ -37,7 +37,7 @@ impl Router {
         let mut queues = FrameQueues::default();
         let mut config = Config::new(HardwareAddress::Ethernet(ROUTER_MAC));
         config.random_seed = start + 1;
-        let mut interface = Interface::new(config, &mut queues, instant(now));
+        let mut interface = Box::new(Interface::new(config, &mut queues, instant(now)));
         interface.update_ip_addrs(|addresses| {
             let address = IpCidr::new(IpAddress::Ipv4(ROUTER), PREFIX);
             addresses.push(address).expect("room for one address");

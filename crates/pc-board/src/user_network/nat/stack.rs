@@ -15,7 +15,7 @@ use super::ConnectionId;
 
 pub(super) struct Stack {
     addresses: UserAddresses,
-    interface: Interface,
+    interface: Box<Interface>,
     sockets: SocketSet<'static>,
     queues: FrameQueues,
     connections: BTreeMap<ConnectionId, Connection>,
@@ -145,11 +145,16 @@ impl Stack {
     }
 }
 
-/// Creates a router interface that accepts any destination address.
-pub(super) fn interface(queues: &mut FrameQueues, seed: u64, own: &UserAddresses) -> Interface {
+/// Creates a router interface that accepts any destination address. It contains a 64 KiB buffer,
+/// and unoptimized code would overflow the stack with copies of an unboxed one.
+pub(super) fn interface(
+    queues: &mut FrameQueues,
+    seed: u64,
+    own: &UserAddresses,
+) -> Box<Interface> {
     let mut config = Config::new(HardwareAddress::Ethernet(ROUTER_MAC));
     config.random_seed = seed;
-    let mut interface = Interface::new(config, queues, instant(0));
+    let mut interface = Box::new(Interface::new(config, queues, instant(0)));
     interface.update_ip_addrs(|addresses| {
         let address = IpCidr::new(IpAddress::Ipv4(own.router), own.prefix());
         addresses.push(address).expect("room for one address");

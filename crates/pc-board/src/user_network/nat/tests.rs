@@ -44,6 +44,19 @@ fn read_to_end(guest: &mut Guest<Nat>, id: ConnectionId) -> (Vec<u8>, FromGuest)
 }
 
 #[test]
+fn connections_to_many_ports_fit_a_small_stack() {
+    let connect = || {
+        let mut guest = guest();
+        for port in 80..110 {
+            guest.connect_to(OUTSIDE, port, 50_000 + port);
+            assert_eq!(asked(&mut guest).1, SocketAddrV4::new(OUTSIDE, port));
+        }
+    };
+    let thread = std::thread::Builder::new().stack_size(1 << 20);
+    thread.spawn(connect).unwrap().join().unwrap();
+}
+
+#[test]
 fn tcp_relays_both_ways_with_half_close() {
     let mut guest = guest();
     let handle = guest.connect_to(OUTSIDE, 80, 50_000);
