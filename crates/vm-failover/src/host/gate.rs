@@ -35,7 +35,28 @@ struct State {
     lost: bool,
     resigned: Option<Resigned>,
     newest: Pos,
+    catch_up: Option<CatchUp>,
     traffic: Traffic,
+}
+
+/// The guest times of both hosts when a new backup was first too far behind to pair.
+#[derive(Clone, Copy, Debug)]
+struct CatchUp {
+    primary_ns: u64,
+    backup_ns: u64,
+}
+
+impl CatchUp {
+    /// Most backups catch up within this time, so that the guest never waits.
+    const GRACE_NS: u64 = 2_000_000_000;
+
+    /// The guest time that the primary may reach. It grows at half the backup's speed: a backup
+    /// that is no faster than the primary would otherwise stay behind forever.
+    fn limit(self, backup_ns: u64) -> u64 {
+        let progress = backup_ns.saturating_sub(self.backup_ns);
+        self.primary_ns
+            .saturating_add(Self::GRACE_NS + progress / 2)
+    }
 }
 
 /// Why a backup will never take over: its machine has diverged. Includes a comparison's number and
@@ -61,6 +82,7 @@ impl OutputGate {
             lost: false,
             resigned: None,
             newest: Pos::default(),
+            catch_up: None,
             traffic: Traffic::default(),
         };
         Self {
@@ -99,6 +121,7 @@ impl OutputGate {
         state.ack = Ack::default();
         state.lost = false;
         state.resigned = None;
+        state.catch_up = None;
         state.backup
     }
 
@@ -132,6 +155,7 @@ impl OutputGate {
         let mut state = self.lock();
         if state.backup == backup {
             state.resigned = Some(why);
+            state.catch_up = None;
         }
     }
 
@@ -151,12 +175,22 @@ impl OutputGate {
         state.lost || state.heard.elapsed() > patience
     }
 
-    /// Holds output back from now on, if the backup lags behind by at most `lag_ns`.
+    /// Holds output back from now on, if the backup lags behind by at most `lag`. Otherwise
+    /// [`wait`](Self::wait) lets the backup catch up.
     pub(super) fn pair(&self, lag: Duration) -> bool {
         let mut state = self.lock();
         // The first acknowledgement comes once the backup has received the guest's memory.
         let ack = state.ack;
-        ack.events > 0 && state.primary.pair(ack, nanos(lag))
+        if ack.events == 0 {
+            return false;
+        }
+        let is_paired = state.primary.pair(ack, nanos(lag));
+        let catch_up = state.catch_up.unwrap_or(CatchUp {
+            primary_ns: state.newest.ns,
+            backup_ns: ack.ran_to.ns,
+        });
+        state.catch_up = (!is_paired).then_some(catch_up);
+        is_paired
     }
 
     /// Holds output back from now on, for hosts that have the whole log up to `ack`.
@@ -173,7 +207,7 @@ impl OutputGate {
     /// can still take over later.
     pub(super) fn wait(&self, moment: Duration) -> bool {
         let state = self.lock();
-        if !state.primary.must_wait() || state.ran.elapsed() > STALL_TIMEOUT {
+        if !state.must_wait() || state.ran.elapsed() > STALL_TIMEOUT {
             return false;
         }
         let began = Instant::now();
@@ -181,7 +215,7 @@ impl OutputGate {
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let waited = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
         state.traffic.waited_us += waited;
-        state.primary.must_wait()
+        state.must_wait()
     }
 
     /// Calls `what` with the role, and releases the output that may leave then.
@@ -206,6 +240,13 @@ impl OutputGate {
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl State {
+    fn must_wait(&self) -> bool {
+        match self.catch_up {
+            Some(catch_up) => !self.lost && self.newest.ns > catch_up.limit(self.ack.ran_to.ns),
+            None => self.primary.must_wait(),
+        }
+    }
+
     fn release(&mut self) {
         let anything = Primary::alone();
         let halted = self.primary.role() == PrimaryRole::Halted;
@@ -223,5 +264,53 @@ impl State {
                 _ => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+
+    use super::*;
+    use crate::event::{Event, Observer};
+    use crate::network::Cable;
+
+    struct Silent;
+
+    impl Observer for Silent {
+        fn event(&self, _: Event) {}
+        fn problem(&self, _: &str) {}
+        fn console(&self, _: &[u8]) {}
+    }
+
+    #[test]
+    fn backup_that_is_no_faster_than_the_primary_pairs() {
+        const MILLISECOND: u64 = 1_000_000;
+        let hub = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let cable = Cable::plug(&hub.local_addr().unwrap().to_string()).unwrap();
+        let host = Host::new(|| Err("no guest".into()), cable, Silent);
+        let gate = OutputGate::new(Primary::alone(), Outbox::default(), host);
+        let backup = gate.expect_backup();
+        let at = |milliseconds| Pos::at(milliseconds, milliseconds * MILLISECOND);
+        let (mut primary_ms, mut waits) = (1_000, Vec::new());
+        let paired_at = (0..60_000).find(|&backup_ms| {
+            let mut state = gate.lock();
+            if state.must_wait() {
+                waits.push(backup_ms);
+            } else {
+                primary_ms += 1;
+            }
+            state.newest = at(primary_ms);
+            state.primary.sent(at(primary_ms));
+            drop(state);
+            let ran_to = at(backup_ms);
+            gate.acknowledge(backup, Ack { events: 1, ran_to });
+            gate.pair(Duration::from_millis(60))
+        });
+        // Four seconds at full speed, then half the speed until 940 ms are made up.
+        assert!(matches!(paired_at, Some(5_880..5_890)), "{paired_at:?}");
+        assert!(waits[0] >= 4_000, "{}", waits[0]);
+        assert!(waits.windows(2).all(|pair| pair[1] == pair[0] + 2));
+        assert!(!gate.lock().must_wait());
     }
 }
