@@ -46,12 +46,15 @@ impl<S: Storage> Wal<S> {
     /// [`Raft::set_archive`](crate::Raft::set_archive).
     pub fn first_index(&self) -> Index {
         let (mut first, mut left) = (self.last.index + 1, self.history.bytes_max);
-        for (number, span) in self.segments.iter().rev() {
-            let Some(part) = self.part(*number) else {
+        let mut replaced_from = Index::MAX;
+        for span in self.segments.values().rev() {
+            let Some((start, last)) = span.entries.filter(|(start, _)| *start < replaced_from)
+            else {
                 continue;
             };
+            replaced_from = start;
             match left.checked_sub(span.bytes) {
-                Some(rest) if part.last + 1 >= first => (first, left) = (part.first, rest),
+                Some(rest) if last + 1 >= first => (first, left) = (start, rest),
                 _ => return first,
             }
         }
