@@ -584,6 +584,10 @@ fn new_counters() -> LapicCounters {
 }
 
 fn highest(vectors: &[u32; 8]) -> Option<u8> {
+    // IRR and ISR are usually empty.
+    if *vectors == [0; 8] {
+        return None;
+    }
     let (word, bits) = (0u8..8).zip(vectors).rev().find(|(_, bits)| **bits != 0)?;
     let bit = u8::try_from(31 - bits.leading_zeros()).expect("below 32");
     Some(word * 32 + bit)

@@ -63,9 +63,10 @@ impl Interrupts {
 
     /// Drives the global system interrupts; the first 16 are the ISA lines.
     pub(super) fn set_lines(&mut self, lines: u32) {
-        let changed = self.lines ^ lines;
+        let mut changed = self.lines ^ lines;
         self.lines = lines;
-        for irq in (0..24).filter(|irq| changed & 1 << irq != 0) {
+        while let Ok(irq @ 0..24) = u8::try_from(changed.trailing_zeros()) {
+            changed &= changed - 1;
             let level = lines & 1 << irq != 0;
             if irq < 16 {
                 self.pic.set_line(irq, level);

@@ -198,9 +198,12 @@ impl Chip {
     }
 
     fn highest_priority(&self, set: u8) -> Option<u8> {
-        (0..8)
-            .filter(|irq| set & (1 << irq) != 0)
-            .min_by_key(|&irq| self.rank(irq))
+        if set == 0 {
+            return None;
+        }
+        let highest = self.state.lowest_priority + 1;
+        let rank = set.rotate_right(highest.into()).trailing_zeros();
+        Some((highest + u8::try_from(rank).ok()?) & 7)
     }
 
     fn write_icw1(&mut self, value: u8) {
