@@ -1,4 +1,6 @@
-//! Downloads, verifies and caches packages from the host's package index.
+//! Finds packages in the host's package index, or in a private one.
+
+mod unpack;
 
 use std::cell::Cell;
 use std::env;
@@ -9,7 +11,6 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use rustix::fs::{FlockOperation, flock};
-use sha2::{Digest, Sha256};
 
 use super::commands::{run, run_with_stderr, update_failure};
 use super::record::{Record, no_package};
@@ -92,8 +93,9 @@ impl Apt {
             query_args.extend(dependencies::chosen(&chosen));
             let output = self.query(&query_args)?;
             let needed = dependencies::needed(names, &output)?;
-            let dir = |name| self.unpacked_of(&[Record::find(name, &output)?]);
-            needed.into_iter().map(dir).collect()
+            let record = |name| Ok(vec![Record::find(name, &output)?]);
+            let groups: Result<Vec<_>> = needed.into_iter().map(record).collect();
+            self.unpack_groups(&groups?)
         })
     }
 
@@ -119,71 +121,7 @@ impl Apt {
             .map(|name| Record::find(name, &output))
             .collect();
         let records = records.inspect_err(|_| self.is_outdated.set(true));
-        self.unpacked_of(&records?)
-    }
-
-    fn unpacked_of(&self, records: &[Record<'_>]) -> Result<PathBuf> {
-        let first = records
-            .first()
-            .ok_or_else(|| Error::missing("no package was named", ""))?;
-        let version = first.version.replace(':', "_");
-        let dir = self.cache.join(format!("{}_{version}", first.name));
-        let sums: Vec<_> = records.iter().map(|record| record.sha256).collect();
-        let (done, sums) = (dir.join(".sha256"), sums.join("\n"));
-        if fs::read_to_string(&done).is_ok_and(|cached| cached == sums) {
-            for record in records {
-                say(format_args!(
-                    "package: {record}, kept from before, sha256 {}",
-                    record.sha256
-                ));
-            }
-            return Ok(dir);
-        }
-        let _ = fs::remove_dir_all(&dir);
-        for record in records {
-            self.unpack(record, &dir)?;
-        }
-        new_file::sync_below(&dir).at(&dir)?;
-        new_file::write(&done, sums.as_bytes()).at(&done)?;
-        Ok(dir)
-    }
-
-    fn unpack(&self, record: &Record<'_>, dir: &Path) -> Result<()> {
-        say(format_args!("package: {record}, downloading"));
-        let archive = self.download(record).inspect_err(|_| {
-            self.is_outdated.set(true);
-        })?;
-        let sum = sha256(&archive)?;
-        if sum != record.sha256 {
-            let reason = format!("sha256 is {sum}, the index says {}", record.sha256);
-            return Err(Error::invalid(record.name, reason));
-        }
-        say(format_args!(
-            "package: {}, sha256 {sum} as in the index",
-            record.name
-        ));
-        run(programs::command("dpkg-deb")?
-            .arg("-x")
-            .arg(&archive)
-            .arg(dir))?;
-        fs::remove_file(&archive).at(&archive)
-    }
-
-    fn download(&self, record: &Record<'_>) -> Result<PathBuf> {
-        let directory = self.cache.join("download");
-        let _ = fs::remove_dir_all(&directory);
-        fs::create_dir_all(&directory).at(&directory)?;
-        let mut command = self.command("apt-get")?;
-        let package = format!("{}={}", record.name, record.version);
-        run(command
-            .args(["download", "-q", &package])
-            .current_dir(&directory))?;
-        let mut files = fs::read_dir(&directory).at(&directory)?;
-        let file = files
-            .next()
-            .ok_or_else(|| Error::program("apt-get", "downloaded nothing"))?
-            .at(&directory)?;
-        Ok(file.path())
+        Ok(self.unpack_groups(&[records?])?.remove(0))
     }
 
     /// Queries the package index and caches the result. A query takes a second if apt's own cache
@@ -373,11 +311,6 @@ fn stamp(path: &Path) -> Option<Stamp> {
         metadata.len(),
         metadata.modified().ok()?,
     ))
-}
-
-fn sha256(path: &Path) -> Result<String> {
-    let sum = Sha256::digest(fs::read(path).at(path)?);
-    Ok(sum.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 #[cfg(test)]
