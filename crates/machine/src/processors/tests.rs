@@ -30,6 +30,9 @@ const LAPIC: u64 = 0xfee0_0000;
 
 const INIT_OTHERS: u32 = 0xc_4500;
 const START_OTHERS: u32 = 0xc_4608;
+/// Modes of the APIC timer.
+const ONE_SHOT: i32 = 0;
+const PERIODIC: i32 = 1 << 17;
 
 struct Machine {
     engine: DbtEngine,
@@ -375,29 +378,31 @@ fn cross_modifying_code_takes_effect() {
 }
 
 /// Three vCPUs increment a counter under a spinlock while their APIC timers interrupt them.
-fn contenders(after: Option<u32>) -> Machine {
+fn contenders(after: Option<u32>, timer_mode: i32) -> Machine {
     let first = assembled(64, BSP_ENTRY, |a| {
         start_aps(a);
         asm!(a; jmp(AP_ENTRY));
     });
     let others = assembled(64, AP_ENTRY, |a| {
         set_up(a);
-        // Divide by one; periodic, vector 0x41; some thousand nanoseconds, different for each.
+        // Divide by one; vector 0x41; some thousand nanoseconds, different for each.
         asm!(a;
             mov(dword_ptr(rdi + 0x3e0), 0xb);
-            mov(dword_ptr(rdi + 0x320), 0x2_0041);
-            mov(eax, r15d); imul_3(eax, eax, 1777); add(eax, 9001);
-            mov(dword_ptr(rdi + 0x380), eax);
+            mov(dword_ptr(rdi + 0x320), timer_mode | 0x41);
+            imul_3(r13d, r15d, 1777); add(r13d, 9001);
+            mov(dword_ptr(rdi + 0x380), r13d);
             sti(); mov(r14d, 3000));
-        let (mut round, mut take, mut held) =
-            (a.create_label(), a.create_label(), a.create_label());
+        let [mut round, mut take, mut held, mut next] = [(); 4].map(|()| a.create_label());
         asm!(a; set_label(&mut round); mov(eax, 1);
             set_label(&mut take); xchg(qword_ptr(WORDS), rax); test(eax, eax); jz(held); pause(); jmp(take);
             set_label(&mut held);
             mov(rbx, qword_ptr(WORDS + 8)); nop(); inc(rbx); mov(qword_ptr(WORDS + 8), rbx);
             mov(qword_ptr(WORDS), 0);
             rdtsc(); xor(qword_ptr(WORDS + 16), rax);
-            dec(r14d); jnz(round));
+            // Every 16th round restarts an expired timer.
+            test(r14d, 15); jnz(next); mov(eax, dword_ptr(rdi + 0x390)); test(eax, eax); jnz(next);
+            mov(dword_ptr(rdi + 0x380), r13d);
+            set_label(&mut next); dec(r14d); jnz(round));
         end(a);
     });
     let mut machine = Machine::new(3, &first, &others);
@@ -409,7 +414,8 @@ fn contenders(after: Option<u32>) -> Machine {
 #[test]
 fn spinlock_holds_across_scheduling_modes() {
     for after in [Some(16), Some(1), None] {
-        let [_, mut machine] = Machine::both(|| contenders(after));
+        // Threads follow the host's clock, so a periodic timer would starve them on a slow host.
+        let [_, mut machine] = Machine::both(|| contenders(after, ONE_SHOT));
         let limit = Duration::from_micros(300);
         while machine.engine.run(&mut machine.board, limit) == Stop::TimeLimit {
             // Interleave time-sliced runs with the parallel ones.
@@ -423,7 +429,7 @@ fn spinlock_holds_across_scheduling_modes() {
 #[test]
 fn round_robin_is_deterministic() {
     let ends = [Some(16), Some(16), Some(1), None].map(|after| {
-        let mut machine = contenders(after);
+        let mut machine = contenders(after, PERIODIC);
         assert_eq!(machine.run(), Stop::Halted);
         assert_eq!(machine.word(1), 3 * 3000, "the lock holds");
         assert!(machine.word(8) > 10, "timers interrupt");
