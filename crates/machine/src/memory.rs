@@ -73,7 +73,9 @@ fn copy(
     let slice = region.as_volatile_slice().map_err(failed)?;
     let offset = usize::try_from(offset).expect("RAM is mapped, so its offsets are addresses");
     let length = CHUNK.min(slice.len() - offset);
-    bytes.resize(length, 0);
+    if bytes.len() != length {
+        *bytes = vec![0; length];
+    }
     let part = slice
         .get_slice(offset, length)
         .map_err(GuestMemoryError::from)

@@ -24,7 +24,9 @@ pub fn clear(ram: &Ram, range: Range<u64>) -> Result<(), GuestMemoryError> {
     let mut at = range.start;
     while at < range.end {
         let length = usize::try_from(range.end - at).map_or(CHUNK, |left| left.min(CHUNK));
-        bytes.resize(length, 0);
+        if bytes.len() != length {
+            bytes = vec![0; length];
+        }
         ram.read_slice(&mut bytes, GuestAddress(at))?;
         for (start, page) in (at..).step_by(PAGE).zip(bytes.chunks(PAGE)) {
             if !is_zero(page) {

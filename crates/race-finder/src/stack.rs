@@ -22,9 +22,8 @@ impl Stack {
         let length = left.min(8 * length);
         let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
         let read = cpu.read_linear(rsp, &mut bytes);
-        let words = bytes[..read].chunks_exact(8);
-        let word = |bytes: &[u8]| u64::from_le_bytes(*bytes.first_chunk().expect("8 bytes"));
-        let words = words.map(word).collect();
+        let (words, _) = bytes[..read].as_chunks();
+        let words = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
         Self { rip, words }
     }
 

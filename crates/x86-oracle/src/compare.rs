@@ -171,6 +171,9 @@ pub fn undefined_flags(instruction: &Instruction) -> u64 {
 }
 
 fn floating_point(mode: Mode, host: &Outcome, subject: &Outcome, found: &mut Vec<String>) {
+    if host.fx == subject.fx {
+        return;
+    }
     let xmm_count = match mode {
         Mode::Long => 16,
         Mode::Compat | Mode::Word => 8,
@@ -206,9 +209,10 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn bytes(name: &str, host: &[u8; PAGE], subject: &[u8; PAGE], found: &mut Vec<String>) {
-    let Some(at) = (0..PAGE).find(|&i| host[i] != subject[i]) else {
+    if host == subject {
         return;
-    };
+    }
+    let at = (0..PAGE).take_while(|&i| host[i] == subject[i]).count();
     let end = (at + 16).min(PAGE);
     found.push(format!(
         "{name}+{at:#x}: host {:02x?}, subject {:02x?}",

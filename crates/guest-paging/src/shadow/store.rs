@@ -170,6 +170,7 @@ impl Store {
         u32::try_from(self.free.len()).expect("at most all tables")
     }
 
+    #[inline]
     pub(super) fn frame_count(&self) -> u32 {
         u32::try_from(self.frames.len()).expect("made from a u32")
     }

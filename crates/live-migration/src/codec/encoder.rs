@@ -237,10 +237,9 @@ fn compress(_: &[u8], _: Option<i32>, _: &mut Vec<u8>) -> bool {
 }
 
 fn is_zero(page: &[u8]) -> bool {
-    // Whole cache lines at once: the compiler vectorizes this, and for most pages the first one
-    // decides.
-    page.chunks(64)
-        .all(|line| line.iter().fold(0, |all, byte| all | byte) == 0)
+    static ZEROS: [u8; 4096] = [0; 4096];
+    page.chunks(ZEROS.len())
+        .all(|part| *part == ZEROS[..part.len()])
 }
 
 /// Merges consecutive pages of one form into a record.
