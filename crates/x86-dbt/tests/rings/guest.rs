@@ -187,7 +187,7 @@ pub(super) fn run(
             exit,
             saved: guest.cpu.save(),
             system_calls: guest.cpu.system_calls(),
-            platform: platform.clone(),
+            platform: platform.take_log(),
         });
         if exit != Exit::Deadline || guest.cpu.ticks() >= ticks {
             break;

@@ -25,6 +25,7 @@ pub(crate) struct Recorder {
     retired: u64,
     period: u64,
     next: u64,
+    accesses: u64,
     log: Vec<(u64, &'static str, u64, Vec<u8>)>,
 }
 
@@ -37,12 +38,19 @@ impl Recorder {
         }
     }
 
+    /// Returns a copy with only the accesses since the previous call.
+    pub(crate) fn take_log(&mut self) -> Self {
+        let log = std::mem::take(&mut self.log);
+        Self { log, ..*self }
+    }
+
     fn note(&mut self, what: &'static str, at: u64, data: &[u8]) {
+        self.accesses += 1;
         self.log.push((self.retired, what, at, data.to_vec()));
     }
 
     fn answer(&mut self, what: &'static str, at: u64, data: &mut [u8]) {
-        data.fill(self.log.len().to_le_bytes()[0]);
+        data.fill(self.accesses.to_le_bytes()[0]);
         self.note(what, at, data);
     }
 }
