@@ -5,7 +5,6 @@
 //! 4-level, PAE or 32-bit paging.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
 
 use guest_paging::shadow::{
     Block, Cause, Config, Flush, Guest, Lookup, MachineMap, Resolution, Shadow, ShadowEntry,
@@ -16,6 +15,7 @@ use guest_paging::x86::{
     Translation, Vendor,
 };
 use guest_paging::{Exchange, Gpa, Gva, Hpa, TableMemory, Unbacked};
+use rustc_hash::{FxBuildHasher, FxHashMap};
 
 /// Number of guest frames; the last 512 may be one large page.
 pub const FRAMES: u32 = 1024;
@@ -109,20 +109,20 @@ impl MachineMap for Machine {
 #[derive(Debug)]
 pub struct Tlb {
     root: u16,
-    cached: HashMap<(u16, u64), Lookup>,
+    cached: FxHashMap<(u16, u64), Lookup>,
     root_table: Option<TableId>,
     /// The present entries, as reported to the sink.
-    entries: HashMap<(TableId, u32), ShadowEntry>,
+    entries: FxHashMap<(TableId, u32), ShadowEntry>,
 }
 
 impl Tlb {
     fn new() -> Self {
         Self {
             root: 0,
-            cached: HashMap::new(),
+            cached: FxHashMap::default(),
             root_table: None,
             // Large enough not to grow, so that only allocations of the engine are counted.
-            entries: HashMap::with_capacity(1 << 13),
+            entries: FxHashMap::with_capacity_and_hasher(1 << 13, FxBuildHasher),
         }
     }
 
@@ -259,7 +259,7 @@ pub struct World {
     /// The engine under test.
     pub shadow: Shadow<Tlb>,
     /// By page, the results of walks since the guest's last flush of it.
-    history: HashMap<u64, Vec<Translation>>,
+    history: FxHashMap<u64, Vec<Translation>>,
     /// The events so far.
     pub events: EventCounts,
 }
@@ -302,7 +302,7 @@ impl World {
             machine,
             context: Context::new(&PROCESSOR, &mode.registers()),
             shadow: Shadow::new(config, Tlb::new()),
-            history: HashMap::new(),
+            history: FxHashMap::default(),
             events: EventCounts::default(),
         };
         world.lay_out();

@@ -11,9 +11,9 @@
 //! hosts for this code.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::Ordering;
 
+use rustc_hash::FxHashSet;
 use virtqueue::vm_memory::GuestAddress;
 use virtqueue::{
     ActiveConfig, Area, Chain, Config, DeviceQueue, DriverQueue, Fault, Layout, Pending,
@@ -22,6 +22,9 @@ use virtqueue::{
 
 /// A place in the shared memory: area and byte.
 type Place = (u8, usize);
+
+/// Room for four descriptors.
+const AREA_BYTES: usize = 64;
 
 /// The next external effect of a side.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -62,7 +65,7 @@ struct Side {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
-    memory: BTreeMap<Place, u8>,
+    memory: [[u8; AREA_BYTES]; 3],
     sides: [Side; 2],
 }
 
@@ -278,10 +281,10 @@ enum Verdict {
 
 fn explore(plan: &Plan) -> Verdict {
     let start = World {
-        memory: BTreeMap::new(),
+        memory: [[0; AREA_BYTES]; 3],
         sides: <[Side; 2]>::default(),
     };
-    let mut seen = HashSet::from([start.clone()]);
+    let mut seen = FxHashSet::from_iter([start.clone()]);
     let mut open = vec![start];
     let mut completions = 0;
     while let Some(world) = open.pop() {
@@ -331,7 +334,7 @@ impl World {
         let store = next.sides[side].buffer.remove(index);
         for (offset, byte) in store.value.to_le_bytes()[..store.width].iter().enumerate() {
             let (area, at) = store.place;
-            next.memory.insert((area, at + offset), *byte);
+            next.memory[usize::from(area)][at + offset] = *byte;
         }
         Some(next)
     }
@@ -383,7 +386,7 @@ impl World {
                 let mut bytes = [0; 8];
                 for (offset, byte) in bytes[..width].iter_mut().enumerate() {
                     let (area, at) = place;
-                    *byte = self.memory.get(&(area, at + offset)).copied().unwrap_or(0);
+                    *byte = self.memory[usize::from(area)][at + offset];
                 }
                 Some(u64::from_le_bytes(bytes))
             }
