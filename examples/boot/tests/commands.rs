@@ -5,13 +5,13 @@ use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use crate::common::{RunOutput, TempFile, boot, run};
+use crate::common::{RunOutput, TempFile, boot, booted, run};
 use linux_guests::{Flavour, debian};
 use test_support::require;
 
 /// A run whose commands read `input`.
 fn run_with_input(arguments: &[&str], input: Vec<u8>) -> std::process::Output {
-    let mut child = boot(arguments)
+    let mut child = booted(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -38,7 +38,8 @@ fn exit_code_is_forwarded() {
         (&tools, "sleep 1000 & no-such-command", 127),
     ];
     for (options, commands, code) in cases {
-        let ended = run(&[options, &["--run", commands]].concat());
+        let mut command = booted(&[options, &["--run", commands]].concat());
+        let ended = RunOutput::from(command.output().unwrap());
         assert_eq!(ended.code, Some(code), "{commands}: {ended:?}");
         assert_eq!(ended.out, "", "{commands}");
     }
@@ -166,7 +167,7 @@ fn merged_streams_keep_order() {
     require!(program "apt-get");
     let (mut reader, writer) = std::io::pipe().unwrap();
     let commands = "for n in 1 2 3; do echo out $n; echo error $n >&2; done";
-    let mut command = boot(&["--run", commands]);
+    let mut command = booted(&["--run", commands]);
     let errors = writer.try_clone().unwrap();
     let mut child = command.stdout(writer).stderr(errors).spawn().unwrap();
     drop(command);
@@ -249,7 +250,8 @@ fn shared_files_support_writable_mmap() {
     let dir = file.dir().to_str().unwrap();
     let map = "import mmap; file = open(\"mapped\", \"r+b\"); mmap.mmap(file.fileno(), 6)[:] = b\"after!\"";
     let commands = format!("python3 -c '{map}'");
-    let ended = run(&["--share", dir, "--host-tools", "--run", &commands]);
+    let mut command = booted(&["--share", dir, "--host-tools", "--run", &commands]);
+    let ended = RunOutput::from(command.output().unwrap());
     assert_eq!(ended.code, Some(0), "{}", ended.errors);
     assert_eq!(fs::read(file.path()).unwrap(), b"after!");
 }

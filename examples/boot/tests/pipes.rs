@@ -4,7 +4,7 @@
 use std::io::{Read, Write};
 use std::process::{Child, Stdio};
 
-use crate::common::{boot, run};
+use crate::common::{boot, booted, run};
 use rustix::pipe::fcntl_setpipe_size;
 use test_support::require;
 
@@ -20,7 +20,7 @@ fn ways(commands: &str) -> [Vec<&str>; 2] {
 }
 
 fn started(arguments: &[&str]) -> Child {
-    let mut command = boot(arguments);
+    let mut command = booted(arguments);
     command.stdout(Stdio::piped()).stderr(Stdio::null());
     command.spawn().unwrap()
 }
@@ -56,9 +56,9 @@ fn background_process_loses_no_output() {
 #[ignore = "system test"]
 fn closed_stdout_raises_sigpipe() {
     require!(program "apt-get");
-    for mut arguments in ways("yes") {
+    for arguments in ways("yes") {
         // Unread input does not keep the command alive.
-        let mut command = boot(&std::mem::take(&mut arguments));
+        let mut command = booted(&arguments);
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(Stdio::null()).spawn().unwrap();
         let mut input = child.stdin.take().unwrap();

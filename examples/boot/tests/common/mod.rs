@@ -23,6 +23,11 @@ pub(crate) fn boot(arguments: &[&str]) -> Command {
     command
 }
 
+/// Like [`boot`], but restores a booted VM. Tests with the same VM options share its snapshot.
+pub(crate) fn booted(arguments: &[&str]) -> Command {
+    boot(&[&["--warm"], arguments].concat())
+}
+
 /// A run's exit code and output.
 #[derive(Debug)]
 pub(crate) struct RunOutput {
