@@ -2,10 +2,9 @@
 
 mod command_line;
 mod initramfs;
+mod module;
 
-use std::ffi::OsStr;
 use std::fs::File;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use anyhow::{Context, bail};
@@ -21,6 +20,7 @@ use crate::native::Allocate;
 use crate::{embedded, qemu, screen, shares};
 pub(crate) use command_line::command_line;
 pub(crate) use initramfs::{initrd, packages, with_initramfs};
+use module::Module;
 
 /// A guest before it is loaded.
 #[derive(Debug)]
@@ -43,48 +43,6 @@ pub(crate) struct Kernel {
     /// The embedded guest stands in for an unavailable Linux.
     is_fallback: bool,
     uses_virtio_fs: bool,
-}
-
-/// A boot module. For Linux, the first is the initramfs.
-#[derive(Debug)]
-struct Module {
-    bytes: Vec<u8>,
-    text: String,
-}
-
-impl Module {
-    /// Parses `PATH ARGUMENTS`. The path ends at the first space where it names an existing file.
-    fn read(text: &OsStr) -> anyhow::Result<Self> {
-        let text = text.as_bytes();
-        let path = |end: usize| Path::new(OsStr::from_bytes(&text[..end]));
-        let ends = (0..text.len()).filter(|at| text[*at] == b' ');
-        let mut ends = ends.chain([text.len()]);
-        let is_file = |end: &usize| path(*end).metadata().is_ok_and(|file| !file.is_dir());
-        let end = ends.clone().find(is_file).or_else(|| ends.next());
-        let end = end.unwrap_or_default();
-        // The kernel takes the first word for the module's name.
-        let name = path(end).to_string_lossy().replace(' ', "_");
-        Ok(Self {
-            bytes: kernel::read_file(path(end))?,
-            text: name + &String::from_utf8_lossy(&text[end..]),
-        })
-    }
-
-    /// Reads `--initrd`. As in QEMU, its command line is its path, unless that has control
-    /// characters.
-    fn custom_initrd(path: &Path) -> anyhow::Result<Self> {
-        let text = path.display().to_string();
-        let mut module = Self::initrd(kernel::read_file(path)?);
-        if !text.contains(char::is_control) {
-            module.text = text;
-        }
-        Ok(module)
-    }
-
-    fn initrd(bytes: Vec<u8>) -> Self {
-        let text = "initrd".to_owned();
-        Self { bytes, text }
-    }
 }
 
 impl Payload {
@@ -246,6 +204,9 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
             "--initrd needs --kernel, and neither --run, --share nor --root: those use the generated initramfs"
         );
     }
+    // A wrong file is refused before busybox is downloaded.
+    let custom = config.payload.custom_kernel();
+    let custom = custom.map(|path| read_linux(config, path)).transpose()?;
     let files = match files(config) {
         Ok(files) => files,
         Err(error) if config.payload.kernel().is_some() => return Err(error),
@@ -265,14 +226,7 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
             });
         }
     };
-    machine::x86_dbt::warm_up(HEAP);
-    let image = read(&config.payload, &files.kernel)?;
-    if config.payload.custom_kernel().is_some() && !is_linux(&image) {
-        bail!(
-            "{} is not a Linux kernel: --run, --share and --root need one",
-            image.name
-        );
-    }
+    let image = custom.map_or_else(|| read_linux(config, &files.kernel), Ok)?;
     Ok(Kernel {
         image,
         modules: vec![Module::initrd(initrd(config, &files)?)],
@@ -283,6 +237,18 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
         is_fallback: false,
         uses_virtio_fs: shares::use_virtio_fs(config, &files),
     })
+}
+
+fn read_linux(config: &Config, path: &Path) -> anyhow::Result<KernelImage> {
+    machine::x86_dbt::warm_up(HEAP);
+    let image = read(&config.payload, path)?;
+    if config.payload.custom_kernel().is_some() && !is_linux(&image) {
+        bail!(
+            "{} is not a Linux kernel: --run, --share and --root need one",
+            image.name
+        );
+    }
+    Ok(image)
 }
 
 /// Looks for a bzImage header, or Linux's version banner.
@@ -378,28 +344,4 @@ fn embedded_guest(config: &Config) -> anyhow::Result<Kernel> {
         is_fallback: false,
         uses_virtio_fs: false,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn module_path_may_contain_spaces() {
-        let dir = tempfile::tempdir().unwrap();
-        let [short, long] = ["mein", "mein Kern.bz"].map(|name| dir.path().join(name));
-        std::fs::write(&long, "kernel").unwrap();
-        std::fs::create_dir(&short).unwrap();
-        let read =
-            |path: &Path, rest: &str| Module::read(format!("{}{rest}", path.display()).as_ref());
-        let module = read(&long, " console=hvc0").unwrap();
-        assert_eq!(module.bytes, b"kernel");
-        assert!(module.text.ends_with("/mein_Kern.bz console=hvc0"));
-        assert_eq!(read(&long, "").unwrap().bytes, b"kernel");
-        std::fs::remove_dir(&short).unwrap();
-        std::fs::write(&short, "other").unwrap();
-        assert_eq!(read(&long, "").unwrap().bytes, b"other", "as ever");
-        let error = read(&dir.path().join("none"), " x y").err().unwrap();
-        assert!(format!("{error:#}").contains("/none"), "{error:#}");
-    }
 }
