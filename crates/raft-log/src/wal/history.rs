@@ -54,7 +54,7 @@ impl<S: Storage> Wal<S> {
             };
             replaced_from = start;
             match left.checked_sub(span.bytes) {
-                Some(rest) if last + 1 >= first => (first, left) = (start, rest),
+                Some(rest) if last.saturating_add(1) >= first => (first, left) = (start, rest),
                 _ => return first,
             }
         }
