@@ -3,7 +3,7 @@
 //! does, and this costs nothing.
 
 #[cfg(feature = "preemptive")]
-use core::sync::atomic::{AtomicU32, Ordering};
+use core::sync::atomic::{AtomicU32, Ordering, compiler_fence};
 
 /// While a value exists, no other thread runs unless this one waits.
 #[derive(Debug)]
@@ -24,6 +24,8 @@ impl Held {
 impl Held {
     pub(crate) fn new() -> Self {
         HOLDERS.store(HOLDERS.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+        // Without this fence and the one in `drop`, the compiler may move guarded accesses out.
+        compiler_fence(Ordering::SeqCst);
         Self(())
     }
 
@@ -41,6 +43,7 @@ impl Held {
 #[cfg(feature = "preemptive")]
 impl Drop for Held {
     fn drop(&mut self) {
+        compiler_fence(Ordering::SeqCst);
         HOLDERS.store(HOLDERS.load(Ordering::Relaxed) - 1, Ordering::Relaxed);
     }
 }

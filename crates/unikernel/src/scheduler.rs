@@ -43,9 +43,13 @@ pub(crate) fn present() -> Arc<Thread> {
     })
 }
 
-/// Adds a thread that is ready to run.
+/// Adds a thread that is ready to run, unless it is queued already.
 pub(crate) fn add(thread: Arc<Thread>) {
-    SCHEDULER.with(|scheduler| scheduler.ready.push_back(thread));
+    SCHEDULER.with(|scheduler| {
+        if !thread.is_queued.swap(true, Ordering::Relaxed) {
+            scheduler.ready.push_back(thread);
+        }
+    });
 }
 
 /// Wakes the current thread at `time`, unless that is [cancelled](forget).
@@ -68,9 +72,28 @@ pub(crate) fn forget(sleep: (Instant, u64)) {
 
 /// Lets other threads run until the current one is woken.
 pub(crate) fn park() {
+    without_preemption(|| {
+        let thread = present();
+        if thread.is_woken.load(Ordering::Relaxed) {
+            add(Arc::clone(&thread));
+        }
+        go_on();
+        thread.is_woken.store(false, Ordering::Relaxed);
+    });
+}
+
+/// Lets the threads run that are ready. A wake-up stays pending for the next [`park`].
+pub(crate) fn yield_now() {
+    without_preemption(|| {
+        add(present());
+        go_on();
+    });
+}
+
+fn without_preemption(switch: impl FnOnce()) {
     let interruptible = interrupts::off();
     let held = Held::new();
-    go_on();
+    switch();
     drop(held);
     interrupts::restore(interruptible);
 }
@@ -123,7 +146,7 @@ fn go_on() {
 pub(crate) fn preempt() {
     interrupts::set_timer(Instant::now() + interrupts::SLICE);
     if !Held::is_any() {
-        crate::thread::yield_now();
+        yield_now();
     }
 }
 
@@ -160,7 +183,8 @@ fn next() -> Arc<Thread> {
             return thread;
         }
         let deadline = [send(), woken].into_iter().flatten().min();
-        if may_sleep() {
+        // Sending wakes the threads of a connection that has timed out.
+        if SCHEDULER.with(|scheduler| scheduler.ready.is_empty()) && may_sleep() {
             interrupts::wait(deadline);
         }
     }

@@ -75,6 +75,10 @@ impl<T> Mutex<T> {
                 return Ok(MutexGuard(self, PhantomData));
             }
             park();
+            // After a spurious wake-up, the old entry would take another waiter's turn.
+            let own = waker().data();
+            self.state
+                .with(|state| state.waiting.retain(|waiter| waiter.data() != own));
         }
     }
 

@@ -31,8 +31,7 @@ pub fn spawn<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> Joi
 
 /// Lets other threads run that are ready.
 pub fn yield_now() {
-    scheduler::present().wake();
-    scheduler::park();
+    scheduler::yield_now();
 }
 
 /// Sleeps for `duration`.
@@ -44,7 +43,8 @@ pub fn sleep(duration: Duration) {
     }
 }
 
-/// Waits until the current thread's [`waker`] is called. It may return earlier, like `std`'s.
+/// Waits until the current thread's [`waker`] is called, unless that has happened since the last
+/// `park` returned. It may return earlier, like `std`'s.
 pub fn park() {
     scheduler::park();
 }
@@ -118,11 +118,12 @@ impl Builder {
         let thread = Arc::new(Thread {
             stack,
             is_queued: AtomicBool::new(false),
+            is_woken: AtomicBool::new(false),
             life: Shared::new(None),
         });
         let itself = Arc::clone(&thread);
         thread.life.with(|life| *life = Some(Life { run, itself }));
-        thread.wake();
+        scheduler::add(thread);
         Some(JoinHandle { result })
     }
 }
@@ -175,6 +176,9 @@ pub(crate) struct Thread {
     stack: Stack,
     /// Whether the thread is in the queue of ready threads.
     pub(crate) is_queued: AtomicBool,
+    /// Whether the waker was called since the last `park` returned. `is_queued` cannot record that
+    /// for a preempted thread, which is in the queue already.
+    pub(crate) is_woken: AtomicBool,
     life: Shared<Option<Life>>,
 }
 
@@ -191,6 +195,7 @@ impl Thread {
         Self {
             stack: Stack::present(),
             is_queued: AtomicBool::new(false),
+            is_woken: AtomicBool::new(false),
             life: Shared::new(None),
         }
     }
@@ -198,9 +203,8 @@ impl Thread {
 
 impl Wake for Thread {
     fn wake(self: Arc<Self>) {
-        if !self.is_queued.swap(true, Ordering::Relaxed) {
-            scheduler::add(self);
-        }
+        self.is_woken.store(true, Ordering::Relaxed);
+        scheduler::add(self);
     }
 }
 

@@ -138,6 +138,19 @@ fn busy_threads_are_preempted() {
 }
 
 #[test]
+fn no_wake_up_is_lost() {
+    let image = Image::build("preemptive").unwrap();
+    for (case, console) in [
+        ("wake-before-park", "woken\r\n"),
+        ("spurious-wake", "locked 2 times\r\n"),
+    ] {
+        let mut machine = machine(&image, case);
+        machine.run_to_end().unwrap();
+        assert_eq!(machine.console(), console);
+    }
+}
+
+#[test]
 fn tcp_works_over_the_virtio_adapter() {
     let image = Image::build("echo").unwrap();
     for addressing in ["", "ip=10.0.2.15/24 gateway=10.0.2.2"] {

@@ -1,4 +1,4 @@
-//! Shows that preemption schedules threads that never yield.
+//! Shows that preemption schedules threads that never yield, and loses no wake-up.
 #![no_std]
 #![no_main]
 
@@ -9,7 +9,9 @@ use core::hint::{black_box, spin_loop};
 use core::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use unikernel::heap::Pools;
-use unikernel::{println, thread};
+use unikernel::sync::Mutex;
+use unikernel::time::Duration;
+use unikernel::{command_line, println, thread};
 
 #[global_allocator]
 static HEAP: Pools = Pools::new();
@@ -20,6 +22,46 @@ static STOP: AtomicBool = AtomicBool::new(false);
 unikernel::image!(main);
 
 fn main() {
+    match command_line() {
+        "wake-before-park" => wake_before_park(),
+        "spurious-wake" => spurious_wake(),
+        _ => busy_threads(),
+    }
+}
+
+/// The thread is woken while it is preempted, after it has decided to park.
+fn wake_before_park() {
+    let waker = thread::waker();
+    let other = thread::spawn(move || waker.wake());
+    while !other.is_finished() {
+        spin_loop();
+    }
+    thread::park();
+    println!("woken");
+}
+
+/// The first of two threads that wait for a mutex is woken while the mutex is still locked.
+fn spurious_wake() {
+    static COUNT: Mutex<u32> = Mutex::new(0);
+    let guard = COUNT.lock().unwrap();
+    let waiters = [true, false].map(|wakes_itself| {
+        let waiter = thread::spawn(move || {
+            if wakes_itself {
+                thread::waker().wake();
+            }
+            *COUNT.lock().unwrap() += 1;
+        });
+        thread::sleep(Duration::from_millis(1));
+        waiter
+    });
+    drop(guard);
+    for waiter in waiters {
+        waiter.join().unwrap();
+    }
+    println!("locked {} times", *COUNT.lock().unwrap());
+}
+
+fn busy_threads() {
     let threads: Vec<_> = ROUNDS
         .iter()
         .enumerate()
