@@ -3,6 +3,7 @@
 //! Native code is not counted in instructions, so this is only an estimate. The program keeps its
 //! stub, and the [profiler](crate::profiler) returns it there if translation turns out slower.
 
+use std::mem::{replace, take};
 use std::time::Duration;
 
 /// The time that a program's recent stops have cost, less the gain from running natively.
@@ -18,6 +19,18 @@ pub(crate) struct CostTracker {
     credit: Duration,
     /// Mappings that the next stub entry must create.
     pending_mappings: u32,
+    /// The stub's CPU time when `window` began.
+    cpu_time: Duration,
+    window: Window,
+}
+
+/// Sums over the stub entries whose gain was not yet compared with the stub's CPU time.
+#[derive(Debug, Default)]
+struct Window {
+    entries: u64,
+    /// The stub's least CPU time outside guest code.
+    overhead: Duration,
+    gain: Duration,
 }
 
 /// The reason why a native program stopped.
@@ -37,6 +50,8 @@ impl CostTracker {
             emulation_debt: Duration::ZERO,
             credit: Duration::ZERO,
             pending_mappings: 0,
+            cpu_time: Duration::ZERO,
+            window: Window::default(),
         }
     }
 
@@ -47,15 +62,38 @@ impl CostTracker {
 
     /// Records the wall-clock time of one stub entry.
     pub(crate) fn ran(&mut self, time: Duration) {
-        let mappings = std::mem::take(&mut self.pending_mappings);
+        let mappings = take(&mut self.pending_mappings);
         // With cold caches, a round trip takes twice its measured time. A mapping takes half.
         let guest_code = time.saturating_sub(self.round_trip * (4 + mappings) / 2);
         // The limit keeps preemption by the host from looking like a long computation.
-        let gain = (guest_code * 3 / 4).min(self.round_trip * GAIN_MAX);
+        let gain = native_gain(guest_code).min(self.round_trip * GAIN_MAX);
         let surplus = gain.saturating_sub(self.debt + self.emulation_debt);
         self.credit = (self.credit + surplus).min(self.round_trip * CREDIT_MAX);
         self.debt = self.debt.saturating_sub(gain);
         self.emulation_debt = self.emulation_debt.saturating_sub(gain);
+        self.window.entries += 1;
+        self.window.overhead += self.round_trip * (1 + mappings) / 2;
+        self.window.gain += gain;
+    }
+
+    /// Whether [`Self::limit_gain`] is due.
+    pub(crate) fn needs_cpu_time(&self) -> bool {
+        self.window.entries >= WINDOW_ENTRIES
+    }
+
+    /// Withdraws the recent gain that the stub's total `cpu_time` cannot explain. On a busy host,
+    /// the wall-clock time of most entries may include other processes.
+    pub(crate) fn limit_gain(&mut self, cpu_time: Duration) {
+        let window = take(&mut self.window);
+        let used = cpu_time.saturating_sub(replace(&mut self.cpu_time, cpu_time));
+        // The CPU clocks of some hosts advance only at timer ticks.
+        if used.is_zero() {
+            return;
+        }
+        let possible = native_gain(used.saturating_sub(window.overhead));
+        let excess = window.gain.saturating_sub(possible);
+        self.debt += excess.saturating_sub(self.credit);
+        self.credit = self.credit.saturating_sub(excess);
     }
 
     /// Records a stop. Returns the main cause of the loss if the program should be translated.
@@ -67,12 +105,22 @@ impl CostTracker {
         *debt += self.round_trip;
         let is_loss = *debt > self.round_trip * debt_max + self.credit;
         is_loss.then(|| {
-            *self = Self::new(self.round_trip);
+            *self = Self {
+                cpu_time: self.cpu_time,
+                ..Self::new(self.round_trip)
+            };
             cause
         })
     }
 }
 
+/// The estimated time saved by guest code that ran natively for `time`.
+fn native_gain(time: Duration) -> Duration {
+    time * 3 / 4
+}
+
+/// The number of entries between readings of the stub's CPU time, which take a system call.
+const WINDOW_ENTRIES: u64 = 64;
 /// The loss after which a program is translated, in round trips.
 const DEBT_MAX: u32 = 64;
 /// Higher, because a backoff follows.
@@ -112,6 +160,24 @@ mod tests {
         };
         assert_eq!(after(10), Some(10 * 30 + 65));
         assert_eq!(after(1000), Some(1000 + 4096 + 64));
+    }
+
+    #[test]
+    fn gain_is_limited_by_cpu_time() {
+        // Each entry takes 200 us on the wall clock.
+        let stops_until_loss = |cpu_micros: u64| {
+            let mut cost = CostTracker::new(Duration::from_micros(10));
+            (1..10_000_u64).find(|&stop| {
+                cost.ran(Duration::from_micros(200));
+                if cost.needs_cpu_time() {
+                    cost.limit_gain(Duration::from_micros(stop * cpu_micros));
+                }
+                cost.stop(StopCause::Kernel).is_some()
+            })
+        };
+        assert_eq!(stops_until_loss(9), Some(128), "a busy host");
+        assert_eq!(stops_until_loss(50), None, "computation on a busy host");
+        assert_eq!(stops_until_loss(0), None, "a coarse clock");
     }
 
     #[test]

@@ -149,6 +149,11 @@ impl NativePrograms {
             _ => return Ok(stop),
         };
         space.count_stop(context.rip)?;
+        if space.cost.needs_cpu_time()
+            && let Ok(time) = space.stub.processor_time()
+        {
+            space.cost.limit_gain(time);
+        }
         let loss = space.cost.stop(cause).filter(|_| self.after > 0);
         Ok(loss.map_or(stop, NativeStop::Unprofitable))
     }
