@@ -16,6 +16,8 @@ pub(crate) enum Encoding {
     Rare,
     /// Has a two-byte opcode.
     Common,
+    /// Begins with `0f 00` to `0f 03`: frequent in tables and bitmaps, and rare in programs.
+    Frequent,
     /// Begins with the bytes of the integer 15.
     SmallInteger,
 }
@@ -25,6 +27,9 @@ pub(crate) fn classify(instruction: &Instruction, traps: Traps) -> Option<Encodi
     match instruction.mnemonic() {
         M::Cpuid if traps.cpuid => None,
         M::Rdtsc | M::Rdtscp if traps.rdtsc => None,
+        M::Xsave | M::Xsaveopt | M::Xsavec | M::Xrstor if !is_variable(instruction) => {
+            Some(Encoding::Common)
+        }
         M::Rdtscp
         | M::Xgetbv
         | M::Xsave
@@ -50,19 +55,10 @@ pub(crate) fn classify(instruction: &Instruction, traps: Traps) -> Option<Encodi
         {
             Some(Encoding::SmallInteger)
         }
-        M::Cpuid
-        | M::Rdtsc
-        | M::Sgdt
-        | M::Sidt
-        | M::Sldt
-        | M::Str
-        | M::Smsw
-        | M::Lar
-        | M::Lsl
-        | M::Verr
-        | M::Verw
-        | M::Rdpmc
-        | M::Sysenter => Some(Encoding::Common),
+        M::Sgdt | M::Sidt | M::Sldt | M::Str | M::Smsw | M::Lar | M::Lsl | M::Verr | M::Verw => {
+            Some(Encoding::Frequent)
+        }
+        M::Cpuid | M::Rdtsc | M::Rdpmc | M::Sysenter => Some(Encoding::Common),
         _ => None,
     }
 }
