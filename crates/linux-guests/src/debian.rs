@@ -136,6 +136,14 @@ pub fn packages(names: &[&str]) -> Result<Vec<PathBuf>> {
 }
 
 impl Files {
+    /// The kernel's major and minor version, if its path has them as in distributions.
+    #[must_use]
+    pub fn version(&self) -> Option<(u32, u32)> {
+        let release = release(&self.kernel)?;
+        let mut numbers = release.split(['.', '-', '+']).map(str::parse);
+        Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+    }
+
     pub(crate) fn new(kernel: PathBuf, busybox: PathBuf, net: Option<Net>) -> Result<Self> {
         let mut files = Self {
             kernel,

@@ -185,7 +185,7 @@ fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
     Ok(Kernel {
         image,
         modules: modules?,
-        command_line: command_line(config),
+        command_line: command_line(config, None),
         entry: ElfEntry::Auto,
         seed: [0; 32],
         screen: None,
@@ -230,7 +230,7 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
     Ok(Kernel {
         image,
         modules: vec![Module::initrd(initrd(config, &files)?)],
-        command_line: command_line(config),
+        command_line: command_line(config, Some(&files)),
         entry: ElfEntry::Auto,
         seed: [0; 32],
         screen: None,

@@ -107,7 +107,7 @@ fn snapshot_name(config: &Config, files: &debian::Files) -> Result<String> {
     for option in config.hardware_options() {
         sum.update(option + "\n");
     }
-    sum.update(payload::command_line(config) + "\n");
+    sum.update(payload::command_line(config, Some(files)) + "\n");
     sum.update(initramfs);
     // A counting guest sees other inode numbers.
     sum.update([u8::from(config.count.count)]);

@@ -217,6 +217,19 @@ fn environment_and_arguments_arrive_byte_for_byte() {
 
 #[test]
 #[ignore = "system test"]
+fn multi_size_huge_pages_are_enabled_from_6_12() {
+    require!(program "apt-get");
+    let script = "grep -c thp_anon /proc/cmdline
+        grep -ho '[[].*]' /sys/kernel/mm/transparent_hugepage/hugepages-{64,2048}kB/enabled";
+    for (kernel, expected) in [("6.1", "0\n"), ("6.12", "1\n[inherit]\n[inherit]\n")] {
+        let mut command = boot(&["-k", kernel, "--", "bash", "-c", script]);
+        let ended = RunOutput::from(command.output().unwrap());
+        assert_eq!(ended.out, expected, "{ended:?}");
+    }
+}
+
+#[test]
+#[ignore = "system test"]
 fn killed_child_produces_hint() {
     let given = TempFile::new("probe.c", PROBE);
     require!(program "apt-get");

@@ -1,16 +1,18 @@
 //! Linux's command line.
 
+use linux_guests::debian::Files;
+
 use super::initramfs::starts_aps_late;
 use crate::config::{Config, ConsoleArg, IommuArg};
 
-/// The value of `--cmdline`, or else the default.
-pub(crate) fn command_line(config: &Config) -> String {
+/// The value of `--cmdline`, or else the default for the kernel in `files`.
+pub(crate) fn command_line(config: &Config, files: Option<&Files>) -> String {
     let given = config.payload.cmdline.clone();
-    given.unwrap_or_else(|| default_command_line(config))
+    given.unwrap_or_else(|| default_command_line(config, files))
 }
 
 /// Skipping the crypto self-tests cuts a boot to a third of the instructions.
-fn default_command_line(config: &Config) -> String {
+fn default_command_line(config: &Config, files: Option<&Files>) -> String {
     let verbosity = if config.program.verbose { "" } else { " quiet" };
     let second = match config.devices.console {
         ConsoleArg::Serial => "",
@@ -32,12 +34,16 @@ fn default_command_line(config: &Config) -> String {
         && config.storage.host_tools
         && config.payload.boots_any_debian_kernel();
     let lean = is_lean.then_some("mitigations=off init_on_alloc=0 randomize_kstack_offset=off");
+    // Each page fault stops a native program, and multi-size huge pages avoid most of them. Older
+    // kernels would pass the unknown parameter to init's environment.
+    let has_multi_size_pages = is_lean && files.and_then(Files::version) >= Some((6, 12));
     let parts = [
         remapping,
         processors,
         lean,
         // A busy host delays timer ticks, and Linux would then give up the TSC for a slow clock.
         is_lean.then_some("tsc=nowatchdog"),
+        has_multi_size_pages.then_some("thp_anon=16K-256K,2M:inherit"),
         config.payload.append.as_deref(),
     ];
     let parts = parts.into_iter().flatten();
