@@ -5,12 +5,20 @@ use iced_x86::code_asm::*;
 use x86_dbt::Exit;
 
 const FAR: u64 = 0x4_0000;
-/// Number of blocks, each with a single jump: so many that the first ones are checked twice before
-/// the last ones are decoded.
-const JUMPS: usize = 140_000;
 
 #[test]
 fn cold_code_is_not_cached_or_write_protected() {
+    assert_cold_code_is_dropped(140_000);
+}
+
+#[test]
+fn cold_code_is_dropped_sooner_during_boot() {
+    assert_cold_code_is_dropped(20_000);
+}
+
+/// Runs blocks of one jump each: so many that the first ones are checked twice before the last ones
+/// are decoded.
+fn assert_cold_code_is_dropped(jumps: usize) {
     let mut guest = Guest::long_mode(|a| {
         a.xor(eax, eax).unwrap();
         a.xor(edx, edx).unwrap();
@@ -21,14 +29,14 @@ fn cold_code_is_not_cached_or_write_protected() {
     // inc rax; jumps to what follows; mov byte [rdi + 2], 0xc2, which makes that `inc rdx`; dec
     // ecx; jz 1f; jmp rdi; 1: hlt
     let mut code = vec![0x48, 0xff, 0xc0];
-    code.extend([0xeb, 0].repeat(JUMPS));
+    code.extend([0xeb, 0].repeat(jumps));
     code.extend([0xc6, 0x47, 2, 0xc2, 0xff, 0xc9, 0x74, 2, 0xff, 0xe7, 0xf4]);
     guest.load(FAR, &code);
     assert_eq!(guest.run(), Exit::Halt);
     assert_eq!((guest.gpr(0), guest.gpr(2)), (1, 1));
     let stats = guest.cpu.stats();
     assert_eq!(stats.traced_writes, 0);
-    assert!(stats.blocks_decoded > JUMPS as u64 * 3 / 2, "{stats:?}");
+    assert!(stats.blocks_decoded > jumps as u64 * 3 / 2, "{stats:?}");
 }
 
 #[test]

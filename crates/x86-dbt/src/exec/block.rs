@@ -35,9 +35,6 @@ pub(crate) const OPS_MAX: usize = 48;
 /// Maximum number of blocks, and of pages with blocks, before all are dropped: limits the memory
 /// that a guest can make us use.
 const BLOCKS_MAX: usize = 1 << 19;
-/// Number of new blocks after which untranslated blocks that have not run since the last time are
-/// dropped: most code runs once, when a guest starts.
-const COLD_AFTER: usize = 1 << 16;
 /// Number of runs after which the recorded branch directions are used.
 const SEEN_ENOUGH: u32 = 2;
 /// The length in bytes that most blocks do not exceed.
@@ -402,7 +399,7 @@ impl Cpu {
                 .for_each(|page| self.blocks.hold(page));
         }
         self.blocks.new += 1;
-        if self.blocks.new > COLD_AFTER && self.translator.is_on() {
+        if self.blocks.is_sweep_due() && self.translator.is_on() {
             self.blocks.forget_cold();
         }
         for page in [Some(block.gpa()), block.second_page()]

@@ -14,6 +14,12 @@ use crate::exec::op::Op;
 use crate::memory::code_pages::PageHolder;
 use crate::memory::pages::PAGE;
 
+/// Number of new blocks after which untranslated blocks that have not run since the last time are
+/// dropped.
+const COLD_AFTER: usize = 1 << 16;
+/// The first such interval is divided into this many sweeps: most code of a boot runs only once.
+const BOOT_SWEEPS: usize = 8;
+
 /// The instructions of `block` from number `at` on, which are at `rip`.
 pub(crate) struct Rest {
     pub(crate) block: Rc<Block>,
@@ -77,6 +83,8 @@ pub(crate) struct BlockCache {
     pub(super) rest: Option<Rest>,
     /// Blocks added since [`forget_cold`](Self::forget_cold).
     pub(super) new: usize,
+    /// Calls of `forget_cold` so far.
+    sweeps: usize,
     /// Buffer for decoded instructions, empty in between.
     pub(super) scratch: Vec<Op>,
 }
@@ -97,6 +105,7 @@ impl BlockCache {
             reached: Reached::default(),
             rest: None,
             new: 0,
+            sweeps: 0,
             scratch: Vec::with_capacity(OPS_MAX),
         }
     }
@@ -250,9 +259,15 @@ impl BlockCache {
         places
     }
 
+    /// Whether it is time for [`forget_cold`](Self::forget_cold).
+    pub(super) fn is_sweep_due(&self) -> bool {
+        self.new > COLD_AFTER || self.sweeps < BOOT_SWEEPS && self.new > COLD_AFTER / BOOT_SWEEPS
+    }
+
     /// Drops the untranslated blocks that have not run since the last call.
     pub(super) fn forget_cold(&mut self) {
         self.new = 0;
+        self.sweeps += 1;
         self.blocks.retain(|_, block| {
             let heat = block.heat.get();
             let is_kept = block.seen.replace(heat) != heat || block.units().next().is_some();
