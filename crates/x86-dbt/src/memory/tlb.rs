@@ -299,9 +299,12 @@ impl Tlb {
     /// Finds a table for an address space that has none. A new space gets the table of the space
     /// left last: its global entries were used a moment ago, and a process that ends is often
     /// followed by another. If the guest indicates that the space `returns`, its table was reused
-    /// too early, and another is allocated if possible. `None` if the host refuses the memory for a
-    /// second table.
+    /// too early, and it gets an unused or a new one if possible. `None` if the host refuses the
+    /// memory for a second table.
     fn room(&mut self, returns: bool) -> Option<usize> {
+        if returns && let Some(unused) = self.away.iter().rposition(|t| t.pcid.is_none()) {
+            return Some(unused);
+        }
         let count = self.away.len();
         let grows = count == 0 || returns && count + 1 < SPACES_MAX;
         if grows && self.add_table() {

@@ -243,3 +243,14 @@ fn alternating_address_spaces_stay_cached() {
     }
     assert_eq!(refills, 0);
 }
+
+#[test]
+fn returning_space_takes_a_flushed_table() {
+    let mut tlb = Tlb::new().unwrap();
+    tlb.change_space(1, 2, true);
+    tlb.forget_space(1);
+    tlb.change_space(2, 3, true);
+    assert_eq!(tlb.away.len(), 1);
+    tlb.change_space(3, 1, true);
+    assert_eq!(tlb.away.len(), 2, "the tables of 2 and 3 are in use");
+}
