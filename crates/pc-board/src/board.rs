@@ -31,6 +31,7 @@ mod tests;
 
 use std::any::Any;
 use std::fmt;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use apic::LocalApic;
@@ -187,6 +188,11 @@ impl Board {
     #[must_use]
     pub fn was_due(&self) -> bool {
         self.was_due
+    }
+
+    /// Changes the guest time that each further instruction takes. Call between runs.
+    pub fn set_ns_per_instruction(&mut self, ns: NonZeroU16) {
+        self.clock.set_rate(ns);
     }
 
     /// Advances the clock to `ns` as idle time, firing expired timers in order.

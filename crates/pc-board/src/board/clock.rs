@@ -1,5 +1,7 @@
 //! Time as a function of instructions retired, plus the idle time that was skipped.
 
+use std::num::NonZeroU16;
+
 /// Nanoseconds since VM start, derived from the current vCPU's instruction count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct InstructionClock {
@@ -57,6 +59,12 @@ impl InstructionClock {
         self.base_ns = self.now();
         (self.from, self.retired) = (retired, retired);
         self.sharers = sharers;
+    }
+
+    /// Changes the time of the following instructions.
+    pub(super) fn set_rate(&mut self, ns_per_instruction: NonZeroU16) {
+        self.switch(self.retired, self.sharers);
+        self.ns_per_instruction = ns_per_instruction.get().into();
     }
 
     pub(super) fn retired(&self) -> u64 {
@@ -158,6 +166,9 @@ mod tests {
         clock.set_retired(6);
         assert_eq!(clock.now(), 1_010);
         assert_eq!(clock.linear_form(), Some((950, 10)));
+        clock.set_rate(NonZeroU16::MIN);
+        clock.set_retired(9);
+        assert_eq!((clock.now(), clock.instruction_at(1_020)), (1_013, 16));
     }
 
     #[test]
