@@ -41,6 +41,8 @@ pub struct DbtEngine {
     ram: GuestMemoryMmap,
     idling: IdleTime,
     started: Instant,
+    /// See [`track_host_clock`](Self::track_host_clock).
+    tracks_host: bool,
     /// Host time spent executing, excluding idle time.
     pub(crate) busy: Duration,
     /// Host time already slept in the current idle period of a recorded run.
@@ -168,6 +170,7 @@ impl DbtEngine {
             ram: ram.clone(),
             idling: IdleTime::CatchUp,
             started,
+            tracks_host: false,
             busy: Duration::ZERO,
             slept: Duration::ZERO,
             direct: None,

@@ -1,4 +1,5 @@
 //! All tests in one program, so that shared code is compiled once.
 
+mod clock;
 mod released;
 mod released_names;

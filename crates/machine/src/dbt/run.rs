@@ -1,5 +1,6 @@
 //! The `dbt` engine's run loops, idle handling and clock catch-up.
 
+use std::num::NonZeroU16;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -247,13 +248,37 @@ impl DbtEngine {
         Duration::from_nanos(self.host_time().saturating_sub(board.now()))
     }
 
+    /// Advances the guest clock to `now`, and from then on keeps it close to the host clock even
+    /// while the guest is busy: an instruction takes 1 ns, and the clock jumps over the rest.
+    ///
+    /// Call between runs with [`IdleTime::CatchUp`], once the kernel has selected its clock source.
+    pub fn track_host_clock(&mut self, board: &mut Board, now: Duration) {
+        board.set_ns_per_instruction(NonZeroU16::MIN);
+        board.skip_idle_to(nanoseconds(now));
+        self.set_clock(nanoseconds(now));
+        self.tracks_host = true;
+    }
+
+    /// Whether the guest clock may cover its lag in one step.
+    pub(super) fn may_jump(&self, late: Duration) -> bool {
+        self.tracks_host && late <= IDLE_STEP_SHORT
+    }
+
     /// Advances a busy guest's clock, which would otherwise fall ever further behind. Disabled
     /// during early boot, where a jump would corrupt the kernel's clock calibration.
     fn catch_up_clock(&self, board: &mut Board) {
         let late = self.late(board);
-        if !late.is_zero() && board.now() > CALIBRATION_END_NS {
-            let passed = nanoseconds(busy_clock_step(late));
-            board.skip_idle_to(board.now().saturating_add(passed));
+        let step = if self.may_jump(late) {
+            late
+        } else if self.tracks_host {
+            BUSY_STEP_MAX
+        } else if board.now() > CALIBRATION_END_NS {
+            busy_clock_step(late)
+        } else {
+            Duration::ZERO
+        };
+        if !step.is_zero() {
+            board.skip_idle_to(board.now().saturating_add(nanoseconds(step)));
         }
     }
 

@@ -51,7 +51,8 @@ impl DbtEngine {
     /// Runs the vCPUs in parallel. Returns `None` if they have no threads.
     pub(super) fn run_parallel(&mut self, board: &mut Board, limit: Duration) -> Option<Stop> {
         let end = Instant::now() + limit;
-        if self.workers.is_some() && self.late(board) > PAUSE {
+        let late = self.late(board);
+        if self.workers.is_some() && late > PAUSE && !self.may_jump(late) {
             self.resume(board);
         }
         let workers = self.workers.as_mut()?;
