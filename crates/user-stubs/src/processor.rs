@@ -58,11 +58,15 @@ impl Drop for OneProcessor {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+
+    /// Held by each test that pins a thread, since the host may have only two processors.
+    pub(crate) static PINNING: Mutex<()> = Mutex::new(());
 
     #[test]
     fn threads_are_pinned_to_different_processors() {
+        let _alone = PINNING.lock();
         let allowed = sched_getaffinity(None).unwrap();
         let first = OneProcessor::here().unwrap();
         let own = sched_getcpu();

@@ -261,6 +261,7 @@ fn all_guest_registers_are_transferred() {
     context.fx[160 + 3 * 16] = 7;
     context.fx[160 + 15 * 16] = 8;
     context.ymm_upper[9] = [10, 11];
+    let _alone = crate::processor::tests::PINNING.lock();
     let _together = OneProcessor::here().unwrap();
     assert_eq!(test.run().unwrap(), Exit::SystemCall);
     let context = &test.context;
