@@ -187,7 +187,8 @@ impl<'a> RamDisk<'a> {
     }
 
     /// Mounts all host directories by virtio-fs instead of 9p. With [`Streams`], the guest then
-    /// also handles [`Streams::SYNC`], [`Streams::REFRESH`] and [`Streams::WAITER`].
+    /// also handles [`Streams::SYNC`], [`Streams::REFRESH`] and [`Streams::WAITER`], and the
+    /// host must answer [`Streams::TIME_REQUEST`].
     #[must_use]
     pub fn with_virtio_fs(self, virtio_fs: bool) -> Self {
         Self { virtio_fs, ..self }

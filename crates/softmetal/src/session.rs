@@ -1,5 +1,6 @@
 //! The main loop of a run: time slices, input, stop conditions and the exit code.
 
+mod clock;
 mod hints;
 mod shares;
 mod verdict;
@@ -24,6 +25,7 @@ use crate::report::Report;
 use crate::snapshot::SnapshotWriter;
 use crate::streams::GuestStatus;
 use crate::{engines, native, qemu, report, signals};
+use clock::ClockSync;
 use linux_guests::initramfs::{READY, Streams};
 use linux_guests::output::{self, complain, say};
 use verdict::{ExitReason, FAILURE, FALLBACK};
@@ -157,6 +159,7 @@ impl Session {
         let progress = progress();
         let limit = config.program.timeout.map(Duration::from_secs);
         let mut share_checks = shares::Checks::default();
+        let mut clock = self.begin_clock_sync();
         loop {
             match gdb::serve_client(self)? {
                 Left::Running => {}
@@ -178,7 +181,12 @@ impl Session {
             let is_live = matches!(self.input_mode, InputMode::Live);
             let keys = self.resources.monitors.keys();
             keys.inject(&mut self.board, is_live);
-            let stop = self.advance(config.processor.icount)?;
+            // Short slices deliver the script sooner, and make the clock more exact.
+            let is_starting = self.start.is_some() || matches!(clock, ClockSync::AwaitsAnswer(_));
+            let slice = if is_starting { SLICE / 10 } else { SLICE };
+            let slice_start = self.board.now();
+            let stop = self.advance(config.processor.icount, slice)?;
+            self.sync_clock(&mut clock, slice_start, &config.processor);
             self.failures.poll(&mut self.board, &config.storage);
             self.check_shares(&mut share_checks);
             self.media.capture(&mut self.board);
@@ -335,7 +343,7 @@ impl Session {
     }
 
     /// Runs the guest for one time slice.
-    fn advance(&mut self, is_deterministic: bool) -> anyhow::Result<Stop> {
+    fn advance(&mut self, is_deterministic: bool, slice: Duration) -> anyhow::Result<Stop> {
         if let (true, Engine::Dbt(engine)) = (is_deterministic, &mut self.engine) {
             // A guest that waits for its commands must get them at the same instruction each time.
             let stop = match (&mut self.counter, &self.start) {
@@ -347,12 +355,6 @@ impl Session {
                 return Ok(stop.unwrap_or(Stop::TimeLimit));
             }
         }
-        // Short slices deliver the script sooner.
-        let slice = if self.start.is_some() {
-            SLICE / 10
-        } else {
-            SLICE
-        };
         match (&mut self.input_mode, &mut self.engine) {
             (InputMode::Recorded(log), Engine::Dbt(engine)) => {
                 log.run(engine, &mut self.board, slice)

@@ -31,6 +31,8 @@ struct StatusState {
     illegal_instruction: bool,
     refused_allocation: bool,
     has_synced: bool,
+    wants_time: bool,
+    has_set_time: bool,
     signalled: Vec<LockWaiter>,
     /// Notified when the command exits.
     console: Option<Console>,
@@ -169,6 +171,16 @@ impl GuestStatus {
         self.state().has_synced
     }
 
+    /// Whether the guest has asked for the time of day.
+    pub(crate) fn wants_time(&self) -> bool {
+        self.state().wants_time
+    }
+
+    /// Whether the guest has set its clock to that time.
+    pub(crate) fn has_set_time(&self) -> bool {
+        self.state().has_set_time
+    }
+
     /// Takes the guest's answers to [`Streams::WAITER`].
     pub(crate) fn take_signalled(&self) -> Vec<LockWaiter> {
         std::mem::take(&mut self.state().signalled)
@@ -208,6 +220,10 @@ impl Write for GuestStatus {
                 state.refused_allocation = true;
             } else if line.contains(Streams::SYNCED) {
                 state.has_synced = true;
+            } else if line.contains(Streams::TIME_REQUEST) {
+                state.wants_time = true;
+            } else if line.contains(Streams::TIME_SET) {
+                state.has_set_time = true;
             } else if state.signalled.len() < SIGNALLED_MAX {
                 state.signalled.extend(parse_signalled(&line));
             }

@@ -55,6 +55,13 @@ impl Streams {
     /// The prefix of the host's request to open a file, which drops its outdated pages. The shared
     /// directory's number, starting at 1, and a name in it follow.
     pub const REFRESH: &str = "refresh ";
+    /// Sent by a guest with virtio-fs before its commands. It then waits for a line with the
+    /// seconds since 1970, or with [`NO_TIME`](Self::NO_TIME).
+    pub const TIME_REQUEST: &str = "time-request";
+    /// The host's answer that leaves the guest's clock alone.
+    pub const NO_TIME: &str = "none";
+    /// The guest's notice that it has just set its clock.
+    pub const TIME_SET: &str = "time-set";
 
     pub(super) fn inittab(self) -> String {
         inittab(match self {
@@ -119,7 +126,8 @@ impl Streams {
         };
         let end = END.replace("@ROOT@", ROOT);
         let causes = if is_full { REPORT_CAUSES } else { "" };
-        format!("#!/bin/sh\n{start}{drain}{causes}{REPORT}{SIGNAL_LEFTOVERS}{end}")
+        let time = if has_virtio_fs { SET_TIME } else { "" };
+        format!("#!/bin/sh\n{time}{start}{drain}{causes}{REPORT}{SIGNAL_LEFTOVERS}{end}")
     }
 }
 
@@ -207,6 +215,12 @@ const VIRTIO_FS_AGENT: &str = "\
         esac
     done
 ) < /dev/ttyS3 > /dev/ttyS3 2> /dev/null & readers=$!
+";
+/// In a subshell, because a session leader would make the port its controlling terminal.
+const SET_TIME: &str = "\
+(
+    echo time-request && read -r now && [ $now != none ] && exec date -s @$now +time-set
+) < /dev/ttyS3 > /dev/ttyS3
 ";
 const INPUT: &str = "\
 (

@@ -6,7 +6,7 @@ use linux_guests::initramfs::Streams;
 use machine::virtio_fs::Directory;
 use machine::{Stop, VirtioDirectory, VirtioSlot};
 
-use super::Session;
+use super::{SLICE, Session};
 use crate::invocation::warn;
 
 /// Shorter than the grace period after a signal.
@@ -36,7 +36,7 @@ impl Session {
         }
         let started = Instant::now();
         self.send_request(Streams::SYNC);
-        while self.advance(false)? == Stop::TimeLimit && !is_synced(self) {
+        while self.advance(false, SLICE)? == Stop::TimeLimit && !is_synced(self) {
             if started.elapsed() > SYNC_TIMEOUT {
                 warn("the guest does not respond: its last changes to mapped files may be lost");
                 break;
@@ -92,12 +92,12 @@ impl Session {
         }
     }
 
-    fn send_request(&mut self, line: &str) {
+    pub(super) fn send_request(&mut self, line: &str) {
         let (engine, board) = (&mut self.engine, &mut self.board);
         self.input_mode.send_control_line(engine, board, line);
     }
 
-    fn directories(&self) -> impl Iterator<Item = &Directory> {
+    pub(super) fn directories(&self) -> impl Iterator<Item = &Directory> {
         let slots = self.board.devices_of::<VirtioSlot<VirtioDirectory>>();
         slots.map(|slot| slot.device().behind())
     }

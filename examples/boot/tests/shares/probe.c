@@ -10,6 +10,7 @@
 #include <sys/inotify.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
+#include <time.h>
 #include <unistd.h>
 
 static void wait_for_host(const char *request) {
@@ -37,6 +38,25 @@ static void local_semantics(void) {
     assert(fcntl(file, F_OFD_SETLK, &lock) == 0 && fcntl(other, F_OFD_SETLK, &lock) < 0);
     assert(flock(file, LOCK_EX) == 0 && flock(other, LOCK_EX | LOCK_NB) < 0);
     assert(close(file) == 0 && flock(other, LOCK_EX | LOCK_NB) == 0);
+}
+
+static double seconds(struct timespec time) { return time.tv_sec + time.tv_nsec / 1e9; }
+
+static double host_time(void) {
+    struct stat status;
+    assert(utimensat(AT_FDCWD, ".", NULL, 0) == 0 && stat(".", &status) == 0);
+    return seconds(status.st_mtim);
+}
+
+/* A slow host only widens the interval. The RTC alone would put the guest 0.1 s ahead or more. */
+static void clock_matches_timestamps(void) {
+    struct timespec now;
+    double before = host_time();
+    /* The clock catches up between time slices. */
+    for (int request = 0; request < 100; request++)
+        host_time();
+    assert(clock_gettime(CLOCK_REALTIME, &now) == 0);
+    assert(before <= seconds(now) && seconds(now) < host_time() + 0.09);
 }
 
 static void more_nodes_than_descriptors(void) {
@@ -84,6 +104,7 @@ int main(int count, char **arguments) {
         store(3L << 30);
         return 0;
     }
+    clock_matches_timestamps();
     local_semantics();
     more_nodes_than_descriptors();
     changes_of_the_host();
