@@ -29,7 +29,7 @@ fn busy_guest_catches_up_in_one_slice() {
 }
 
 #[test]
-fn long_pause_is_caught_up_in_steps() {
+fn pause_of_an_hour_is_caught_up_in_steps() {
     // One step, and 25,000 instructions of 1 ns.
     assert_eq!(first_slice(HOUR), Duration::from_micros(16_025));
 }
