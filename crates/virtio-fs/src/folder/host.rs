@@ -68,6 +68,14 @@ pub(super) fn mode(status: &Statx) -> u32 {
     u32::from(status.stx_mode) & 0o7777
 }
 
+/// The mount ID, or 0 on a host that reports none. gVisor does not even clear the field.
+pub(super) fn mount(status: &Statx) -> u64 {
+    match StatxFlags::from_bits_retain(status.stx_mask).contains(StatxFlags::MNT_ID) {
+        true => status.stx_mnt_id,
+        false => 0,
+    }
+}
+
 pub(super) fn device(status: &Statx) -> u64 {
     makedev(status.stx_dev_major, status.stx_dev_minor)
 }
@@ -78,4 +86,20 @@ pub(super) fn time(time: StatxTimestamp) -> Time {
 
 pub(super) fn version(status: &Statx) -> Version {
     (status.stx_size, time(status.stx_mtime))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_id_counts_only_if_reported() {
+        let root = open("/", OFlags::PATH, Mode::empty()).unwrap();
+        let mut status = status(&root, b"").unwrap();
+        status.stx_mnt_id = 7;
+        status.stx_mask = StatxFlags::MNT_ID.bits();
+        assert_eq!(mount(&status), 7);
+        status.stx_mask = StatxFlags::BASIC_STATS.bits();
+        assert_eq!(mount(&status), 0);
+    }
 }

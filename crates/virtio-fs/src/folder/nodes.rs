@@ -324,5 +324,5 @@ impl Nodes {
 }
 
 pub(super) fn identity(status: &Statx) -> Identity {
-    (status.stx_mnt_id, host::device(status), status.stx_ino)
+    (host::mount(status), host::device(status), status.stx_ino)
 }
