@@ -96,21 +96,10 @@ fn busybox_in(package: &Path) -> Result<PathBuf> {
 /// `dpkg-deb`.
 #[must_use]
 pub fn has_apt() -> bool {
-    // Other distributions have apt without sources, or an `apt-get` that wraps their own tool.
-    let has_sources = |mut apt: std::process::Command| {
-        // Otherwise apt reads all indexes first, which takes a second.
-        apt.args([
-            "-oDir::State::lists=/nonexistent",
-            "-oDir::State::status=/dev/null",
-        ]);
-        apt.args(["-oDir::Cache::pkgcache=", "-oDir::Cache::srcpkgcache="]);
-        let listed = apt.args(["indextargets", "--no-release-info"]).output();
-        listed.is_ok_and(|listed| listed.status.success() && !listed.stdout.is_empty())
-    };
     ["apt-cache", "dpkg-deb"]
         .iter()
         .all(|name| programs::find(name).is_some())
-        && programs::command("apt-get").is_ok_and(has_sources)
+        && apt::has_sources()
 }
 
 /// Downloads, verifies and unpacks a Debian package, and returns its directory.

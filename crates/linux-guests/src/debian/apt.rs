@@ -195,11 +195,9 @@ impl Apt {
         let mut hasher = DefaultHasher::new();
         // Invalidates results cached by earlier releases, which included installed packages.
         "index alone".hash(&mut hasher);
-        let settings = ["", "sources.list.d", "preferences.d", "apt.conf.d"];
-        let settings = settings.map(|dir| Path::new("/etc/apt").join(dir));
         for file in files(&lists)?
             .into_iter()
-            .chain(settings.iter().filter_map(|dir| files(dir)).flatten())
+            .chain(system_settings())
             .chain(apt_config_file().and_then(|settings| stamp(&settings)))
         {
             file.hash(&mut hasher);
@@ -265,6 +263,45 @@ const APT_CACHES: [(&str, &str); 2] = [
     ("pkgcache", "pkgcache.bin"),
     ("srcpkgcache", "srcpkgcache.bin"),
 ];
+
+/// Other distributions have apt without sources, or an `apt-get` that wraps their own tool. A
+/// positive answer is cached, because the query would delay each start.
+pub(super) fn has_sources() -> bool {
+    let Ok(mut apt) = programs::command("apt-get") else {
+        return false;
+    };
+    let mut hasher = DefaultHasher::new();
+    (stamp(apt.get_program().as_ref()), system_settings()).hash(&mut hasher);
+    let state = hasher.finish().to_le_bytes();
+    // `APT_CONFIG` may name sources outside `/etc/apt`.
+    let cache = cache::directory()
+        .ok()
+        .filter(|_| apt_config_file().is_none());
+    let cached = cache.map(|dir| dir.join("has-sources"));
+    if let Some(file) = &cached
+        && fs::read(file).is_ok_and(|known| known == state)
+    {
+        return true;
+    }
+    // Otherwise apt reads all indexes first, which takes a second.
+    apt.args([
+        "-oDir::State::lists=/nonexistent",
+        "-oDir::State::status=/dev/null",
+    ]);
+    apt.args(["-oDir::Cache::pkgcache=", "-oDir::Cache::srcpkgcache="]);
+    let listed = apt.args(["indextargets", "--no-release-info"]).output();
+    let found = listed.is_ok_and(|listed| listed.status.success() && !listed.stdout.is_empty());
+    if found && let Some(file) = cached {
+        let _ = new_file::write(&file, &state);
+    }
+    found
+}
+
+fn system_settings() -> Vec<Stamp> {
+    let dirs = ["", "sources.list.d", "preferences.d", "apt.conf.d"];
+    let stamps = dirs.map(|dir| files(&Path::new("/etc/apt").join(dir)));
+    stamps.into_iter().flatten().flatten().collect()
+}
 
 /// The additional configuration file named by `APT_CONFIG`.
 fn apt_config_file() -> Option<PathBuf> {
