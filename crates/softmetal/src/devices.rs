@@ -133,11 +133,11 @@ impl Devices {
             lines: lines?,
             screen: qemu.map(|_| VgaRegisters::default()),
             exits: qemu.map(|qemu| qemu.exits.clone()),
+            // A deterministic run must not depend on the window size. The query may start `tput`.
+            terminal_size: (terminal.is_some() && !config.processor.icount)
+                .then(crossterm::terminal::size)
+                .and_then(Result::ok),
             terminal,
-            // A deterministic run must not depend on the window size.
-            terminal_size: crossterm::terminal::size()
-                .ok()
-                .filter(|_| !config.processor.icount),
         })
     }
 
