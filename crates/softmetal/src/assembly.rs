@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use linux_guests::Net;
@@ -19,7 +19,7 @@ use crate::console::Console;
 use crate::media::Media;
 use crate::payload::{self, Payload};
 use crate::recording::{self, InputMode};
-use crate::session::Session;
+use crate::session::{Session, clock};
 use crate::snapshot::{self, SnapshotWriter};
 use crate::{devices, disks, engines, gdb, native, streams};
 
@@ -219,7 +219,7 @@ pub(crate) fn prepare(
         ram: ram.clone(),
         start,
         firmware_files: firmware_files(config)?,
-        now: now_for_linux(),
+        now: clock::rtc_time(),
     };
     let console = Console::new();
     let mut resources = match &config.qemu {
@@ -268,7 +268,7 @@ pub(crate) fn prepare(
     attach(&mut board, Some(&console))?;
     if !config.processor.icount {
         let compared = config.processor.check.map(|_| base.now);
-        board.set_time_of_day(compared.unwrap_or_else(now_for_linux));
+        board.set_time_of_day(compared.unwrap_or_else(clock::rtc_time));
     }
     if needs_generation_id {
         let id = payload::random()?;
@@ -334,13 +334,6 @@ fn option_rom(path: &Path) -> anyhow::Result<(String, Vec<u8>)> {
         );
     }
     Ok(("genroms/option.rom".to_owned(), bytes))
-}
-
-/// Linux reads whole seconds from the RTC, and adds half a second. The offset keeps the guest ahead
-/// of the host by up to about a second, so that shared files never have future timestamps.
-fn now_for_linux() -> Duration {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default() + Duration::from_millis(600)
 }
 
 /// Seconds since 1970.

@@ -34,7 +34,7 @@ pub(crate) use count::CountArgs;
 pub(crate) use devices::DeviceArgs;
 pub(crate) use network::NetworkArgs;
 pub(crate) use payload::{Origin, PayloadArgs};
-pub(crate) use processor::{CpuArgs, NS_PER_INSTRUCTION};
+pub(crate) use processor::CpuArgs;
 pub(crate) use programs::ProgramArgs;
 pub(crate) use qemu_compat::{Bus, DiskConfig};
 pub(crate) use resolution::Resolution;

@@ -1,6 +1,6 @@
 //! The main loop of a run: time slices, input, stop conditions and the exit code.
 
-mod clock;
+pub(crate) mod clock;
 mod hints;
 mod shares;
 mod verdict;
@@ -159,7 +159,7 @@ impl Session {
         let progress = progress();
         let limit = config.program.timeout.map(Duration::from_secs);
         let mut share_checks = shares::Checks::default();
-        let mut clock = self.begin_clock_sync();
+        let mut clock = ClockSync::AwaitsRequest;
         loop {
             match gdb::serve_client(self)? {
                 Left::Running => {}
@@ -186,7 +186,7 @@ impl Session {
             let slice = if is_starting { SLICE / 10 } else { SLICE };
             let slice_start = self.board.now();
             let stop = self.advance(config.processor.icount, slice)?;
-            self.sync_clock(&mut clock, slice_start, &config.processor);
+            self.sync_clock(&mut clock, slice_start, config);
             self.failures.poll(&mut self.board, &config.storage);
             self.check_shares(&mut share_checks);
             self.media.capture(&mut self.board);

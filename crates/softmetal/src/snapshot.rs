@@ -15,8 +15,9 @@ use machine::{
     Board, Engine, GenerationId, MachineStateError, SaveError, SavedMachine, Section, StoredMachine,
 };
 
-use crate::config::{Config, StateArgs, StorageArgs};
+use crate::config::{Config, StorageArgs};
 use crate::payload;
+use crate::session::clock;
 use crate::signals;
 
 mod hardware;
@@ -126,7 +127,7 @@ pub(crate) fn restore(
     // Replays and deterministic runs must resume with the exact saved state.
     if config.state.replay.is_none() && !config.processor.icount {
         warn_of_images(saved, &config.storage);
-        reseed_and_advance_clock(engine, board, saved, &config.state)?;
+        reseed_and_advance_clock(engine, board, saved, config)?;
     }
     Ok(())
 }
@@ -137,7 +138,7 @@ fn reseed_and_advance_clock(
     engine: &mut Engine,
     board: &mut Board,
     saved: &StoredMachine<File>,
-    state: &StateArgs,
+    config: &Config,
 ) -> Result<()> {
     let id = payload::random()?;
     board.with_device(|generation: &mut GenerationId| generation.renew(id));
@@ -145,9 +146,12 @@ fn reseed_and_advance_clock(
         .saved_at()
         .and_then(|then| SystemTime::now().duration_since(then).ok());
     // A recorded run takes its time from the log.
-    if let (Some(since), None) = (since, &state.record) {
-        engine.advance_clock(since);
-        if state.gdb.is_none() {
+    if let (Some(since), None) = (since, &config.state.record) {
+        engine.advance_clock(match clock::sets_clock(board, config) {
+            true => since.min(WARM_CATCH_UP_MAX),
+            false => since,
+        });
+        if config.state.gdb.is_none() {
             settle(engine, board);
         }
     }
@@ -199,6 +203,9 @@ const SLICE: Duration = Duration::from_millis(4);
 const SETTLE_SLICES_MAX: u32 = 125;
 /// An upper bound for the instructions per time slice of an idle guest.
 const IDLE_INSTRUCTIONS: u64 = 80_000;
+/// A guest whose clock will be set need not run hours of timers. One minute still makes a kernel
+/// without a generation ID driver reseed.
+const WARM_CATCH_UP_MAX: Duration = Duration::from_secs(60);
 const CLOCK_LAG_MAX: Duration = Duration::from_millis(100);
 /// The largest image that `machine` compares completely.
 const FULLY_COMPARED_MAX: u64 = 16 << 20;

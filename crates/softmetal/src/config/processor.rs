@@ -6,9 +6,6 @@ use machine::{Board, Turns};
 use super::values::{DirectArg, Threshold, memory, threshold};
 use super::{Check, CpuArg, EngineArg, MachineArg};
 
-/// The default of `--ns-per-instruction`.
-pub(crate) const NS_PER_INSTRUCTION: u64 = 2;
-
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CpuArgs {
     /// Guest memory in MiB, or such as 2G.
@@ -62,9 +59,9 @@ pub(crate) struct CpuArgs {
     /// emulator.
     #[arg(long, conflicts_with = "check")]
     pub(crate) icount: bool,
-    /// Virtual nanoseconds per emulated instruction. With the default value, a command that uses
+    /// Virtual nanoseconds per emulated instruction. Without this option, a command that uses
     /// virtio-fs follows the host's clock instead.
-    #[arg(long, value_name = "NS", default_value_t = NS_PER_INSTRUCTION, value_parser = clap::value_parser!(u64).range(1..=1000))]
+    #[arg(long, value_name = "NS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub(crate) ns_per_instruction: u64,
     /// A seed that varies the time slices of the vCPUs. The same seed gives the same run.
     #[arg(

@@ -1,13 +1,13 @@
 //! Sets the guest's time of day before its command starts. Shared files get their timestamps from
 //! the host, and Linux reads only whole seconds from the RTC.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use linux_guests::initramfs::Streams;
-use machine::Engine;
+use machine::{Board, Engine, VirtioDirectory, VirtioSlot};
 
 use super::Session;
-use crate::config::{CpuArgs, NS_PER_INSTRUCTION};
+use crate::config::Config;
 
 /// Keeps the guest ahead despite the error of the exchange: `make` warns of future timestamps.
 const MARGIN: Duration = Duration::from_millis(10);
@@ -22,22 +22,15 @@ pub(super) enum ClockSync {
 }
 
 impl Session {
-    pub(super) fn begin_clock_sync(&self) -> ClockSync {
-        match self.directories().next() {
-            Some(_) => ClockSync::AwaitsRequest,
-            None => ClockSync::Done,
-        }
-    }
-
     /// Handles the guest's messages from the time slice that began at guest time `slice_start`.
-    pub(super) fn sync_clock(&mut self, sync: &mut ClockSync, slice_start: u64, cpu: &CpuArgs) {
+    pub(super) fn sync_clock(&mut self, sync: &mut ClockSync, slice_start: u64, config: &Config) {
         match (*sync, &mut self.engine) {
             (ClockSync::AwaitsRequest, Engine::Dbt(engine))
-                if self.status.wants_time() && cpu.ns_per_instruction == NS_PER_INSTRUCTION =>
+                if self.status.wants_time() && sets_clock(&self.board, config) =>
             {
                 // Catching up during the exchange would hide when the guest has set its clock.
                 engine.resume(&self.board);
-                let now = time_of_day();
+                let now = time_of_day() + MARGIN;
                 let fraction = Duration::new(0, now.subsec_nanos());
                 let began = Instant::now().checked_sub(fraction);
                 *sync = began.map_or(ClockSync::Done, ClockSync::AwaitsAnswer);
@@ -50,7 +43,7 @@ impl Session {
             (ClockSync::AwaitsAnswer(began), Engine::Dbt(engine)) if self.status.has_set_time() => {
                 let now = Duration::from_nanos(slice_start) + began.elapsed();
                 engine.track_host_clock(&mut self.board, now);
-                self.board.set_time_of_day(time_of_day());
+                self.board.set_time_of_day(time_of_day() + MARGIN);
                 *sync = ClockSync::Done;
             }
             (ClockSync::AwaitsAnswer(_), Engine::Dbt(engine)) => engine.resume(&self.board),
@@ -59,7 +52,18 @@ impl Session {
     }
 }
 
+/// Whether the emulator sets this guest's clock before its command.
+pub(crate) fn sets_clock(board: &Board, config: &Config) -> bool {
+    let mut directories = board.devices_of::<VirtioSlot<VirtioDirectory>>();
+    directories.next().is_some() && !config.is_explicit("--ns-per-instruction")
+}
+
+/// The initial time of the RTC. Linux reads whole seconds and adds half a second, so the guest is
+/// ahead by up to about a second, and shared files never have future timestamps.
+pub(crate) fn rtc_time() -> Duration {
+    time_of_day() + Duration::from_millis(600)
+}
+
 fn time_of_day() -> Duration {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default() + MARGIN
+    UNIX_EPOCH.elapsed().unwrap_or_default()
 }

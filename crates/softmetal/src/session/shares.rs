@@ -97,7 +97,7 @@ impl Session {
         self.input_mode.send_control_line(engine, board, line);
     }
 
-    pub(super) fn directories(&self) -> impl Iterator<Item = &Directory> {
+    fn directories(&self) -> impl Iterator<Item = &Directory> {
         let slots = self.board.devices_of::<VirtioSlot<VirtioDirectory>>();
         slots.map(|slot| slot.device().behind())
     }
