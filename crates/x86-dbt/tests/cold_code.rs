@@ -13,8 +13,7 @@ fn cold_code_is_not_cached_or_write_protected() {
 
 #[test]
 fn cold_code_is_dropped_sooner_during_boot() {
-    // Fewer blocks than one regular interval between sweeps.
-    assert_cold_code_is_dropped(60_000);
+    assert_cold_code_is_dropped(20_000);
 }
 
 /// Runs blocks of one jump each: so many that the first ones are checked twice before the last ones

@@ -17,9 +17,8 @@ use crate::memory::pages::PAGE;
 /// Number of new blocks after which untranslated blocks that have not run since the last time are
 /// dropped.
 const COLD_AFTER: usize = 1 << 16;
-/// Shorter first intervals, because most code of a boot runs only once. A short command in a
-/// restored VM ends before the first sweep.
-const BOOT_INTERVALS: [usize; 5] = [1 << 15, 1 << 13, 1 << 13, 1 << 13, 1 << 13];
+/// The first such interval is divided into this many sweeps: most code of a boot runs only once.
+const BOOT_SWEEPS: usize = 8;
 
 /// The instructions of `block` from number `at` on, which are at `rip`.
 pub(crate) struct Rest {
@@ -262,7 +261,7 @@ impl BlockCache {
 
     /// Whether it is time for [`forget_cold`](Self::forget_cold).
     pub(super) fn is_sweep_due(&self) -> bool {
-        self.new > *BOOT_INTERVALS.get(self.sweeps).unwrap_or(&COLD_AFTER)
+        self.new > COLD_AFTER || self.sweeps < BOOT_SWEEPS && self.new > COLD_AFTER / BOOT_SWEEPS
     }
 
     /// Drops the untranslated blocks that have not run since the last call.
