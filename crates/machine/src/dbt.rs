@@ -1,5 +1,6 @@
 //! The `dbt` engine: emulated vCPUs that run against the board's devices in virtual time.
 
+mod clock;
 mod native;
 mod pretranslate;
 mod run;

@@ -1,0 +1,257 @@
+//! How the `dbt` engine keeps the guest clock near the host clock: idle time and catch-up.
+
+use std::num::NonZeroU16;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use pc_board::Board;
+
+use super::{DbtEngine, IdleTime};
+
+impl DbtEngine {
+    /// Sleeps until the next device deadline or `end`. The guest clock advances only if the
+    /// deadline is reached.
+    pub(crate) fn sleep_to_deadline(&mut self, board: &mut Board, end: Instant) {
+        if self.processors.is_woken(board) {
+            return;
+        }
+        let left = end.saturating_duration_since(Instant::now());
+        let Some(deadline) = board.next_deadline() else {
+            thread::sleep(left.min(INPUT_POLL_INTERVAL));
+            return;
+        };
+        let wait = self.left_to_sleep(board.now(), deadline);
+        let sleep_time = wait.min(left);
+        thread::sleep(sleep_time);
+        if sleep_time == wait {
+            self.slept = Duration::ZERO;
+            board.skip_idle_to(deadline);
+        } else {
+            self.slept += sleep_time;
+        }
+    }
+
+    fn left_to_sleep(&self, now: u64, deadline: u64) -> Duration {
+        let requested = Duration::from_nanos(deadline.saturating_sub(now));
+        let due = self.started + Duration::from_nanos(deadline);
+        let due = due.saturating_duration_since(Instant::now());
+        due.min((requested + requested / 8).saturating_sub(self.slept))
+    }
+
+    /// Ends a partial sleep and returns the guest time that it reached, if any time passed.
+    pub(crate) fn take_wakeup_time(&mut self, board: &Board) -> Option<u64> {
+        let slept = std::mem::take(&mut self.slept);
+        let deadline = board.next_deadline()?;
+        let left = self.left_to_sleep(board.now(), deadline);
+        let requested = Duration::from_nanos(deadline.saturating_sub(board.now()));
+        let passed = prorate_ns(requested, slept, slept + left);
+        (passed > 0).then(|| board.now() + passed)
+    }
+
+    /// The host clock, in nanoseconds since guest time zero.
+    fn host_time(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    /// How far the guest clock lags behind the host clock.
+    #[must_use]
+    pub fn late(&self, board: &Board) -> Duration {
+        Duration::from_nanos(self.host_time().saturating_sub(board.now()))
+    }
+
+    /// Advances the guest clock to `now`, and from then on keeps it close to the host clock even
+    /// while the guest is busy: an instruction takes 1 ns, and the clock jumps over the rest.
+    ///
+    /// Call between runs with [`IdleTime::CatchUp`], once the kernel has selected its clock source.
+    pub fn track_host_clock(&mut self, board: &mut Board, now: Duration) {
+        board.set_ns_per_instruction(NonZeroU16::MIN);
+        board.skip_idle_to(nanoseconds(now));
+        self.set_clock(nanoseconds(now));
+        self.tracks_host = true;
+    }
+
+    /// Whether the guest clock may cover its lag in one step.
+    pub(super) fn may_jump(&self, late: Duration) -> bool {
+        self.tracks_host && late <= IDLE_STEP_SHORT
+    }
+
+    /// Advances a busy guest's clock, which would otherwise fall ever further behind. Disabled
+    /// during early boot, where a jump would corrupt the kernel's clock calibration.
+    pub(super) fn catch_up_clock(&self, board: &mut Board) {
+        let late = self.late(board);
+        let step = if self.may_jump(late) {
+            late
+        } else if self.tracks_host {
+            BUSY_STEP_MAX
+        } else if board.now() > CALIBRATION_END_NS {
+            busy_clock_step(late)
+        } else {
+            Duration::ZERO
+        };
+        if !step.is_zero() {
+            board.skip_idle_to(board.now().saturating_add(nanoseconds(step)));
+        }
+    }
+
+    /// Advances a halted guest's clock according to the idle time policy.
+    pub(super) fn idle(&self, board: &mut Board, end: Instant) {
+        if self.processors.is_woken(board) {
+            // An I/O-bound guest never completes a slice, so catch up here too.
+            if self.idling == IdleTime::CatchUp {
+                self.catch_up_clock(board);
+            }
+            return;
+        }
+        let Some(deadline) = board.next_deadline() else {
+            thread::sleep(
+                end.saturating_duration_since(Instant::now())
+                    .min(INPUT_POLL_INTERVAL),
+            );
+            if self.idling == IdleTime::CatchUp {
+                let passed = self.late(board).min(INPUT_POLL_INTERVAL + CATCH_UP);
+                board.skip_idle_to(board.now().saturating_add(nanoseconds(passed)));
+            }
+            return;
+        };
+        if self.idling == IdleTime::CatchUp && deadline <= self.host_time() {
+            let requested = Duration::from_nanos(deadline.saturating_sub(board.now()));
+            let late = self.late(board);
+            // Kernels mix the time into their RNG. Jitter makes machines restored from the same
+            // snapshot diverge.
+            let jitter = nanoseconds(late) % JITTER_NS;
+            let passed = match board.now() > CALIBRATION_END_NS {
+                true => nanoseconds(idle_clock_step(late, requested)).saturating_sub(jitter),
+                // A booting kernel counts every timer tick.
+                false => 0,
+            };
+            let to = board.now().saturating_add(passed);
+            return board.skip_idle_to(to.max(deadline));
+        }
+        let requested = Duration::from_nanos(deadline.saturating_sub(board.now()));
+        let wait = match self.idling {
+            IdleTime::WithHost => requested,
+            _ => {
+                let due = self.started + Duration::from_nanos(deadline);
+                capped_sleep(requested, due.saturating_duration_since(Instant::now()))
+            }
+        };
+        let sleep_time = wait.min(end.saturating_duration_since(Instant::now()));
+        thread::sleep(sleep_time);
+        // The next run sleeps for the remainder.
+        board.skip_idle_to(deadline - prorate_ns(requested, wait - sleep_time, wait));
+    }
+}
+
+/// The host time to sleep for a `requested` idle period whose deadline is `due` from now on the
+/// host clock. Translated code can outrun the host clock; the cap keeps the guest from paying back
+/// its whole lead in one sleep.
+fn capped_sleep(requested: Duration, due: Duration) -> Duration {
+    due.min(requested + requested / 8)
+}
+
+/// How far to advance a lagging busy guest's clock after each slice. Linux checks its clock sources
+/// against timer ticks and counts a jump of several ticks as one, so steps are normally below a
+/// tick. They grow with a large lag (overloaded host, old snapshot), but stay small enough for the
+/// guest's watchdogs.
+fn busy_clock_step(late: Duration) -> Duration {
+    late.min(BUSY_STEP.max(late / 4096).min(BUSY_STEP_MAX))
+}
+
+/// How far to advance a lagging idle guest's clock in one step. Timers fire late, as after a
+/// suspend, but Linux's watchdogs (20 s or more) must not trigger. They ignore idle CPUs, so a
+/// large lag allows longer steps, up to the range of the clock source.
+///
+/// A guest that `requested` a single tick may be waiting for background work that needs several, so
+/// it gets short steps.
+fn idle_clock_step(late: Duration, requested: Duration) -> Duration {
+    match late < MINUTE || requested <= TICK {
+        true => late.min(IDLE_STEP_SHORT),
+        false => (late / 1024).clamp(IDLE_STEP, IDLE_STEP_MAX),
+    }
+}
+
+fn nanoseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// Returns `requested * left / whole` in nanoseconds.
+fn prorate_ns(requested: Duration, left: Duration, whole: Duration) -> u64 {
+    let share = requested.as_nanos() * left.as_nanos() / whole.as_nanos().max(1);
+    u64::try_from(share).unwrap_or(u64::MAX)
+}
+
+/// Guest time by which a kernel has selected its clock source. Debian's kernels need 0.5 s.
+const CALIBRATION_END_NS: u64 = 800_000_000;
+/// No longer than any common timer tick.
+pub(super) const BUSY_STEP: Duration = Duration::from_millis(1);
+const BUSY_STEP_MAX: Duration = Duration::from_millis(16);
+/// How long to sleep when only input can wake the guest.
+const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Extra time per poll for a lagging guest that only input can wake.
+const CATCH_UP: Duration = Duration::from_millis(100);
+/// Upper bound of the jitter in an idle clock step.
+const JITTER_NS: u64 = 1 << 20;
+/// The longest common kernel tick period.
+const TICK: Duration = Duration::from_millis(10);
+const MINUTE: Duration = Duration::from_secs(60);
+/// Linux's slowest clock source, the ACPI PM timer, wraps after 4.7 s.
+const IDLE_STEP_SHORT: Duration = Duration::from_secs(2);
+const IDLE_STEP: Duration = Duration::from_secs(10);
+const IDLE_STEP_MAX: Duration = Duration::from_secs(300);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sleep_is_capped_when_guest_is_ahead() {
+        let [none, second, minute] = [0, 1, 60].map(Duration::from_secs);
+        assert_eq!(capped_sleep(second, none), none, "a late guest resumes");
+        assert_eq!(capped_sleep(second, second), second, "on time");
+        assert_eq!(capped_sleep(second, minute), second * 9 / 8, "ahead");
+    }
+
+    #[test]
+    fn idle_clock_steps_are_bounded() {
+        let [second, month] = [1, 30 * 86_400].map(Duration::from_secs);
+        assert_eq!(idle_clock_step(second, second), second);
+        assert_eq!(idle_clock_step(second * 30, second), IDLE_STEP_SHORT);
+        assert_eq!(idle_clock_step(second * 3600, TICK), IDLE_STEP_SHORT);
+        assert_eq!(idle_clock_step(second * 3600, second), IDLE_STEP);
+        let mut late = month;
+        let steps = std::iter::from_fn(|| {
+            late -= idle_clock_step(late, second);
+            (late > MINUTE).then_some(())
+        });
+        assert!(steps.count() < 20_000, "a month is over soon");
+    }
+
+    #[test]
+    fn busy_clock_steps_are_bounded() {
+        let [micro, milli, second] = [1, 1_000, 1_000_000].map(Duration::from_micros);
+        assert_eq!(busy_clock_step(300 * micro), 300 * micro);
+        assert_eq!(
+            busy_clock_step(50 * milli),
+            milli,
+            "the host was away for a while"
+        );
+        assert_eq!(
+            busy_clock_step(8 * second),
+            second / 512,
+            "it is too slow all the time"
+        );
+        assert_eq!(
+            busy_clock_step(86_400 * second),
+            16 * milli,
+            "saved yesterday"
+        );
+    }
+
+    #[test]
+    fn partial_sleep_is_prorated() {
+        let [requested, wait] = [4, 8].map(Duration::from_secs);
+        assert_eq!(prorate_ns(requested, wait, wait), 4_000_000_000);
+        assert_eq!(prorate_ns(requested, wait / 4, wait), 1_000_000_000);
+        assert_eq!(prorate_ns(requested, Duration::ZERO, Duration::ZERO), 0);
+    }
+}
