@@ -1,15 +1,41 @@
 //! The guest clock of an engine that tracks the host clock.
 
-use std::time::Duration;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
-use machine::{IdleTime, Machine, Stop, greeting};
+use machine::{IdleTime, Machine, MachineBuilder, Stop, Wire, greeting};
 use vm_memory::{Bytes, GuestAddress};
 
 const HOUR: Duration = Duration::from_secs(3600);
+const POLL_NS: u64 = 1_000_000;
+
+/// A network backend whose polls take longer than their interval, from guest time [`HOUR`] on.
+#[derive(Default)]
+struct SlowBackend {
+    polled: u64,
+}
+
+impl Wire for SlowBackend {
+    fn send(&mut self, _: &[u8], _: u64) {}
+
+    fn advance(&mut self, now: u64, _: &mut VecDeque<Vec<u8>>) {
+        self.polled = now;
+        let end = Instant::now() + Duration::from_nanos(2 * POLL_NS);
+        while Duration::from_nanos(now) > HOUR && Instant::now() < end {}
+    }
+
+    fn next_deadline(&self) -> Option<u64> {
+        Some(self.polled + POLL_NS)
+    }
+}
+
+fn builder() -> MachineBuilder {
+    Machine::builder(greeting(""))
+}
 
 /// The guest time of one time slice in a busy guest whose clock has this `lag`.
-fn first_slice(lag: Duration) -> Duration {
-    let mut machine = Machine::builder(greeting("")).build().unwrap();
+fn first_slice(builder: MachineBuilder, lag: Duration) -> Duration {
+    let mut machine = builder.build().unwrap();
     let entry = GuestAddress(machine.parts_mut().0.processor().registers().rip);
     // jmp $
     machine.ram().write_slice(&[0xeb, 0xfe], entry).unwrap();
@@ -25,11 +51,20 @@ fn first_slice(lag: Duration) -> Duration {
 #[test]
 fn busy_guest_catches_up_in_one_slice() {
     let lag = Duration::from_millis(15);
-    assert!(first_slice(lag) >= lag);
+    assert!(first_slice(builder(), lag) >= lag);
 }
 
 #[test]
 fn pause_of_an_hour_is_caught_up_in_steps() {
     // One step, and 25,000 instructions of 1 ns.
-    assert_eq!(first_slice(HOUR), Duration::from_micros(16_025));
+    let passed = first_slice(builder(), HOUR);
+    assert_eq!(passed, Duration::from_micros(16_025));
+}
+
+#[test]
+fn slow_device_does_not_starve_a_lagging_guest() {
+    let builder = builder().network_to(SlowBackend::default());
+    let passed = first_slice(builder, Duration::from_secs(1));
+    // The guest runs again after one poll.
+    assert_eq!(passed, Duration::from_micros(1_025));
 }

@@ -88,9 +88,7 @@ impl DbtEngine {
         } else {
             Duration::ZERO
         };
-        if !step.is_zero() {
-            board.skip_idle_to(board.now().saturating_add(nanoseconds(step)));
-        }
+        advance_busy_clock(board, step);
     }
 
     /// Advances a halted guest's clock according to the idle time policy.
@@ -142,6 +140,22 @@ impl DbtEngine {
     }
 }
 
+/// Advances a busy guest's clock by `step`, or by less if that takes too much host time. Devices
+/// run all timers that a jump passes. If they are slower than real time, a complete jump would
+/// leave a larger lag for the next one, and starve the guest.
+fn advance_busy_clock(board: &mut Board, step: Duration) {
+    let target = board.now().saturating_add(nanoseconds(step));
+    let began = Instant::now();
+    while board.now() < target {
+        let least = board.now().saturating_add(nanoseconds(BUSY_STEP));
+        let deadline = board.next_deadline().unwrap_or(target);
+        board.skip_idle_to(deadline.max(least).min(target));
+        if began.elapsed() > JUMP_HOST_TIME_MAX {
+            return;
+        }
+    }
+}
+
 /// The host time to sleep for a `requested` idle period whose deadline is `due` from now on the
 /// host clock. Translated code can outrun the host clock; the cap keeps the guest from paying back
 /// its whole lead in one sleep.
@@ -185,6 +199,8 @@ const CALIBRATION_END_NS: u64 = 800_000_000;
 /// No longer than any common timer tick.
 pub(super) const BUSY_STEP: Duration = Duration::from_millis(1);
 const BUSY_STEP_MAX: Duration = Duration::from_millis(16);
+/// About the host time of one slice, so that the guest keeps a fair share of the CPU.
+const JUMP_HOST_TIME_MAX: Duration = Duration::from_micros(200);
 /// How long to sleep when only input can wake the guest.
 const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Extra time per poll for a lagging guest that only input can wake.
