@@ -1,6 +1,6 @@
 //! Pairs of receive and transmit queues, and the selection of a pair for a frame.
 
-use virtqueue::{Chain, DeviceQueue, Head, Ring};
+use virtqueue::{Chain, DeviceQueue, Head, QueueError, Ring};
 
 use crate::control::Ack;
 use crate::device::VirtioNet;
@@ -29,6 +29,25 @@ impl Default for Pair {
             waits_for_buffers: true,
             transmit_pending: false,
         }
+    }
+}
+
+impl Pair {
+    /// Moves the next receive chain to the stash. Returns its size, or `None` for an empty queue.
+    pub(crate) fn pop_to_stash<R: Ring>(
+        &mut self,
+        queue: &mut DeviceQueue<R>,
+    ) -> Result<Option<u64>, QueueError> {
+        // Storage is allocated once per chain held at the same time.
+        let chain = self.spare.pop();
+        let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
+        let Some(head) = queue.pop(&mut chain)? else {
+            self.spare.push(chain);
+            return Ok(None);
+        };
+        let bytes = chain.writable_bytes();
+        self.stash.push((head, chain));
+        Ok(Some(bytes))
     }
 }
 

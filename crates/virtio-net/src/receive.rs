@@ -75,7 +75,7 @@ impl VirtioNet {
         frame: &[u8],
         offload: Offload,
     ) -> Result<RxOutcome, QueueError> {
-        if !self.link || !self.filter.accepts(frame) {
+        if self.is_filtered(frame) {
             return Ok(RxOutcome::Filtered);
         }
         let header = offload.0;
@@ -95,6 +95,24 @@ impl VirtioNet {
     pub fn takes(&self, offload: Offload) -> bool {
         let needed = offload.0.guest_feature();
         needed.is_some_and(|needed| self.features().contains(needed))
+    }
+
+    fn is_filtered(&self, frame: &[u8]) -> bool {
+        !self.link || !self.filter.accepts(frame)
+    }
+
+    /// Returns whether the frame passes the filter and the pair has at least one buffer.
+    pub(crate) fn may_deliver<R: Ring>(
+        &mut self,
+        pair: u16,
+        queue: &mut DeviceQueue<R>,
+        frame: &[u8],
+    ) -> Result<bool, QueueError> {
+        if self.is_filtered(frame) {
+            return Ok(false);
+        }
+        let pair = &mut self.pairs[usize::from(pair)];
+        Ok(!pair.stash.is_empty() || pair.pop_to_stash(queue)?.is_some())
     }
 
     /// Receives a frame for a driver that does not complete checksums itself.
@@ -175,15 +193,10 @@ impl VirtioNet {
         let pair = &mut self.pairs[usize::from(pair)];
         let mut room: u64 = pair.stash.iter().map(|(_, c)| c.writable_bytes()).sum();
         while room < needed && (merges || pair.stash.is_empty()) {
-            // Storage is allocated once per chain held at the same time.
-            let chain = pair.spare.pop();
-            let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-            if let Some(head) = queue.pop(&mut chain)? {
-                room += chain.writable_bytes();
-                pair.stash.push((head, chain));
+            if let Some(bytes) = pair.pop_to_stash(queue)? {
+                room += bytes;
                 continue;
             }
-            pair.spare.push(chain);
             pair.waits_for_buffers = true;
             if queue.enable_kicks()? == Pending::None {
                 return Ok(false);

@@ -137,6 +137,11 @@ impl VirtioNet {
         memory: &M,
         waiting: &VecDeque<Vec<u8>>,
     ) -> Result<usize, QueueError> {
+        // Merging verifies and copies up to 64 KiB, too much for each poll of an empty queue.
+        if waiting.len() > 1 && !self.may_deliver(pair, queue, &waiting[0])? {
+            let outcome = self.receive_on(pair, queue, memory, &waiting[0], Offload::NONE)?;
+            return Ok(usize::from(outcome != RxOutcome::NoBuffers));
+        }
         let mut joiner = std::mem::take(&mut self.joiner);
         // Merged frames belong to one flow, and so to one pair.
         let joined = joiner.join(waiting.iter().map(Vec::as_slice), self.features());

@@ -6,6 +6,7 @@ use virtio_net::virtqueue::vm_memory::{Bytes, GuestAddress};
 use virtio_net::virtqueue::{Notify, Segment, Serve};
 use virtio_net::{Cable, NetFeatures, VirtioNet};
 
+use crate::coalesce::{LARGE, segments};
 use crate::common::{BUFFERS, Machine, assert_checksums, frame, header, memory, tcp4};
 
 #[derive(Default)]
@@ -59,6 +60,21 @@ fn backend_holds_frames_until_buffers_arrive() {
     assert!(cable.waiting.is_empty());
     let written = [(); 2].map(|()| machine.driver.take_used().unwrap().unwrap().written);
     assert_eq!(written, [72, 73]);
+}
+
+#[test]
+fn segments_that_waited_for_buffers_are_merged() {
+    let memory = memory();
+    let mut machine = Machine::new(&memory, &LARGE);
+    let mut cable = Ends::default();
+    cable.waiting.extend(segments(&tcp4(3000), 1000));
+    assert_eq!(serve(&mut machine, 0, &mut cable), Notify::Idle);
+    assert_eq!(cable.waiting.len(), 3);
+    machine.give(&[2000; 2]);
+    assert_eq!(serve(&mut machine, 0, &mut cable), Notify::Send);
+    assert!(cable.waiting.is_empty());
+    let counts = machine.net.counts();
+    assert_eq!((counts.rx_frames, counts.rx_bytes), (1, 54 + 3000));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use virtio_net::{Joiner, NetFeatures, Offload, RxOutcome};
 
 use crate::common::{BUFFERS, Machine, assert_checksums, frame, header, memory, ones, tcp4};
 
-const LARGE: [NetFeatures; 4] = [
+pub(crate) const LARGE: [NetFeatures; 4] = [
     NetFeatures::GUEST_CSUM,
     NetFeatures::GUEST_TSO4,
     NetFeatures::GUEST_TSO6,
@@ -32,7 +32,7 @@ fn tcp6(payload: usize) -> Vec<u8> {
 }
 
 /// Returns the device's segments of a packet.
-fn segments(packet: &[u8], size: u16) -> Vec<Vec<u8>> {
+pub(crate) fn segments(packet: &[u8], size: u16) -> Vec<Vec<u8>> {
     let memory = memory();
     let send = [
         NetFeatures::CSUM,
