@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use linux_guests::initramfs::Streams;
-use machine::{Board, Engine, VirtioDirectory, VirtioSlot};
+use machine::{Board, Engine};
 
-use super::Session;
+use super::{Session, shares};
 use crate::config::Config;
 
 /// Keeps the guest ahead despite the error of the exchange: `make` warns of future timestamps.
@@ -54,8 +54,7 @@ impl Session {
 
 /// Whether the emulator sets this guest's clock before its command.
 pub(crate) fn sets_clock(board: &Board, config: &Config) -> bool {
-    let mut directories = board.devices_of::<VirtioSlot<VirtioDirectory>>();
-    directories.next().is_some() && !config.is_explicit("--ns-per-instruction")
+    shares::directories(board).next().is_some() && !config.is_explicit("--ns-per-instruction")
 }
 
 /// The initial time of the RTC. Linux reads whole seconds and adds half a second, so the guest is

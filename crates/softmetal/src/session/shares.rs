@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use linux_guests::initramfs::Streams;
 use machine::virtio_fs::Directory;
-use machine::{Stop, VirtioDirectory, VirtioSlot};
+use machine::{Board, Stop, VirtioDirectory, VirtioSlot};
 
 use super::{SLICE, Session};
 use crate::invocation::warn;
@@ -24,12 +24,18 @@ pub(super) struct Checks {
     next_waiter: usize,
 }
 
+/// The directories that the guest mounts with virtio-fs.
+pub(super) fn directories(board: &Board) -> impl Iterator<Item = &Directory> {
+    let slots = board.devices_of::<VirtioSlot<VirtioDirectory>>();
+    slots.map(|slot| slot.device().behind())
+}
+
 impl Session {
     /// Lets a guest that is about to be stopped write its mapped pages to the host.
     pub(super) fn sync_shares(&mut self) -> anyhow::Result<()> {
         let is_synced = |session: &Self| {
             session.status.has_synced()
-                || !session.directories().any(Directory::may_have_dirty_pages)
+                || !directories(&session.board).any(Directory::may_have_dirty_pages)
         };
         if is_synced(self) {
             return Ok(());
@@ -59,7 +65,9 @@ impl Session {
             return;
         }
         checks.refresh_at = self.board.now().saturating_add(REFRESH_INTERVAL_NS);
-        let outdated: Vec<_> = self.directories().map(Directory::outdated_files).collect();
+        let outdated: Vec<_> = directories(&self.board)
+            .map(Directory::outdated_files)
+            .collect();
         for (number, names) in (1..).zip(outdated) {
             for name in names {
                 self.send_request(&format!("{}{number} {name}", Streams::REFRESH));
@@ -70,7 +78,7 @@ impl Session {
     /// Ends the `flock` calls of threads that have received a signal.
     fn interrupt_lock_waiters(&mut self, checks: &mut Checks) {
         for waiter in self.status.take_signalled() {
-            for directory in self.directories() {
+            for directory in directories(&self.board) {
                 directory.lock_waiters().interrupt(waiter);
             }
         }
@@ -78,7 +86,7 @@ impl Session {
             return;
         }
         checks.waiters_at = self.board.now().saturating_add(WAITER_CHECK_INTERVAL_NS);
-        let waiters = self.directories().map(Directory::lock_waiters);
+        let waiters = directories(&self.board).map(Directory::lock_waiters);
         let waiters: Vec<_> = waiters.flat_map(|waiters| waiters.list()).collect();
         for _ in 0..waiters.len().min(WAITERS_PER_CHECK) {
             checks.next_waiter = (checks.next_waiter + 1) % waiters.len();
@@ -95,10 +103,5 @@ impl Session {
     pub(super) fn send_request(&mut self, line: &str) {
         let (engine, board) = (&mut self.engine, &mut self.board);
         self.input_mode.send_control_line(engine, board, line);
-    }
-
-    fn directories(&self) -> impl Iterator<Item = &Directory> {
-        let slots = self.board.devices_of::<VirtioSlot<VirtioDirectory>>();
-        slots.map(|slot| slot.device().behind())
     }
 }
