@@ -123,10 +123,11 @@ fn has_files(range: &Range<u64>) -> bool {
     is_moved || lock().shared.overlaps(range)
 }
 
-/// Frees moved memory in `range`, which then reads as zeros.
-pub(crate) fn discard(range: &Range<u64>) -> Result<(), c_int> {
+/// Runs `act` while no other thread can move memory back. A concurrent move would restore the
+/// content and the `madvise` flags that it read before `act`.
+pub(crate) fn locked<T>(act: impl FnOnce(&HostMemory) -> T) -> T {
     let _internal = InternalCallGuard::enter();
-    lock().discard(range)
+    act(&lock())
 }
 
 /// `KVM_SET_USER_MEMORY_REGION`.
@@ -312,7 +313,8 @@ impl HostMemory {
         self.set_protection(range, protection);
     }
 
-    fn discard(&self, range: &Range<u64>) -> Result<(), c_int> {
+    /// Frees moved memory in `range`, which then reads as zeros.
+    pub(crate) fn discard(&self, range: &Range<u64>) -> Result<(), c_int> {
         self.moved(range)
             .iter()
             .try_for_each(|(part, file)| file.discard(part))

@@ -7,7 +7,7 @@ use std::ptr;
 
 use super::{replace, set_errno};
 use crate::errno;
-use crate::host_memory::{self, change, is_moved, is_watched, untrack_anonymous};
+use crate::host_memory::{self, change, is_moved, is_watched, locked, untrack_anonymous};
 
 const PAGE: u64 = 4096;
 const MADV_GUARD_INSTALL: c_int = 102;
@@ -207,16 +207,19 @@ unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64
     match advice {
         libc::MADV_DONTNEED | libc::MADV_DONTNEED_LOCKED | libc::MADV_FREE if is_moved(&range) => {
             // Files do not support `MADV_FREE`; discarding immediately is a valid substitute.
-            let result = call(if advice == libc::MADV_FREE {
+            let advice = if advice == libc::MADV_FREE {
                 libc::MADV_DONTNEED
             } else {
                 advice
-            });
-            // ENOMEM means that only the mapped parts were discarded.
-            if matches!(result, Ok(_) | Err(libc::ENOMEM)) {
-                host_memory::discard(&range)?;
-            }
-            result
+            };
+            locked(|memory| {
+                let result = call(advice);
+                // ENOMEM means that only the mapped parts were discarded.
+                if matches!(result, Ok(_) | Err(libc::ENOMEM)) {
+                    memory.discard(&range)?;
+                }
+                result
+            })
         }
         // Fail as the call would on private memory.
         libc::MADV_REMOVE if is_moved(&range) => Err(libc::EINVAL),
@@ -224,6 +227,9 @@ unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64
             host_memory::make_private(&range)?;
             call(advice)
         }
+        // QEMU preallocates with several threads, which the lock would serialize.
+        libc::MADV_POPULATE_READ | libc::MADV_POPULATE_WRITE => call(advice),
+        _ if is_moved(&range) => locked(|_| call(advice)),
         _ => call(advice),
     }
 }

@@ -26,6 +26,26 @@ fn discarded_page_reads_as_zeros() {
 }
 
 #[test]
+fn discard_is_not_lost_while_another_thread_changes_mapping() {
+    for _ in 0..20 {
+        let vm = Vm::new(&[]);
+        let ram = vm.ram;
+        ram.load(MIB, &vec![1; 3 * MIB]);
+        // Like `fork`, this makes soft-kvm copy the memory.
+        let protector = thread::spawn(move || {
+            // SAFETY: the test's own memory.
+            checked(unsafe { libc::mprotect(ram.at(0), ram.length, READ_WRITE | libc::PROT_EXEC) })
+        });
+        while !protector.is_finished() {
+            ram.set(DATA, 77);
+            discard(ram, DATA);
+            assert_eq!(ram.get(DATA), 0);
+        }
+        assert_eq!(protector.join().unwrap(), Ok(0));
+    }
+}
+
+#[test]
 fn fork_copies_memory_but_not_vm() {
     let (vm, mut vcpu) = reader();
     // SAFETY: the child takes no lock of another thread.
