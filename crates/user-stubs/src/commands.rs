@@ -35,8 +35,8 @@ pub(crate) fn trap_rdtsc(is_trapped: bool) -> Call {
 }
 
 /// Up to this length all pages are mapped at once, so that their first use causes no page fault on
-/// the host.
-const FILLED_MAX: u64 = 64 * PAGE;
+/// the host. It covers a guest's huge page, which the host may otherwise map in 512 faults.
+const FILLED_MAX: u64 = 512 * PAGE;
 
 /// Returns whether guest code may have mappings in `[at, at + length)`.
 pub(crate) fn is_free(at: u64, length: u64) -> bool {
