@@ -50,7 +50,7 @@ impl DbtEngine {
 
     /// The host clock, in nanoseconds since guest time zero.
     fn host_time(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        nanoseconds(self.started.elapsed())
     }
 
     /// How far the guest clock lags behind the host clock.
