@@ -104,8 +104,7 @@ pub(crate) fn is_moved(range: &Range<u64>) -> bool {
 
 /// Changes mappings in `ranges` while the vCPUs of all affected VMs are stopped.
 pub(crate) fn change<T>(ranges: &[&Range<u64>], act: impl FnOnce(&mut HostMemory) -> T) -> T {
-    let _internal = InternalCallGuard::enter();
-    lock().change(ranges, act)
+    locked(|memory| memory.change(ranges, act))
 }
 
 /// Turns moved memory in `range` into private anonymous memory again, and ends native execution
@@ -118,16 +117,14 @@ pub(crate) fn make_private(range: &Range<u64>) -> Result<(), c_int> {
 }
 
 fn has_files(range: &Range<u64>) -> bool {
-    let is_moved = is_moved(range);
-    let _internal = InternalCallGuard::enter();
-    is_moved || lock().shared.overlaps(range)
+    is_moved(range) || locked(|memory| memory.shared.overlaps(range))
 }
 
 /// Runs `act` while no other thread can move memory back. A concurrent move would restore the
 /// content and the `madvise` flags that it read before `act`.
-pub(crate) fn locked<T>(act: impl FnOnce(&HostMemory) -> T) -> T {
+pub(crate) fn locked<T>(act: impl FnOnce(&mut HostMemory) -> T) -> T {
     let _internal = InternalCallGuard::enter();
-    act(&lock())
+    act(&mut lock())
 }
 
 /// `KVM_SET_USER_MEMORY_REGION`.
