@@ -252,7 +252,7 @@ impl Daemon {
         self.shares += 1;
         // As with Docker on the host, the user's files keep their owner, for `-u "$(id -u)"`.
         let opened = share::open_mapped(&folder.path, folder.read_only, share::host_user())?;
-        let device = VirtioShare::new(&tag, opened);
+        let device = VirtioShare::new(&tag, opened.with_caching_guest());
         let device = device.doing(|| action.clone())?;
         self.guest
             .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;

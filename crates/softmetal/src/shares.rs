@@ -90,7 +90,8 @@ impl Shares {
             .map(|guest| (ids(share::host_user()), ids(guest)));
         for (tag, dir) in tags().zip(config.shared_dirs()?) {
             if !use_virtio_fs {
-                shares.add_9p(config, &tag, share::open(&dir.path, dir.read_only)?)?;
+                let directory = share::open(&dir.path, dir.read_only)?.with_caching_guest();
+                shares.add_9p(config, &tag, directory)?;
                 continue;
             }
             share::raise_file_limit();

@@ -7,6 +7,7 @@ use crate::client::{Client, u32_at};
 
 const RDWR: u32 = 2;
 const APPEND: u32 = 0o2000;
+const DSYNC: u32 = 0o10_000;
 /// Linux 6.1 sends `O_LARGEFILE` with a program's `Tlopen`, and 6.12 does not.
 const LARGEFILE: u32 = 0o100_000;
 
@@ -44,6 +45,24 @@ fn only_an_appending_fid_bypasses_the_cache() {
         let fid = client.fid("file");
         let version = u32_at(&client.lopen(fid, flags).unwrap(), 1);
         assert_eq!(version == 0, bypasses);
+    }
+}
+
+#[test]
+fn caching_guest_chooses_the_offsets_of_cached_appends_only() {
+    for (flags, expected) in [
+        (0, "oldnew"),
+        (DSYNC, "oldoldnew"),
+        (LARGEFILE, "oldoldnew"),
+    ] {
+        let (mut client, []) = opened("old", []);
+        client.server = client.server.with_caching_guest();
+        client.server.restore(client.server.state()).unwrap();
+        let fid = client.fid("file");
+        let version = u32_at(&client.lopen(fid, RDWR | APPEND | flags).unwrap(), 1);
+        assert_eq!(version == 0, flags == DSYNC);
+        client.write(fid, 0, b"oldnew").unwrap();
+        assert_eq!(content(&client), expected, "{flags:o}");
     }
 }
 

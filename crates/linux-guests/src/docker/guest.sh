@@ -87,7 +87,9 @@ limit_disk() {
 mount_folder() {
     echo 1 > /sys/bus/pci/rescan
     mkdir -p "$2"
-    mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000,cache=mmap "$1" "$2"
+    mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000,cache=mmap "$1" "$2" || return
+    # The first open shows the server how this kernel caches writes.
+    true 2> /dev/null < "$2" || true
 }
 
 # Takes the first port for containers that ask for any, and further arguments of the daemon.

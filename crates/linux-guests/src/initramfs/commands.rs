@@ -31,7 +31,7 @@ impl RamDisk<'_> {
         let base = if root.is_some() { ROOT } else { "" };
         let files = self
             .files
-            .map(|files| files.mounts(base, self.folders, self.virtio_fs));
+            .map(|files| files.mounts(base, self.folders, self.virtio_fs, self.is_full()));
         let has_names = self.files.is_some_and(|files| files.tools) && !self.network.is_empty();
         let names = has_names.then(|| scripts::SETUP_RESOLV_CONF.to_owned());
         [root, files, names].into_iter().flatten().collect()

@@ -9,25 +9,31 @@ impl HostFiles {
         base: &str,
         folders: &[(String, String)],
         by_virtio_fs: bool,
+        is_full: bool,
     ) -> String {
         let mount = match by_virtio_fs {
             true => "mount -t virtiofs".to_owned(),
             // `cache=mmap` allows writable file mappings, which databases need.
             false => format!("{MOUNT_9P},cache=mmap"),
         };
-        let share = |base: &str| -> String {
-            let others = folders.iter().map(|(tag, at)| (&at[..], &tag[..]));
-            let mut all: Vec<_> = std::iter::once((&self.at[..], SHARE))
-                .chain(others)
-                .collect();
-            all.sort_unstable();
-            let mounts = all.into_iter().map(|(at, tag)| {
-                let at = quoted(&format!("{base}{at}"));
-                format!("mkdir -p {at}\n{mount} {tag} {at} || cannot 'mount the shared folder'\n")
-            });
-            mounts.collect()
-        };
-        share(if self.tools { "/host" } else { base })
+        let base = if self.tools { "/host" } else { base };
+        let others = folders.iter().map(|(tag, at)| (&at[..], &tag[..]));
+        let mut all: Vec<_> = std::iter::once((&self.at[..], SHARE))
+            .chain(others)
+            .collect();
+        all.sort_unstable();
+        let mut script = String::new();
+        for (at, tag) in all {
+            let at = quoted(&format!("{base}{at}"));
+            script += &format!("mkdir -p {at}\n");
+            script += &format!("{mount} {tag} {at} || cannot 'mount the shared folder'\n");
+            // The first open shows the 9P server how this kernel caches writes. The minimal setup
+            // must not change, because stored counts depend on it.
+            if is_full && !by_virtio_fs {
+                script += &format!("true 2> /dev/null < {at} || true\n");
+            }
+        }
+        script
     }
 
     /// Returns commands that mount the host's root at `/host`, if the guest runs the host's

@@ -310,7 +310,7 @@ impl Server for Folder {
 
     fn reset(&mut self) {
         self.fids.clear();
-        self.write_back = WriteBack::default();
+        self.write_back = self.write_back.emptied();
         self.msize = MSIZE_MAX;
     }
 }

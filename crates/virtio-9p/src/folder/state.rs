@@ -14,7 +14,6 @@ use rustix::io::Errno;
 use super::fids::{Fid, Fids, NewAttribute, Open, errno, link_of};
 use super::files::reopen;
 use super::wire::checked;
-use super::write_back::WriteBack;
 use super::{Folder, MSIZE_MIN, lookup};
 use crate::device::MSIZE_MAX;
 
@@ -133,7 +132,7 @@ impl Folder {
             return Err(InvalidFolderState::MessageSize { msize });
         }
         let mut fids = Fids::default();
-        let mut write_back = WriteBack::default();
+        let mut write_back = self.write_back.emptied();
         for saved in state.fids {
             let number = saved.number;
             let free = fids.check_free(number);

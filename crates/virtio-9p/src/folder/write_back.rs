@@ -17,6 +17,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
+use super::Folder;
 use super::files::{ACCESS, APPEND, DIRECT, DSYNC, LARGEFILE, RDONLY, RDWR, TRUNC};
 
 const PAGE: u64 = 4096;
@@ -27,9 +28,24 @@ const RECENT_MAX: usize = 64;
 /// Device and inode.
 type FileId = (u64, u64);
 
+impl Folder {
+    /// Declares that the guest mounts with `cache=mmap` or `cache=loose`, which 9P does not tell.
+    ///
+    /// Linux 6.12 then caches all appends and serializes them. Otherwise a file opened as `a+`
+    /// bypasses the cache, and loses appends if another descriptor uses the cache. The setting
+    /// takes effect once the guest has opened a directory or read a file, which shows its version.
+    #[must_use]
+    pub fn with_caching_guest(mut self) -> Self {
+        self.write_back.is_mount_cached = true;
+        self
+    }
+}
+
 /// The open regular files of a writable directory.
 #[derive(Debug, Default)]
 pub(super) struct WriteBack {
+    /// Set by [`Folder::with_caching_guest`].
+    is_mount_cached: bool,
     /// Whether the guest caches writes like Linux 6.12, once a `Tlopen` has shown that.
     caches_writes: Option<bool>,
     files: BTreeMap<FileId, OpenFile>,
@@ -93,6 +109,14 @@ pub(super) enum Opened {
 }
 
 impl WriteBack {
+    /// Returns the same settings without open files.
+    pub(super) fn emptied(&self) -> Self {
+        Self {
+            is_mount_cached: self.is_mount_cached,
+            ..Self::default()
+        }
+    }
+
     /// Registers a fid that was opened with the 9P `flags`.
     pub(super) fn open(
         &mut self,
@@ -121,7 +145,7 @@ impl WriteBack {
                 is_emptied || reported.is_some_and(|&(_, size)| size == open.size);
             self.reported.retain(|(file, _)| *file != id(&metadata));
         }
-        let role = open.role(flags, self.caches_writes);
+        let role = open.role(flags, self.caches_writes, self.is_mount_cached);
         let guest_chooses_offsets = matches!(role, Role::Cached) && flags & APPEND != 0;
         open.fids.insert(fid, role);
         self.file_of_fid.insert(fid, id(&metadata));
@@ -255,13 +279,16 @@ impl WriteBack {
 }
 
 impl OpenFile {
-    fn role(&self, flags: u32, caches_writes: Option<bool>) -> Role {
+    fn role(&self, flags: u32, caches_writes: Option<bool>, is_mount_cached: bool) -> Role {
         let is_read_write = flags & ACCESS == RDWR;
         let may_cache = is_read_write && caches_writes != Some(false);
         let has_uncached = self.has(|role| matches!(role, Role::Uncached { .. }));
         if may_cache && flags & APPEND != 0 {
-            match self.has(Role::may_cache) {
-                // As the newest fid, this one gets the write-back of the older ones.
+            // An uncached append takes only a shared lock, and invalidates the page at the old
+            // file position. Linux never caches synchronous writes.
+            let is_cached = is_mount_cached && caches_writes == Some(true) && flags & DSYNC == 0;
+            // As the newest fid, this one also gets the write-back of the older ones.
+            match is_cached || self.has(Role::may_cache) {
                 true => Role::Cached,
                 false => Role::Appending {
                     mapped_end: self.cached_end,

@@ -57,14 +57,24 @@ static void map_after_extending(void) {
     memcpy(map(file), "abc", 3);
 }
 
-static void append_concurrently(void) {
+/* The first descriptor's position lags a page behind the end of the file. */
+static void append_in_turns(void) {
+    int first = create("in-turns", "old", O_RDWR | O_APPEND);
+    int second = open("in-turns", O_WRONLY | O_APPEND);
+    for (int line = 0; line < 520; line++)
+        assert(write(second, "1234567\n", 8) == 8);
+    assert(write(first, "first", 5) == 5 && write(second, "second", 6) == 6);
+}
+
+/* The parent opens the files, because the order of the access modes matters to a 9P server. */
+static void append_concurrently(const char *name, int first_mode, int later_mode) {
     for (int child = 0; child < 4; child++) {
+        int file = open(name, (child < 2 ? first_mode : later_mode) | O_CREAT | O_APPEND, 0666);
         if (fork() != 0)
             continue;
-        int file = open("concurrent", (child % 2 ? O_RDWR : O_WRONLY) | O_CREAT | O_APPEND, 0666);
         struct stat status;
         for (int line = 0; line < 150; line++)
-            assert(write(file, "1234567\n", 8) == 8 && stat("concurrent", &status) == 0);
+            assert(write(file, "1234567\n", 8) == 8 && stat(name, &status) == 0);
         _exit(0);
     }
     for (int status; wait(&status) > 0;)
@@ -90,6 +100,7 @@ int main(int count, char **arguments) {
     for (reopens = 0; reopens < 2; reopens++) {
         const char *directory = reopens ? "opened" : "created";
         assert(mkdir(directory, 0777) == 0 && chdir(directory) == 0);
+        append_in_turns();
         append_between_reads();
         write_during_stat();
         write_to_mapped_page("mapped", O_RDWR);
@@ -99,5 +110,6 @@ int main(int count, char **arguments) {
         append_and_overwrite("append-second", 0);
         assert(chdir("..") == 0);
     }
-    append_concurrently();
+    append_concurrently("read-write-first", O_RDWR, O_WRONLY);
+    append_concurrently("write-only-first", O_WRONLY, O_RDWR);
 }
