@@ -1,0 +1,98 @@
+//! Moves the bytes of a checked access to or from RAM and devices.
+
+use super::OFFSET;
+use crate::cpu::Cpu;
+use crate::cpu::events::{EVENT_BREAK, EVENT_POLL};
+use crate::cpu::exception::{Result, UD};
+use crate::memory::pages::PAGE;
+use crate::memory::target::{Kind, Target};
+use crate::platform::Platform;
+
+/// Maximum size of one MMIO access, in bytes.
+const MMIO_MAX: usize = 8;
+
+impl Cpu {
+    pub(crate) fn read_targets(
+        &mut self,
+        p: &mut dyn Platform,
+        targets: [Option<Target>; 2],
+        linear: u64,
+        bytes: &mut [u8],
+    ) -> Result {
+        if self.run.linear.is_some() {
+            return self.read_from_platform(p, linear, bytes);
+        }
+        self.see_access(targets, linear, bytes.len(), Kind::Read);
+        let split = bytes.len().min((PAGE - (linear & OFFSET)) as usize);
+        let (first, second) = bytes.split_at_mut(split);
+        for (target, part) in targets.into_iter().zip([first, second]) {
+            match target {
+                Some(Target::Ram { host, gpa }) => host.read(gpa & OFFSET, part),
+                Some(Target::Mmio { gpa }) => self.mmio_read(p, gpa, part)?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn write_targets(
+        &mut self,
+        p: &mut dyn Platform,
+        targets: [Option<Target>; 2],
+        linear: u64,
+        bytes: &[u8],
+    ) {
+        if self.run.linear.is_some() {
+            return self.write_to_platform(p, linear, bytes);
+        }
+        self.see_access(targets, linear, bytes.len(), Kind::Write);
+        let split = bytes.len().min((PAGE - (linear & OFFSET)) as usize);
+        let (first, second) = bytes.split_at(split);
+        for (target, part) in targets.into_iter().zip([first, second]) {
+            match target {
+                Some(Target::Ram { host, gpa }) => {
+                    host.write(gpa & OFFSET, part);
+                    self.code_written(gpa, part.len() as u64);
+                }
+                Some(Target::Mmio { gpa }) => self.mmio_write(p, gpa, part),
+                None => {}
+            }
+        }
+    }
+
+    pub(super) fn mmio_read(&mut self, p: &mut dyn Platform, gpa: u64, bytes: &mut [u8]) -> Result {
+        self.before_device(p);
+        for (at, chunk) in (gpa..).step_by(MMIO_MAX).zip(bytes.chunks_mut(MMIO_MAX)) {
+            self.stats.mmio += 1;
+            p.mmio_read(at, chunk);
+            self.wait_for(p)?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a device cannot answer yet. [`holds`](Self::holds) detects this, and postpones the
+    /// instruction to the next run.
+    pub(crate) fn wait_for(&mut self, p: &mut dyn Platform) -> Result {
+        if p.must_wait() {
+            self.hold_for_device();
+            return Err(UD);
+        }
+        Ok(())
+    }
+
+    pub(super) fn mmio_write(&mut self, p: &mut dyn Platform, gpa: u64, bytes: &[u8]) {
+        self.before_device(p);
+        for (at, chunk) in (gpa..).step_by(MMIO_MAX).zip(bytes.chunks(MMIO_MAX)) {
+            self.stats.mmio += 1;
+            p.mmio_write(at, chunk);
+        }
+    }
+
+    /// Sets the platform's clock, and asks it for interrupts and its deadline after this
+    /// instruction.
+    pub(crate) fn before_device(&mut self, p: &mut dyn Platform) {
+        p.set_retired(self.ticks);
+        self.cannot_repeat();
+        self.events |= EVENT_BREAK | EVENT_POLL;
+    }
+}
