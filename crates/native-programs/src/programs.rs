@@ -133,7 +133,8 @@ impl NativePrograms {
         self.check.as_ref().map(|check| &check.found)
     }
 
-    /// Like [`Cpu::run`], but runs programs natively where profitable.
+    /// Like [`Cpu::run`], but runs programs natively where profitable. Such runs never repeat
+    /// exactly, so this also turns on [`Cpu::set_speculative_walks`].
     pub fn run<P>(&mut self, cpu: &mut Cpu, platform: &mut P, budget: u64) -> Exit
     where
         P: Platform + NativeTime,
@@ -149,6 +150,7 @@ impl NativePrograms {
             huge_pages.gather(started);
         }
         self.evict_idle(started);
+        cpu.set_speculative_walks(true);
         self.set_stops(cpu);
         loop {
             if let Some(mut context) = self.user_code(cpu, platform) {

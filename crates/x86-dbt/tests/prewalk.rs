@@ -126,14 +126,19 @@ fn translated_code_walks_pages_without_the_interpreter() {
         pass_time(a);
         a.add(qword_ptr(DATA), 3).unwrap();
     };
-    let [alone, ahead] = [false, true].map(|walks_ahead| {
-        let mut guest = after_invlpg(DATA, body, walks_ahead);
+    let settings = [(false, false), (true, false), (false, true)];
+    let [alone, ahead @ ..] = settings.map(|(has_outside_writes, is_speculative)| {
+        let mut guest = after_invlpg(DATA, body, has_outside_writes);
+        guest.cpu.set_speculative_walks(is_speculative);
         run(&mut guest, TURNS);
         assert_eq!(guest.read_u64(DATA), 3 * TURNS);
         let stats = guest.cpu.translator_stats();
         stats.simulated - stats.simulated_untranslated
     });
-    assert!(alone > TURNS / 2 && ahead == 0, "{ahead} and {alone}");
+    assert!(
+        alone > TURNS / 2 && ahead == [0, 0],
+        "{ahead:?} and {alone}"
+    );
 }
 
 #[test]

@@ -79,6 +79,8 @@ pub struct Cpu {
     pub(crate) nmi_blocked: bool,
     /// See [`set_legacy_invlpg`](Self::set_legacy_invlpg).
     pub(crate) has_legacy_invlpg: bool,
+    /// See [`set_speculative_walks`](Self::set_speculative_walks).
+    pub(crate) has_speculative_walks: bool,
     /// The tick of the last fault, and the number of faults at that tick.
     pub(crate) faulted: (u64, u32),
     pub(crate) fx: FxState,
@@ -163,6 +165,7 @@ impl Cpu {
             halted: false,
             nmi_blocked: false,
             has_legacy_invlpg: false,
+            has_speculative_walks: false,
             faulted: (0, 0),
             fx: FxState::power_on(),
             system: SystemRegisters::reset(),

@@ -152,6 +152,7 @@ impl Cpu {
             user: _,
             // Only used in nondeterministic runs.
             recent_spaces: _,
+            has_speculative_walks: _,
             // Only speeds up the next restore.
             origin: _,
             // A setting of the replay, not guest state.

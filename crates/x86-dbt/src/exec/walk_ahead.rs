@@ -5,7 +5,7 @@
 //! Other pages are walked when translated code checks them, which may be for a later access.
 //!
 //! Processors may walk at any time (Intel SDM volume 3, 4.10.2.3). But the interpreter would walk
-//! at other times, so this is for RAM that others write, where runs are nondeterministic anyway.
+//! at other times, so this is only for runs that are nondeterministic anyway.
 
 use guest_paging::x86::spec::ACCESSED;
 use guest_paging::{Gva, Observer, Reference, x86};
@@ -27,8 +27,17 @@ impl Observer for AreAccessed {
 }
 
 impl Cpu {
+    /// Lets the vCPU walk page tables before an instruction needs them, which makes TLB misses
+    /// cheaper. Runs may then not repeat exactly. [`Ram::with_outside_writes`] implies the setting,
+    /// which is not part of the saved state.
+    ///
+    /// [`Ram::with_outside_writes`]: crate::Ram::with_outside_writes
+    pub fn set_speculative_walks(&mut self, is_enabled: bool) {
+        self.has_speculative_walks = is_enabled;
+    }
+
     fn may_walk_early(&self) -> bool {
-        self.ram.is_written_outside()
+        (self.has_speculative_walks || self.ram.is_written_outside())
             && self.system.cr0 & CR0_PG != 0
             && !self.is_in_guest()
             && !self.is_observed()
