@@ -67,6 +67,16 @@ fn caching_guest_chooses_the_offsets_of_cached_appends_only() {
 }
 
 #[test]
+fn host_appends_for_a_32_bit_program_on_6_1() {
+    let (mut client, [_]) = opened("old", [LARGEFILE]);
+    client.server = client.server.with_caching_guest();
+    let fid = client.fid("file");
+    client.lopen(fid, RDWR | APPEND).unwrap();
+    client.write(fid, 0, b"new").unwrap();
+    assert_eq!(content(&client), "oldnew");
+}
+
+#[test]
 fn write_back_through_an_appending_fid_stays_in_place_after_a_restore() {
     let (mut client, [fid]) = opened("old", [RDWR | APPEND]);
     client.read(fid, 0, 4096).unwrap();

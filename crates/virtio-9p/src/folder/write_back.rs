@@ -125,7 +125,8 @@ impl WriteBack {
         flags: u32,
         how: Opened,
     ) -> io::Result<()> {
-        if how == Opened::ByOpen && flags != RDWR {
+        // One `O_LARGEFILE` settles the question: on 6.1, only 32-bit programs omit the flag.
+        if how == Opened::ByOpen && flags != RDWR && self.caches_writes != Some(false) {
             self.caches_writes = Some(flags & LARGEFILE == 0);
         }
         let is_emptied = how == Opened::NewFile || flags & TRUNC != 0;
