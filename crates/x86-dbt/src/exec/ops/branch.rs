@@ -88,7 +88,7 @@ fn call_to<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, target: u64) -> Result
     // A fault of the push has priority over one of the target, but in both cases nothing is pushed.
     let top = cpu.regs[usize::from(SP)].wrapping_sub(T::BYTES as u64) & cpu.derived.stack_mask;
     let linear = cpu.linear(SS, top, T::BYTES, Kind::Write)?;
-    if !cpu.is_writable(linear, T::BYTES) {
+    if cpu.writable_page(linear, T::BYTES).is_none() {
         cpu.probe(linear, T::BYTES, Kind::Write, SS)?;
     }
     cpu.jump(target)?;
