@@ -271,7 +271,7 @@ impl DbtEngine {
         self.direct.as_ref().and_then(|direct| direct.checks())
     }
 
-    /// Revalidates translated code against memory whenever the guest maps it. Required for host or
+    /// Compares translated code with memory after interrupts and page walks. Required for host or
     /// out-of-process devices, whose DMA bypasses the board.
     pub fn expect_outside_writes(&mut self) {
         self.pinned = self.pinned.clone().with_outside_writes();

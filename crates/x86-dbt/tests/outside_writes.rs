@@ -1,12 +1,13 @@
-//! Externally modified code takes effect once its page is remapped or, without paging, once
-//! external writes are announced.
+//! Externally modified code takes effect after a remap, an announcement, an interrupt or CPUID.
 
 use crate::common::{CODE, Guest};
 use iced_x86::code_asm::*;
-use x86_dbt::{Exit, Ram, Segment};
+use x86_dbt::{Exit, Ram, Segment, TableRegister};
 
 /// A function, `add rbx, n; ret`.
 const FUNCTION: u64 = 0x6000;
+/// Eight pages of `ret`.
+const OTHER_PAGES: u64 = 0x1_0000;
 
 fn function(n: u8) -> [u8; 5] {
     [0x48, 0x83, 0xc3, n, 0xc3]
@@ -124,4 +125,123 @@ fn change_is_detected_anywhere_in_page() {
             assert_eq!(guest.gpr(3), expected, "{n} at {at:#x}");
         }
     }
+}
+
+/// Runs code on more pages than are compared eagerly.
+fn call_other_pages(a: &mut CodeAssembler) {
+    for page in 0..8u64 {
+        a.call(OTHER_PAGES + page * 0x1000).unwrap();
+    }
+}
+
+/// A guest that runs `prologue`, calls the function at `at`, and halts, again and again.
+fn caller(at: u64, after: Option<u32>, prologue: impl FnOnce(&mut CodeAssembler)) -> Guest {
+    let mut guest = Guest::long_mode(|a| {
+        prologue(a);
+        a.xor(ebx, ebx).unwrap();
+        a.call(at).unwrap();
+        call_other_pages(a);
+        a.hlt().unwrap();
+        a.jmp(CODE).unwrap();
+    });
+    guest.load(OTHER_PAGES, &[0xc3; 0x8000]);
+    tell_nobody(&mut guest, after);
+    guest
+}
+
+fn call(guest: &mut Guest) -> u64 {
+    guest.cpu.wake();
+    assert_eq!(guest.run(), Exit::Halt);
+    guest.gpr(3)
+}
+
+/// Replaces cold and hot code, also where only the part on its second page changes.
+fn new_code_runs_after(prologue: fn(&mut CodeAssembler), event: fn(&mut Guest)) {
+    for after in [None, Some(1), Some(16)] {
+        for at in [FUNCTION, FUNCTION + 0xffe] {
+            let mut guest = caller(at, after, prologue);
+            for n in 1..30 {
+                guest.load(at, &function(n));
+                event(&mut guest);
+                for _ in 0..n {
+                    assert_eq!(
+                        call(&mut guest),
+                        u64::from(n),
+                        "at {at:#x}, after {after:?}"
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn new_code_runs_after_announcement() {
+    new_code_runs_after(|_| {}, |guest| guest.cpu.expect_outside_writes());
+}
+
+#[test]
+fn new_code_runs_after_cpuid() {
+    new_code_runs_after(|a| a.cpuid().unwrap(), |_| {});
+}
+
+#[test]
+fn new_code_runs_after_tlb_flush() {
+    new_code_runs_after(|_| {}, |guest| guest.cpu.flush_tlb());
+}
+
+#[test]
+fn new_code_runs_after_interrupt() {
+    const GDT: u64 = 0x2000;
+    const IDT: u64 = 0x3000;
+    const HANDLER: u64 = 0x4000;
+    const VECTOR: u8 = 0x20;
+    new_code_runs_after(
+        |a| a.sti().unwrap(),
+        |guest| {
+            // Only once, since `set_state` flushes the TLB.
+            let mut state = guest.cpu.state();
+            if state.idtr.base != IDT {
+                let table = |base| TableRegister { base, limit: 0xfff };
+                (state.gdtr, state.idtr) = (table(GDT), table(IDT));
+                guest.cpu.set_state(&state);
+                guest.load_words(GDT, 8, &[0, 0x00af_9b00_0000_ffff, 0x00cf_9300_0000_ffff]);
+                guest.load_words(IDT + u64::from(VECTOR) * 16, 2, &[HANDLER, 8, 0x8e00]);
+                guest.load(HANDLER, &[0x48, 0xcf]); // iretq
+            }
+            guest.bare.vector = Some(VECTOR);
+        },
+    );
+}
+
+/// Memory holds other bytes while the block becomes hot, and the first ones when it is compared.
+#[test]
+fn transient_bytes_do_not_survive_comparison() {
+    // After a branch that is not taken, the block is extended from memory once it has run often.
+    for prefix in [&[][..], &[0x75, 0]] {
+        let mut guest = caller(FUNCTION, Some(16), |_| {});
+        let code = |n| [prefix, &function(n)].concat();
+        guest.load(FUNCTION, &code(1));
+        assert_eq!(call(&mut guest), 1);
+        guest.load(FUNCTION, &code(2));
+        for _ in 0..40 {
+            call(&mut guest);
+        }
+        assert!(guest.cpu.translated_block(FUNCTION).is_some());
+        guest.load(FUNCTION, &code(1));
+        guest.cpu.flush_tlb();
+        assert_eq!(call(&mut guest), 1, "{prefix:x?}");
+    }
+}
+
+#[test]
+fn translator_uses_the_decoded_bytes() {
+    let mut guest = caller(FUNCTION, Some(16), |_| {});
+    guest.load(FUNCTION, &function(1));
+    for _ in 0..40 {
+        assert_eq!(call(&mut guest), 1);
+        guest.load(FUNCTION, &function(2));
+    }
+    let translation = guest.cpu.translation_at(FUNCTION).unwrap();
+    assert_eq!(translation.guest[0].bytes, function(1)[..4]);
 }

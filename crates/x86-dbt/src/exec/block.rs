@@ -54,8 +54,10 @@ pub(crate) struct Block {
     pub(crate) ops: Rc<[Op]>,
     /// Bitmap of the instructions whose successor in the block is not adjacent in memory.
     joints: u64,
-    /// Length of the guest code in bytes.
-    len: u64,
+    /// The bytes from which `ops` were decoded, in their order. Guest RAM may change at any time,
+    /// so nothing may read the block's code there again: the translator admits an instruction by
+    /// its `Op` and emits it from these bytes, and the host's safety rests on their agreement.
+    bytes: Box<[u8]>,
     /// The page into which the block's only instruction crosses.
     second_page: Option<Rc<MappedPage>>,
     valid: Cell<bool>,
@@ -145,9 +147,11 @@ impl Key {
 }
 
 impl Block {
+    /// `ops` were decoded from the start of `bytes`.
     fn new(
         (page, offset): (Rc<MappedPage>, u16),
         ops: Rc<[Op]>,
+        bytes: &[u8],
         second_page: Option<Rc<MappedPage>>,
     ) -> Self {
         let joints = joined::joints(&ops);
@@ -163,7 +167,7 @@ impl Block {
             offset,
             ops,
             joints,
-            len: len.into(),
+            bytes: bytes[..len.into()].into(),
             second_page,
             valid: Cell::new(true),
             heat: Cell::new(0),
@@ -191,12 +195,12 @@ impl Block {
             is_called: self.is_called.clone(),
             is_moved: true,
             pattern: self.pattern.clone(),
-            ..Self::new((page, self.offset), Rc::clone(&self.ops), None)
+            ..Self::new((page, self.offset), Rc::clone(&self.ops), &self.bytes, None)
         }
     }
 
     /// A replacement of this block that ends elsewhere, and keeps its statistics.
-    fn with_end(&self, ops: Rc<[Op]>) -> Self {
+    fn with_end(&self, ops: Rc<[Op]>, bytes: &[u8]) -> Self {
         Self {
             heat: self.heat.clone(),
             trapping: self.trapping.clone(),
@@ -204,7 +208,7 @@ impl Block {
             reached: self.reached.clone(),
             is_called: self.is_called.clone(),
             is_moved: self.is_moved,
-            ..Self::new((Rc::clone(&self.page), self.offset), ops, None)
+            ..Self::new((Rc::clone(&self.page), self.offset), ops, bytes, None)
         }
     }
 
@@ -247,7 +251,11 @@ impl Block {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.len as usize
+        self.bytes.len()
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.bytes
     }
 
     /// The physical page that the block's only instruction crosses into.
@@ -262,7 +270,7 @@ impl Block {
 
     /// Number of the block's bytes that lie in its first page.
     pub(crate) fn len_in_first_page(&self) -> u64 {
-        self.len.min(PAGE - u64::from(self.offset))
+        (self.len() as u64).min(PAGE - u64::from(self.offset))
     }
 
     pub(crate) fn is_valid(&self) -> bool {
@@ -383,7 +391,7 @@ impl Block {
             .any(|(start, bytes)| page + start < gpa + len && gpa < page + start + bytes);
         let second = self
             .second_page()
-            .is_some_and(|page| gpa < page + (self.len - in_first) && page < gpa + len);
+            .is_some_and(|page| gpa < page + (self.len() as u64 - in_first) && page < gpa + len);
         first || second
     }
 }
@@ -417,9 +425,7 @@ impl Cpu {
                 self.translator.detach(&mut self.tlb.frame, unit);
             }
         }
-        for page in [Some(block.gpa()), block.second_page()] {
-            page.into_iter().for_each(|page| self.copy_code(page));
-        }
+        self.copy_code(block);
         self.stop_for_others();
     }
 
@@ -434,7 +440,7 @@ impl Cpu {
     pub(crate) fn block_within_code_segment(&self, block: &Block) -> bool {
         self.derived.code_bits == 64
             || u64::from(self.system.seg[usize::from(CS)].limit)
-                >= self.rip.saturating_add(block.len) - 1
+                >= self.rip.saturating_add(block.len() as u64) - 1
     }
 
     /// Ends the run after this instruction if other processors must be notified of newly decoded

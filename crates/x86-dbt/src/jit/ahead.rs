@@ -6,7 +6,6 @@ use crate::codegen::unit::{Mode, UnitId};
 use crate::cpu::Cpu;
 use crate::exec::block::{Block, HotBlock};
 use crate::memory::layout::{Bank, call_cache};
-use crate::memory::pages::PAGE;
 
 /// Maximum number of blocks in a list.
 const BLOCKS_MAX: usize = 1 << 16;
@@ -117,9 +116,7 @@ impl Cpu {
         if block.unit(mode).is_some() || !fits(&block, mode) {
             return None;
         }
-        let start = (block.gpa() % PAGE) as usize;
-        let bytes = &page[start..start + block.len()];
-        let unit = self.place(&block, (mode, false), fetch_bank(mode), bytes)?;
+        let unit = self.place(&block, (mode, false), fetch_bank(mode))?;
         let (entry, frame) = (block.entry(), &mut self.tlb.frame);
         if frame.jump(mode.index(), entry).is_none() {
             frame.remember_jump(mode.index(), entry, self.translator.checked_entry(unit));

@@ -211,36 +211,29 @@ impl Translator {
             .address(self.units[unit.0 as usize].checked_entry)
     }
 
-    /// Host code for `block`, whose code is `bytes`; `taken` has a bit for each branch that may be
+    /// Host code for `block`; `taken` has a bit for each branch that may be
     /// taken.
     pub(super) fn lower_uncached(
         &self,
         block: &Block,
         (mode, is_alone): (Mode, bool),
         id: UnitId,
-        bytes: &[u8],
         taken: u64,
     ) -> Lowered {
-        let guest = self.guest_code(block, mode, bytes, taken);
+        let guest = self.guest_code(block, mode, taken);
         Lowering::new(&guest, mode, id, self.policy(is_alone)).run()
     }
 
     /// As [`Self::lower_uncached`] for the branches that were taken so far, which are also
     /// returned. If these bytes were translated at another address, that translation is copied.
-    fn lower(
-        &self,
-        block: &Block,
-        (mode, is_alone): (Mode, bool),
-        id: UnitId,
-        bytes: &[u8],
-    ) -> (Lowered, u64) {
+    fn lower(&self, block: &Block, (mode, is_alone): (Mode, bool), id: UnitId) -> (Lowered, u64) {
         let policy = self.policy(is_alone);
         let conditions = Conditions {
             mode,
             policy,
             trapping: block.trapping(),
         };
-        let new = |taken| self.lower_uncached(block, (mode, is_alone), id, bytes, taken);
+        let new = |taken| self.lower_uncached(block, (mode, is_alone), id, taken);
         if let Some(pattern) = block.pattern()
             && let Some(moved) = pattern.at(block.linear(), id, conditions)
         {
@@ -258,9 +251,8 @@ impl Translator {
         (lowered, taken)
     }
 
-    /// How the block of a unit, whose code is `bytes`, is translated, with the purpose of each
-    /// piece of host code.
-    pub(super) fn list(&self, unit: usize, bytes: &[u8]) -> (Lowered, Vec<Mark>, Vec<Treatment>) {
+    /// How the block of a unit is translated, with the purpose of each piece of host code.
+    pub(super) fn list(&self, unit: usize) -> (Lowered, Vec<Mark>, Vec<Treatment>) {
         let Unit {
             block,
             mode,
@@ -268,17 +260,16 @@ impl Translator {
             ..
         } = &self.units[unit];
         let id = UnitId(unit as u32);
-        let guest = self.guest_code(block, *mode, bytes, block.taken());
+        let guest = self.guest_code(block, *mode, block.taken());
         Lowering::new(&guest, *mode, id, self.policy(*is_alone)).list()
     }
 
-    /// Places host code for `block`, whose code is `bytes`; `None` if the code cache is full.
+    /// Places host code for `block`; `None` if the code cache is full.
     pub(super) fn place(
         &mut self,
         block: &Rc<Block>,
         (mode, is_alone): (Mode, bool),
         pages: UnitPages,
-        bytes: &[u8],
     ) -> Option<UnitId> {
         let id = UnitId(u32::try_from(self.units.len()).ok()?);
         if self.units.len() >= Site::UNITS_MAX {
@@ -288,7 +279,7 @@ impl Translator {
             not(debug_assertions),
             expect(unused_variables, reason = "for comparison")
         )]
-        let (mut lowered, taken) = self.lower(block, (mode, is_alone), id, bytes);
+        let (mut lowered, taken) = self.lower(block, (mode, is_alone), id);
         if self.links.len() + lowered.links.len() > LINKS_MAX {
             return None;
         }

@@ -10,15 +10,9 @@ use crate::exec::block::Block;
 use crate::exec::op::falls_through;
 
 impl Translator {
-    /// `block`, whose code is `bytes`; `taken` has a bit for each branch that may be taken.
-    pub(super) fn guest_code<'a>(
-        &self,
-        block: &'a Block,
-        mode: Mode,
-        bytes: &'a [u8],
-        taken: u64,
-    ) -> GuestCode<'a> {
-        let mut instructions = decode(block, mode, bytes);
+    /// `taken` has a bit for each branch that may be taken.
+    pub(super) fn guest_code<'a>(&self, block: &'a Block, mode: Mode, taken: u64) -> GuestCode<'a> {
+        let mut instructions = decode(block, mode);
         // A unit that is left in the middle would count an edge that the interpreter does not.
         let exchanges = match mode.is_narrow() || self.counts_edges {
             true => Exchanges::default(),
@@ -48,12 +42,13 @@ impl Translator {
             falls_through: instructions.last().is_some_and(falls_through),
             instructions,
             exchanges,
-            bytes,
+            bytes: block.bytes(),
         }
     }
 }
 
-fn decode(block: &Block, mode: Mode, bytes: &[u8]) -> Vec<Instruction> {
+fn decode(block: &Block, mode: Mode) -> Vec<Instruction> {
+    let bytes = block.bytes();
     let (mut instructions, mut at) = (Vec::with_capacity(block.ops.len()), 0);
     for part in block.parts() {
         let rip = block.rip().wrapping_add(block.start(part.start));

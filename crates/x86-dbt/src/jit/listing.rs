@@ -115,9 +115,8 @@ impl Cpu {
         let number = self.unit_at(address)?;
         let unit = &self.translator.units[number];
         let block = &unit.block;
-        let bytes = self.code_bytes(block)?;
-        let (lowered, marks, treatments) = self.translator.list(number, &bytes);
-        let mut rest = &bytes[..];
+        let (lowered, marks, treatments) = self.translator.list(number);
+        let mut rest = block.bytes();
         let own = block.ops.iter().map(|op| {
             let (own, after) = rest.split_at(op.len.into());
             rest = after;

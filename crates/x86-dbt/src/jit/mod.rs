@@ -243,18 +243,17 @@ impl Cpu {
         let joined = (is_due && !is_alone).then(|| self.join_next(block, mode, threshold / 2));
         let joined = joined.flatten();
         let block = joined.as_ref().unwrap_or(block);
-        if block.warm() < threshold {
+        if block.warm() < threshold || !self.can_translate(block, mode) {
             return None;
         }
-        let bytes = self.code_to_translate(block, mode)?;
         if let Some(other) = block.unit_of_kind(mode, is_alone) {
             self.translator.detach(&mut self.tlb.frame, other);
         }
         let (kind, bank) = ((mode, is_alone), self.fetch_bank());
-        let placed = self.place(block, kind, bank, &bytes);
+        let placed = self.place(block, kind, bank);
         let unit = placed.or_else(|| {
             self.forget_translations();
-            self.place(block, kind, bank, &bytes)
+            self.place(block, kind, bank)
         })?;
         if is_alone || self.translate_onward(unit, mode, threshold) {
             return Some(unit);
@@ -262,25 +261,14 @@ impl Cpu {
         None
     }
 
-    /// The bytes of `block`, if it can be translated.
-    fn code_to_translate(&self, block: &Block, mode: Mode) -> Option<Vec<u8>> {
+    fn can_translate(&self, block: &Block, mode: Mode) -> bool {
         // Every path to a stop must go through the run loop.
         let has_stop = self.observers.stops.has(block.linear());
-        if !block.is_valid() || !ahead::fits(block, mode) || has_stop {
-            return None;
-        }
-        self.code_bytes(block)
+        block.is_valid() && ahead::fits(block, mode) && !has_stop
     }
 
-    /// Places host code for `block`, whose code is `bytes` and fetched through `bank`; `None` if
-    /// the code cache is full.
-    fn place(
-        &mut self,
-        block: &Rc<Block>,
-        kind: (Mode, bool),
-        bank: Bank,
-        bytes: &[u8],
-    ) -> Option<UnitId> {
+    /// Places host code for `block`, fetched through `bank`; `None` if the code cache is full.
+    fn place(&mut self, block: &Rc<Block>, kind: (Mode, bool), bank: Bank) -> Option<UnitId> {
         let mut number = |page: &MappedPage| {
             let linear = (page.linear(), page.is_movable());
             self.tlb
@@ -296,23 +284,7 @@ impl Cpu {
         for mode in [Some(kind.0), kind.0.other_ring()].into_iter().flatten() {
             self.tlb.frame.begin_mode(mode.index());
         }
-        self.translator.place(block, kind, pages, bytes)
-    }
-
-    /// The block's bytes as they are in RAM.
-    fn code_bytes(&self, block: &Block) -> Option<Vec<u8>> {
-        let mut bytes = vec![0; block.len()];
-        let page = self.ram.page(block.gpa())?;
-        let mut second = &mut bytes[..];
-        for (start, len) in block.stretches() {
-            let (first, rest) = second.split_at_mut(len as usize);
-            page.read(start, first);
-            second = rest;
-        }
-        if let Some(next) = block.second_page() {
-            self.ram.page(next)?.read(0, second);
-        }
-        Some(bytes)
+        self.translator.place(block, kind, pages)
     }
 
     pub(crate) fn forget_translations(&mut self) {

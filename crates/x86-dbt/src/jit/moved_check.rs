@@ -21,15 +21,13 @@ impl Cpu {
     /// Compares all translations of a page that has moved with new ones.
     pub(crate) fn check_moved(&self, page: &MappedPage) {
         for &id in page.units().borrow().iter() {
-            let block = &self.translator.units[id.0 as usize].block;
-            let bytes = self.code_bytes(block).expect("code is in RAM");
-            self.translator.check_moved(id, &bytes);
+            self.translator.check_moved(id);
         }
     }
 }
 
 impl Translator {
-    fn check_moved(&self, id: UnitId, bytes: &[u8]) {
+    fn check_moved(&self, id: UnitId) {
         let unit = &self.units[id.0 as usize];
         let Origin {
             taken,
@@ -42,8 +40,7 @@ impl Translator {
         if trapping != unit.block.trapping() {
             return;
         }
-        let mut lowered =
-            self.lower_uncached(&unit.block, (unit.mode, unit.is_alone), id, bytes, taken);
+        let mut lowered = self.lower_uncached(&unit.block, (unit.mode, unit.is_alone), id, taken);
         let called = unit.call_entry.map(|_| unit.mode);
         let (mut split, entries) = with_numbers(
             &mut lowered,

@@ -31,11 +31,10 @@ impl Cpu {
     fn translate_next(&mut self, unit: UnitId, mode: Mode, runs: u32) -> Option<UnitId> {
         let resets = self.translator.stats.resets;
         let (link, block) = self.next_block(unit, mode, runs)?;
-        let bytes = self.code_to_translate(&block, mode)?;
-        if self.translator.stats.resets != resets {
+        if !self.can_translate(&block, mode) || self.translator.stats.resets != resets {
             return None;
         }
-        let next = self.place(&block, (mode, false), self.fetch_bank(), &bytes)?;
+        let next = self.place(&block, (mode, false), self.fetch_bank())?;
         self.translator.lead(link, next);
         Some(next)
     }

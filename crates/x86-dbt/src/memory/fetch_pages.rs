@@ -182,9 +182,8 @@ impl FetchPages {
         self.local.clear();
     }
 
-    /// Discards all fetch page IDs. No translated code that embeds one may remain.
-    pub(crate) fn clear(&mut self, frame: &mut Frame) {
-        self.revoke_all(frame);
+    /// Discards all fetch page IDs, which must be revoked. No translated code may still embed one.
+    pub(crate) fn clear(&mut self) {
         self.by_linear.clear();
         self.count = 0;
     }

@@ -95,8 +95,8 @@ impl Ram {
 
     /// Declares that the memory is written without notifying the vCPUs, as by a VMM's devices.
     ///
-    /// Code is then compared with memory each time the guest maps its page anew, and without paging
-    /// after [`Cpu::expect_outside_writes`](crate::Cpu::expect_outside_writes). Otherwise
+    /// Code is then compared with memory before it runs again after an interrupt, CPUID, a walk of
+    /// its page, or [`Cpu::expect_outside_writes`](crate::Cpu::expect_outside_writes). Otherwise
     /// [`Mmio::take_written`](crate::Mmio::take_written) or
     /// [`Cpu::memory_written`](crate::Cpu::memory_written) must report each write to a page that
     /// may have had code.

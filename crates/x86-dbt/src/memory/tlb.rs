@@ -189,7 +189,13 @@ impl Tlb {
 
     /// Discards the IDs of code pages; no translated code may remain.
     pub(crate) fn forget_fetch_pages(&mut self) {
-        self.fetch_pages.clear(&mut self.frame);
+        self.revoke_fetch_pages();
+        self.fetch_pages.clear();
+    }
+
+    /// Makes translated code exit at its next jump to another page, in every address space.
+    pub(crate) fn revoke_fetch_pages(&mut self) {
+        self.fetch_pages.revoke_all(&mut self.frame);
         for table in self.others() {
             table.fetch_pages.clear();
         }

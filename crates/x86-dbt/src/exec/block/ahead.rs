@@ -178,7 +178,7 @@ impl Cpu {
         if whole.is_empty() {
             return None;
         }
-        let block = Rc::new(Block::new(self.blocks.place(key), whole, None));
+        let block = Rc::new(Block::new(self.blocks.place(key), whole, bytes, None));
         self.stats.blocks_decoded += 1;
         self.keep(&block);
         Some(block)

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::outside::{CodeCopy, Reached};
+use super::outside::{CodeCopy, Epoch};
 use super::recent::Recent;
 use super::watched::Watched;
 use super::{BLOCKS_MAX, Block, INSTRUCTION_MAX, Key, MappedPage, OPS_MAX};
@@ -78,7 +78,7 @@ pub(crate) struct BlockCache {
     pub(super) recent: Recent,
     /// Copies of pages on which blocks were [decoded ahead](super::ahead).
     pub(super) ahead: FxHashMap<u64, Rc<[u8]>>,
-    pub(super) reached: Reached,
+    pub(super) epoch: Epoch,
     /// The rest of the block in which the latest run ended.
     pub(super) rest: Option<Rest>,
     /// Blocks added since [`forget_cold`](Self::forget_cold).
@@ -102,7 +102,7 @@ impl BlockCache {
             watched: Watched::default(),
             recent: Recent::new(),
             ahead: FxHashMap::default(),
-            reached: Reached::default(),
+            epoch: Epoch::default(),
             rest: None,
             new: 0,
             sweeps: 0,

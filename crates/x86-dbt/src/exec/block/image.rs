@@ -23,6 +23,8 @@ pub(crate) struct MappedPage {
     is_movable: bool,
     /// The root of the address space from which the page was last fetched.
     latest_root: Cell<u64>,
+    /// The [epoch](super::outside) in which the page's code was last compared with memory.
+    pub(super) compared_in: Cell<Option<u64>>,
     image: RefCell<Rc<Image>>,
     /// The translations of the blocks that begin here; only in an image that can move.
     units: RefCell<Vec<UnitId>>,
@@ -63,6 +65,7 @@ impl MappedPage {
                 code_bits: key.code_bits,
                 is_movable: key.can_move(),
                 latest_root: Cell::new(0),
+                compared_in: Cell::new(None),
                 image: RefCell::new(Rc::new(image)),
                 units: RefCell::default(),
             }

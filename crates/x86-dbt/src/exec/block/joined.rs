@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use iced_x86::{Decoder, DecoderOptions, OpKind};
 
-use super::{Block, INSTRUCTION_MAX, OPS_MAX};
+use super::{Block, OPS_MAX};
 use crate::codegen::unit::Mode;
 use crate::cpu::Cpu;
 use crate::exec::op::Op;
@@ -80,6 +80,7 @@ impl Cpu {
         }
         // Most blocks are not extended.
         let mut ops = Cow::Borrowed(&*block.ops);
+        let mut bytes = Cow::Borrowed(block.bytes());
         let (mut left_after, mut trapping) = (block.left_after.get(), block.trapping.get());
         let mut last = Rc::clone(block);
         while let Some(next) = self.always_next(&last) {
@@ -99,12 +100,13 @@ impl Cpu {
                 start: op.start.wrapping_add(distance),
                 ..op
             }));
+            bytes.to_mut().extend(next.bytes());
             last = next;
         }
         if ops.len() == block.ops.len() {
             return None;
         }
-        let joined = block.with_end(ops.into());
+        let joined = block.with_end(ops.into(), &bytes);
         joined.left_after.set(left_after);
         joined.trapping.set(trapping);
         let joined = Rc::new(joined);
@@ -117,9 +119,7 @@ impl Cpu {
     fn always_next(&mut self, block: &Rc<Block>) -> Option<Rc<Block>> {
         let last = block.ops.len() - 1;
         let (op, rip) = (&block.ops[last], block.linear() + block.start(last));
-        let mut bytes = [0; INSTRUCTION_MAX];
-        let bytes = &mut bytes[..op.len.into()];
-        self.ram.page(block.gpa())?.read(rip & !PAGE_MASK, bytes);
+        let bytes = &block.bytes[block.len() - usize::from(op.len)..];
         let jump = Decoder::with_ip(64, bytes, rip, DecoderOptions::NONE).decode();
         let is_taken = block.left_after.get() >> last & 1 != 0;
         let always = jump.is_jmp_short_or_near() || jump.is_jcc_short_or_near() && is_taken;

@@ -47,7 +47,7 @@ impl Cpu {
         let whole: Option<Rc<[_]>> = (ops.len() > block.ops.len()).then(|| ops.drain(..).collect());
         ops.clear();
         self.blocks.scratch = ops;
-        let whole = Rc::new(block.with_end(whole?));
+        let whole = Rc::new(block.with_end(whole?, bytes));
         self.stats.blocks_decoded += 1;
         self.keep(&whole);
         Some(whole)

@@ -18,6 +18,17 @@ impl Cpu {
     /// The block at CS:RIP.
     #[inline]
     pub(crate) fn block(&mut self, p: &mut dyn Platform) -> Result<Rc<Block>> {
+        // A page is compared once in each epoch, so the block that replaces a stale one is taken.
+        loop {
+            let block = self.cached_or_decoded(p)?;
+            if !self.drop_if_stale(&block) {
+                return Ok(block);
+            }
+        }
+    }
+
+    #[inline]
+    fn cached_or_decoded(&mut self, p: &mut dyn Platform) -> Result<Rc<Block>> {
         let linear = self.code_address();
         let block = match self.blocks.recent.get(linear) {
             Some(block) if self.is_at(block, linear) => Rc::clone(block),
@@ -66,7 +77,10 @@ impl Cpu {
                 return Ok(block);
             };
             let next = self.next_page(linear);
-            if matches!(self.fetch_target(next)?, Target::Ram { gpa, .. } if gpa == second) {
+            // The walk of the second page may find that the block's bytes there have changed.
+            if matches!(self.fetch_target(next)?, Target::Ram { gpa, .. } if gpa == second)
+                && block.is_valid()
+            {
                 return Ok(block);
             }
         }
@@ -142,7 +156,8 @@ impl Cpu {
     fn decode_block(&mut self, p: &mut dyn Platform, key: Key) -> Result<Rc<Block>> {
         let next = self.next_page(key.linear);
         let mut ops = std::mem::take(&mut self.blocks.scratch);
-        let decoded = self.decode(p, key, &mut ops);
+        let mut bytes = [0; OPS_MAX * INSTRUCTION_MAX];
+        let decoded = self.decode(p, key, &mut bytes, &mut ops);
         let whole = decoded.map(|found| {
             self.observers.stops.cut(key.linear, &mut ops);
             (found, ops.drain(..).collect())
@@ -160,7 +175,7 @@ impl Cpu {
             let (gpa, linear) = (gpa & PAGE_MASK, next);
             page(Key { gpa, linear, ..key }).0
         });
-        let block = Rc::new(Block::new(place, ops, second_page));
+        let block = Rc::new(Block::new(place, ops, &bytes, second_page));
         block.valid.set(cacheable);
         block.is_short.set(may_go_on && self.begins_short());
         self.stats.blocks_decoded += 1;
@@ -171,11 +186,13 @@ impl Cpu {
         Ok(block)
     }
 
-    /// Decodes to `ops`; returns the second page, and whether all bytes came from RAM.
+    /// Fetches to `bytes` and decodes to `ops`; returns the second page, and whether all bytes came
+    /// from RAM.
     fn decode(
         &mut self,
         p: &mut dyn Platform,
         key: Key,
+        bytes: &mut [u8; OPS_MAX * INSTRUCTION_MAX],
         ops: &mut Vec<Op>,
     ) -> Result<(Option<u64>, bool)> {
         let in_page = (PAGE - key.linear % PAGE) as usize;
@@ -184,7 +201,6 @@ impl Cpu {
         let most = if is_ram { OPS_MAX } else { 1 };
         let all = in_page.min(most * INSTRUCTION_MAX);
         let mut len = all.min(SHORT);
-        let mut bytes = [0; OPS_MAX * INSTRUCTION_MAX];
         let (linear, bits, how) = (
             key.linear,
             key.code_bits,

@@ -69,11 +69,8 @@ impl Cpu {
         self.tlb.move_fetch_pages(places, by);
         for page in pages {
             page.set_linear(page.linear().wrapping_add(by));
-            // Blocks that were decoded ahead may differ from the bytes in memory.
             #[cfg(debug_assertions)]
-            if self.blocks.ahead.is_empty() {
-                self.check_moved(&page);
-            }
+            self.check_moved(&page);
             self.blocks.number(&page);
         }
         image.forget_users();

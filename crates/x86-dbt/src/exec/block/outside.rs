@@ -1,11 +1,13 @@
 //! Code in memory that others write without notice, as the devices of a VMM do.
 //!
-//! An operating system remaps a page before it runs other code there. So there is a copy of all
-//! decoded code, which is compared with memory when a page walk finds its page.
+//! There is a copy of all decoded code. Each event that can tell the guest of a device's write
+//! starts an epoch: a new run, an interrupt, and CPUID, with which software serializes (Intel SDM
+//! volume 3, "Handling Self- and Cross-Modifying Code"). No code runs in an epoch before its page
+//! has been compared with the copy. A page is also compared when a page walk finds it.
 
+use super::Block;
 use super::cache::{LINE, lines};
 use crate::cpu::Cpu;
-use crate::cpu::control::CR0_PG;
 use crate::cpu::events::EVENT_BREAK;
 use crate::memory::pages::{PAGE, PAGE_MASK};
 use crate::memory::ram::HostPage;
@@ -20,6 +22,8 @@ pub(super) struct CodeCopy {
     lines: u64,
     /// The contents of the copied lines, in ascending order.
     bytes: Vec<Line>,
+    /// A block was decoded from other bytes than these, so they cannot vouch for the page's code.
+    is_inconsistent: bool,
 }
 
 impl CodeCopy {
@@ -36,18 +40,38 @@ impl CodeCopy {
         }
     }
 
+    /// The copy of the `len` bytes at `start`, by line: each part with its offset in the page.
+    fn parts(&mut self, start: u64, len: u64) -> impl Iterator<Item = (u64, &mut [u8])> {
+        let first = self.index(start);
+        let copied = offsets(self.lines & lines(start, len)).zip(&mut self.bytes[first..]);
+        copied.map(move |(offset, line)| {
+            let (from, to) = (start.max(offset), (start + len).min(offset + LINE));
+            (
+                from,
+                &mut line[(from - offset) as usize..(to - offset) as usize],
+            )
+        })
+    }
+
     /// Copies exactly `len` bytes at `start` again: their neighbours may have unseen changes.
     fn renew(&mut self, host: HostPage, start: u64, len: u64) {
-        for offset in offsets(self.lines & lines(start, len)) {
-            let (from, to) = (start.max(offset), (start + len).min(offset + LINE));
-            let index = self.index(offset);
-            let part = (from - offset) as usize..(to - offset) as usize;
-            host.read(from, &mut self.bytes[index][part]);
+        for (from, part) in self.parts(start, len) {
+            host.read(from, part);
         }
+    }
+
+    /// Records that a block was decoded from `code` at `start`.
+    fn check(&mut self, start: u64, code: &[u8]) {
+        let is_equal = (self.parts(start, code.len() as u64))
+            .all(|(from, part)| code[(from - start) as usize..].starts_with(part));
+        self.is_inconsistent |= !is_equal;
     }
 
     /// The offset of the first byte that has changed, and the length from there to the last.
     fn difference(&self, host: HostPage) -> Option<(u64, u64)> {
+        if self.is_inconsistent {
+            return Some((0, PAGE));
+        }
         let mut changed = None;
         for (offset, copy) in offsets(self.lines).zip(&self.bytes) {
             let line = read(host, offset);
@@ -79,18 +103,17 @@ fn read(host: HostPage, offset: u64) -> Line {
     line
 }
 
-/// The pages with code that may be in the TLB, as long as comparing them all is cheaper than
-/// flushing it: a guest that polls a device runs on one or two.
+/// The code pages that were compared in the current epoch. If they are few, as when a guest polls a
+/// device, comparing them again is cheaper than starting another epoch.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Reached {
+pub(super) struct Epoch {
+    number: u64,
     pages: [u64; 4],
     /// Number of code pages reached; may exceed the length of `pages`.
     count: usize,
-    /// A device may have written, and there were too many pages to compare.
-    is_postponed: bool,
 }
 
-impl Reached {
+impl Epoch {
     fn add(&mut self, gpa: u64) {
         if self.all().is_some_and(|pages| !pages.contains(&gpa)) {
             if let Some(free) = self.pages.get_mut(self.count) {
@@ -107,15 +130,46 @@ impl Reached {
 }
 
 impl Cpu {
-    /// Copies the code that was decoded on the page of `gpa`, if it may change without notice.
-    pub(super) fn copy_code(&mut self, gpa: u64) {
-        if self.ram.is_written_outside()
-            && let Some(here) = self.blocks.pages.get_mut(&(gpa / PAGE))
+    /// Copies the code of a new block, if it may change without notice.
+    pub(super) fn copy_code(&mut self, block: &Block) {
+        if !self.ram.is_written_outside() {
+            return;
+        }
+        let mut rest = block.bytes();
+        for (start, len) in block.stretches() {
+            let (code, after) = rest.split_at(len as usize);
+            self.copy_range(block.page.gpa() + start, code);
+            rest = after;
+        }
+        if let Some(second) = block.second_page() {
+            self.copy_range(second, rest);
+        }
+    }
+
+    fn copy_range(&mut self, gpa: u64, code: &[u8]) {
+        if let Some(here) = self.blocks.pages.get_mut(&(gpa / PAGE))
             && let Some(host) = self.ram.page(gpa)
         {
             here.copy.extend(host, here.lines);
-            self.blocks.reached.add(gpa & PAGE_MASK);
+            here.copy.check(gpa % PAGE, code);
+            self.blocks.epoch.add(gpa & PAGE_MASK);
         }
+    }
+
+    /// Compares the pages of a cached block that is about to run, once in each epoch; returns
+    /// whether that has dropped the block.
+    #[inline]
+    pub(super) fn drop_if_stale(&mut self, block: &Block) -> bool {
+        if !self.ram.is_written_outside() || !block.is_valid() {
+            return false;
+        }
+        let epoch = Some(self.blocks.epoch.number);
+        for page in std::iter::once(&block.page).chain(&block.second_page) {
+            if page.compared_in.replace(epoch) != epoch {
+                self.compare_copy(page.gpa());
+            }
+        }
+        !block.is_valid()
     }
 
     /// Refreshes the copy of decoded code after a reported write of `len` bytes at `gpa`, all on
@@ -143,7 +197,7 @@ impl Cpu {
         let Some(here) = self.blocks.pages.get(&(gpa / PAGE)) else {
             return;
         };
-        self.blocks.reached.add(gpa);
+        self.blocks.epoch.add(gpa);
         let host = self.ram.page(gpa);
         if let Some((start, len)) = host.and_then(|host| here.copy.difference(host)) {
             self.drop_code(gpa + start, len);
@@ -152,33 +206,38 @@ impl Cpu {
 
     /// Compares code with [memory that others write](crate::Ram::with_outside_writes). Call this
     /// before a run if a device may have written since the latest one.
-    ///
-    /// With paging and more than a few pages of code, a page is compared only once the guest maps
-    /// it anew, or its kernel serializes with CPUID.
     pub fn expect_outside_writes(&mut self) {
         if !self.ram.is_written_outside() {
             return;
         }
-        let reached = self.blocks.reached;
-        match reached.all() {
+        let epoch = self.blocks.epoch;
+        match epoch.all() {
             Some(pages) => pages.iter().for_each(|&gpa| self.compare_copy(gpa)),
-            None if self.system.cr0 & CR0_PG == 0 => self.compare_all_code(),
-            None => self.blocks.reached.is_postponed = true,
+            None => self.start_epoch(),
         }
     }
 
     /// Compares each page of code with [memory that others
-    /// write](crate::Ram::with_outside_writes) before it runs again, at the cost of a TLB flush.
+    /// write](crate::Ram::with_outside_writes) before it runs again, and flushes the TLB.
     pub fn compare_all_code(&mut self) {
-        self.blocks.reached = Reached::default();
+        self.start_epoch();
         self.flush_tlb();
     }
 
-    /// Runs the deferred check for modified code when the guest executes CPUID. User mode is
-    /// exempt, as each program executes CPUID when it starts.
-    pub(crate) fn compare_postponed_code(&mut self) {
-        if self.blocks.reached.is_postponed && self.cpl == 0 {
-            self.compare_all_code();
+    fn start_epoch(&mut self) {
+        self.blocks.epoch = Epoch {
+            number: self.blocks.epoch.number + 1,
+            ..Epoch::default()
+        };
+        // Translated code then enters each page through `Cpu::block`.
+        self.tlb.revoke_fetch_pages();
+    }
+
+    /// Like `expect_outside_writes`, for an instruction: the rest of its block is fetched again.
+    pub(crate) fn refetch_code(&mut self) {
+        if self.ram.is_written_outside() {
+            self.expect_outside_writes();
+            self.tlb.epoch += 1;
             self.events |= EVENT_BREAK;
         }
     }

@@ -36,7 +36,8 @@ impl Cpu {
             && rest.user == (self.cpl == 3)
             && self.derived.code_bits == 64
             && !self.observers.coverage.is_on
-            && rest.block.is_valid();
+            && rest.block.is_valid()
+            && !self.drop_if_stale(&rest.block);
         holds.then_some(rest)
     }
 }

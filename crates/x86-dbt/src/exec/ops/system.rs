@@ -619,7 +619,7 @@ pub(crate) fn rdpmc(cpu: &mut Cpu, _: &mut dyn Platform, _: &Op) -> Result {
 pub(crate) fn cpuid(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
     cpu.serialize();
     cpu.intercept(codes::CPUID)?;
-    cpu.compare_postponed_code();
+    cpu.refetch_code();
     cpu.report_cpuid();
     let number = cpu.reg(0);
     let (cr4, xcr0) = (cpu.system.cr4, cpu.system.msr.xcr0);

@@ -66,6 +66,7 @@ impl Cpu {
         }
         // The interrupt may have been withdrawn in the meantime.
         if let Some(vector) = p.acknowledge() {
+            self.expect_outside_writes();
             let posts = controls.pin & bits::POSTED_INTERRUPTS != 0;
             if posts && u16::from(vector) == controls.posted_vector {
                 self.take_posted(p, &controls);

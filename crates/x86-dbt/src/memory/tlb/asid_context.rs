@@ -149,7 +149,7 @@ impl Tlb {
         (count > 0).then_some(0)
     }
 
-    /// Forgets the pages with code of other ASIDs, after their numbers became invalid.
+    /// Makes other ASIDs look up all pages with code again.
     pub(super) fn forget_presence(&mut self) {
         for world in &mut self.worlds {
             world.presence.clear();
