@@ -15,6 +15,7 @@ use std::process::{Command, ExitCode};
 use elf::Elf;
 pub use library::library_path;
 use transport::Transport;
+pub use transport::check_in_process;
 
 /// glibc's dynamic loader, which runs the library as the server.
 const LOADER: &str = "/lib64/ld-linux-x86-64.so.2";
@@ -35,7 +36,7 @@ pub fn exec(
     ExitCode::from(code)
 }
 
-/// The library cannot refuse a setting, and would use the default.
+/// Finds a mistyped setting before the program starts.
 fn invalid_setting() -> Option<String> {
     let check = |name: &str, choices: &str, is_valid: fn(&str) -> bool| {
         let value = env::var_os(name).filter(|value| !value.is_empty())?;

@@ -23,33 +23,92 @@ pub(crate) fn choose(path: &Path, arguments: &[OsString]) -> Transport {
         Ok("server") => Transport::Server,
         _ if elf.as_ref().is_some_and(Elf::is_static) => Transport::Server,
         // Go makes system calls without the C library.
-        _ if elf.as_ref().is_some_and(Elf::is_go) || uses_seccomp(path, arguments) => {
+        _ if elf.as_ref().is_some_and(Elf::is_go) || starts_filtered_vmm(path, arguments) => {
             Transport::PreferServer
         }
         _ => Transport::Preload,
     }
 }
 
+/// Checks that this process may run the emulator itself. The library must ask, because the launcher
+/// does not see what a script starts, and is not involved if the user sets `LD_PRELOAD`.
+///
+/// Returns a warning if this program's options ask for a sandbox.
+///
+/// # Errors
+///
+/// A message for the user, if `SOFT_KVM_TRANSPORT` asks for anything but the preloaded library.
+pub fn check_in_process() -> Result<Option<String>, String> {
+    let transport = env::var_os(VARIABLE).unwrap_or_default();
+    let remedy = format!("start the VMM with `{VARIABLE}=server softmetal kvm`");
+    match transport.to_str() {
+        Some("preload") => Ok(None),
+        Some("") => {
+            let words: Vec<_> = env::args_os().collect();
+            // QEMU may have any name here, such as that of a link.
+            let name = words.first().map_or_else(|| Path::new(""), Path::new);
+            let is_expected = uses_seccomp(name, &words) || uses_seccomp("qemu".as_ref(), &words);
+            Ok(is_expected.then(|| {
+                format!(
+                    "the emulator runs inside the VMM, not in the server's sandbox: {remedy}, or \
+                     accept this with {VARIABLE}=preload"
+                )
+            }))
+        }
+        Some("server") => Err(format!(
+            "{VARIABLE}=server requires the sandbox, but this library runs inside the VMM: {remedy}"
+        )),
+        _ => Err(format!(
+            "{VARIABLE} cannot be {transport:?}: set it to preload or server, or unset it"
+        )),
+    }
+}
+
+/// Like [`uses_seccomp`], also behind a command such as `nice`. Debuggers and `sudo` are not
+/// listed, because they do not work under the server.
+fn starts_filtered_vmm(path: &Path, arguments: &[OsString]) -> bool {
+    const WRAPPERS: [&str; 12] = [
+        "chrt", "env", "ionice", "nice", "nohup", "numactl", "prlimit", "setsid", "stdbuf",
+        "taskset", "time", "timeout",
+    ];
+    if !WRAPPERS.contains(&file_name(path)) {
+        return uses_seccomp(path, arguments);
+    }
+    // The wrapper's own options and their values do not name programs.
+    let mut words = arguments.iter().enumerate();
+    let wrapped = words.find_map(|(at, word)| Some((crate::find_program(word)?, at)));
+    wrapped.is_some_and(|(path, at)| starts_filtered_vmm(&path, &arguments[at + 1..]))
+}
+
 /// Whether the program is known to put its VMM under a seccomp filter, with which the preloaded
 /// library cannot run guest code natively.
 fn uses_seccomp(path: &Path, arguments: &[OsString]) -> bool {
-    let value = |option: &str| {
-        let mut words = arguments
-            .iter()
-            .filter_map(|word| word.to_str())
-            .flat_map(|word| word.splitn(2, '='));
-        words.find(|word| word.starts_with('-') && word.trim_start_matches('-') == option)?;
-        words.next()
+    let words: Vec<_> = arguments
+        .iter()
+        .filter_map(|word| word.to_str())
+        .flat_map(|word| word.splitn(if word.starts_with('-') { 2 } else { 1 }, '='))
+        .collect();
+    let values = |option| {
+        let is_option =
+            move |word: &str| word.starts_with('-') && word.trim_start_matches('-') == option;
+        words
+            .windows(2)
+            .filter(move |pair| is_option(pair[0]))
+            .map(|pair| pair[1])
     };
-    match path
-        .file_name()
-        .and_then(|name| name.to_str())
-        .unwrap_or_default()
-    {
+    match file_name(path) {
         "virsh" | "virt-install" | "libvirtd" | "virtqemud" => true,
-        "cloud-hypervisor" => value("seccomp") != Some("false"),
+        "cloud-hypervisor" => values("seccomp").all(|value| value != "false"),
+        // `kvm` is Debian's link to QEMU.
         name => {
-            name.starts_with("qemu") && value("sandbox").is_some_and(|value| !value.contains("off"))
+            (name.starts_with("qemu") || name == "kvm")
+                && values("sandbox").any(|value| !value.contains("off"))
         }
     }
+}
+
+fn file_name(path: &Path) -> &str {
+    path.file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or_default()
 }

@@ -1,6 +1,7 @@
 //! Passes the ioctls of a VMM in this process to the core.
 
 use std::ffi::c_int;
+use std::io::{self, Write};
 use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 use std::sync::Arc;
 use std::{fs, ptr};
@@ -36,6 +37,12 @@ pub(crate) unsafe fn ioctl(object: &Object, request: u32, value: u64) -> IoctlRe
 }
 
 fn create_vm() -> IoctlResult {
+    let checked = kvm_launcher::check_in_process();
+    if let Ok(Some(message)) | Err(message) = &checked {
+        // A daemon's standard error may be a closed pipe, on which `eprintln!` panics.
+        let _ = writeln!(io::stderr(), "soft-kvm: {message}");
+    }
+    checked.map_err(|_| libc::EPERM)?;
     allocator::prepare();
     objects::register(objects::create_file()?, Object::Vm(Vm::new()))
 }

@@ -67,6 +67,13 @@ fn transport_depends_on_the_program() {
         ("debos", go, "PreferServer"),
         ("qemu-kvm -sandbox on,spawn=deny", b"", "PreferServer"),
         ("qemu-kvm -sandbox off", b"", "Preload"),
+        ("qemu-kvm -sandbox enable=off", b"", "Preload"),
+        ("kvm -sandbox off --sandbox on", b"", "PreferServer"),
+        ("nice -n 5 kvm -sandbox on", b"", "PreferServer"),
+        ("env A=1 nice kvm -sandbox on", b"", "PreferServer"),
+        ("nice kvm", b"", "Preload"),
+        ("gdb --args kvm -sandbox on", b"", "Preload"),
+        ("nice gdb --args kvm -sandbox on", b"", "Preload"),
         ("cloud-hypervisor", b"", "PreferServer"),
         ("cloud-hypervisor --seccomp=false", b"", "Preload"),
     ] {
@@ -83,5 +90,34 @@ fn transport_depends_on_the_program() {
             String::from_utf8_lossy(&output.stderr).contains(&format!("transport {expected},")),
             "{line}: {output:?}"
         );
+    }
+}
+
+#[test]
+#[ignore = "system test"]
+fn library_refuses_or_reports_a_missing_sandbox() {
+    test_support::require!(program "perl");
+    let create_vm = "open(KVM, '/dev/kvm'); print ioctl(KVM, 0xae01, 0) ? 0 : $! + 0";
+    for (transport, sandbox, errno, message) in [
+        ("server", "off", libc::EPERM, "requires the sandbox"),
+        ("Server", "off", libc::EPERM, "cannot be \"Server\""),
+        ("", "on", 0, "not in the server's sandbox"),
+        ("", "off", 0, ""),
+        ("preload", "on", 0, ""),
+    ] {
+        let output = launcher()
+            .env("SOFT_KVM_TRANSPORT", "preload")
+            .args([
+                "env",
+                "LC_ALL=C",
+                &format!("SOFT_KVM_TRANSPORT={transport}"),
+            ])
+            .args(["perl", "-e", create_vm, "--", "-sandbox", sandbox])
+            .output()
+            .unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.stdout, errno.to_string().as_bytes(), "{output:?}");
+        assert!(errors.contains(message), "{output:?}");
+        assert_eq!(errors.is_empty(), message.is_empty(), "{output:?}");
     }
 }
