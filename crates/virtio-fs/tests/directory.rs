@@ -274,5 +274,17 @@ fn only_the_hosts_writes_outdate_an_open_file() {
         [0, 2],
         "KEEP_CACHE"
     );
-    assert_eq!(share.find(&alias), 0);
+    assert_eq!(share.ask(1, ROOT, &[], &alias), Err(2), "ENOENT");
+}
+
+/// Linux would cache a reply with node 0, but not the error.
+#[test]
+fn missing_names_are_not_cached() {
+    for read_only in [false, true] {
+        assert_eq!(
+            Share::new(read_only).ask(1, ROOT, &[], "none"),
+            Err(2),
+            "ENOENT"
+        );
+    }
 }

@@ -11,7 +11,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::require;
 
-use crate::common::{RunOutput, TempFile, compile};
+use crate::common::{RunOutput, TempFile, boot, compile};
 
 /// A directory with the probe, and a command that runs it in a guest after the shell's `limits`.
 fn probe(kernel: &str, limits: &str) -> Option<(TempFile, Command)> {
@@ -96,4 +96,35 @@ fn failed_write_back_fails_the_run() {
         ended.errors.contains("lost data: a mapped file in"),
         "{ended:?}"
     );
+}
+
+/// `git pack-refs` creates a file that the guest has just found missing, and removes the loose ref.
+#[test]
+#[ignore = "system test"]
+fn branch_keeps_its_history_when_the_host_packs_refs() {
+    require!(program "apt-get");
+    require!(program "git");
+    let directory = tempfile::tempdir().unwrap();
+    let on_host = |script: &str| {
+        let mut shell = Command::new("sh");
+        let ended = shell.args(["-ec", script]).current_dir(&directory).output();
+        let ended = RunOutput::from(ended.unwrap());
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+        ended.out
+    };
+    let commit = "git -c user.name=n -c user.email=n@example.org commit -q --allow-empty -m m";
+    on_host(&format!("git init -q; {commit}"));
+    let script = format!("{commit}; git rev-parse HEAD; read -r packed; {commit}");
+    let mut guest = boot(&["--", "sh", "-ec", &script])
+        .current_dir(&directory)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(guest.stdout.take().unwrap()).lines();
+    lines.next().unwrap().unwrap();
+    on_host("git pack-refs --all");
+    guest.stdin.take().unwrap().write_all(b"\n").unwrap();
+    assert!(guest.wait().unwrap().success());
+    assert_eq!(on_host("git rev-list --count HEAD"), "3\n");
 }
