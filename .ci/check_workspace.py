@@ -16,15 +16,22 @@ from pathlib import Path
 from typing import Any
 
 TESTED_PACKAGES = ["--workspace", "--exclude=benches", "--exclude=fuzz"]
-# No rule names their users: any program, any test, images outside the workspace, and nothing.
-WITHOUT_EDGE_RULE = {"cli-output", "test-support", "unikernel", "workspace-hack"}
+# No rule names their users: any program, any test, images outside the workspace, or none.
+WITHOUT_EDGE_RULE = {
+    "cli-output",
+    "example-fraud",
+    "example-migrate",
+    "test-support",
+    "unikernel",
+    "workspace-hack",
+}
 # These files and tests need features that the shards `kafka` and `parquet` enable.
 TESTED_BY_SHARDS = {
     "crates/dataflow/tests/broker.rs",
     "crates/dataflow/tests/kafka.rs",
     "crates/rdd/src/objects.rs",
     "crates/rdd/tests/sources.rs",
-    "examples/fraud/tests/kafka.rs",
+    "crates/fraud/tests/kafka.rs",
     "compressed_pages_round_trip",
     "object_stores_satisfy_storage_contract",
 }

@@ -1,5 +1,5 @@
 //! Runs Linux programs as unikernels. A program and its libraries are packed into an initramfs for
-//! an image that calls `unikernel::linux::run`, such as the one in `examples/unikernels`.
+//! an image that calls `unikernel::linux::run`, such as the one in `crates/unikernels`.
 
 mod libraries;
 mod run;

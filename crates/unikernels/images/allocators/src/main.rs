@@ -1,0 +1,112 @@
+//! Benchmarks the allocator named on the command line with a server-like workload. Prints
+//! nanoseconds per operation, and the bytes in use when memory runs out.
+#![no_std]
+#![no_main]
+
+use core::alloc::{GlobalAlloc, Layout};
+
+use unikernel::heap::{Buddy, Bump, Pools};
+use unikernel::time::Instant;
+use unikernel::{ExitCode, command_line, println};
+
+static BUMP: Bump = Bump::new();
+static BUDDY: Buddy = Buddy::new();
+#[global_allocator]
+static POOLS: Pools = Pools::new();
+
+unikernel::image!(main);
+
+/// Maximum number of live blocks.
+const PLACES: usize = 8_192;
+const CHANGES: usize = 200_000;
+
+fn main() -> ExitCode {
+    let heap: &dyn GlobalAlloc = match command_line() {
+        "bump" => &BUMP,
+        "pools" => &POOLS,
+        "buddy" => &BUDDY,
+        _ => {
+            println!("bump, pools or buddy?");
+            return ExitCode::FAILURE;
+        }
+    };
+    let places = Layout::new::<[Option<Block>; PLACES]>();
+    // SAFETY: the layout's size is not zero.
+    let memory = unsafe { heap.alloc(places) }.cast::<[Option<Block>; PLACES]>();
+    // SAFETY: the allocation fits the array, whose elements are written before they are read.
+    let places = unsafe {
+        memory.write([const { None }; PLACES]);
+        &mut *memory
+    };
+    let mut load = Load { heap, random: 3 };
+    let began = Instant::now();
+    let mut changes = 0;
+    // Some 2 MiB are in use meanwhile.
+    while changes < CHANGES && load.change(&mut places[..PLACES / 4]) {
+        changes += 1;
+    }
+    let ns = began.elapsed().as_nanos() as usize / changes;
+    // Fill the empty slots, without freeing, until memory runs out.
+    for place in places.iter_mut().filter(|place| place.is_none()) {
+        *place = load.allocate();
+        if place.is_none() {
+            break;
+        }
+    }
+    let used: usize = places
+        .iter()
+        .flatten()
+        .map(|block| block.layout.size())
+        .sum();
+    println!("{changes} {ns} {used}");
+    ExitCode::SUCCESS
+}
+
+struct Block {
+    start: *mut u8,
+    layout: Layout,
+}
+
+struct Load {
+    heap: &'static dyn GlobalAlloc,
+    random: usize,
+}
+
+impl Load {
+    fn next(&mut self) -> usize {
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        self.random >> 33
+    }
+
+    /// Mostly some hundred bytes, and now and then a buffer of some pages.
+    fn allocate(&mut self) -> Option<Block> {
+        let choice = self.next();
+        let size = match choice % 32 {
+            0 => 4_096 + choice / 32 % 20_000,
+            _ => 16 + choice / 32 % 1_000,
+        };
+        let layout = Layout::from_size_align(size, 8).ok()?;
+        // SAFETY: the layout's size is not zero.
+        let start = unsafe { self.heap.alloc(layout) };
+        (!start.is_null()).then_some(Block { start, layout })
+    }
+
+    /// Frees a random slot's block, or allocates one if it is empty; `false` if out of memory.
+    fn change(&mut self, places: &mut [Option<Block>]) -> bool {
+        let place = self.next() % places.len();
+        match places[place].take() {
+            Some(block) => {
+                // SAFETY: it was allocated like this, and is no longer used.
+                unsafe { self.heap.dealloc(block.start, block.layout) };
+                true
+            }
+            None => {
+                places[place] = self.allocate();
+                places[place].is_some()
+            }
+        }
+    }
+}
