@@ -28,7 +28,6 @@ EXCLUDED = {
 # Features and tests that `cargo test` has for the workspace, but not for the crate alone.
 CARGO_ARGUMENTS = {
     "vtd": ["--features=dmar,iommu"],
-    "x86-dbt": ["--package=x86-dbt-tests"],
     "rdd": ["--features=processes"],
 }
 OUTCOMES = ["caught", "timeout", "missed", "unviable"]

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use test_support::{require, skip};
 
 use super::{NO_CPUID_FAULT, NO_MASKS, counter};
-use crate::common::{RunOutput, TempFile};
+use crate::common::{BOOT, RunOutput, TempFile};
 
 /// Runs with CPUID faulting; as many follow without it.
 const RUNS: usize = 25;
@@ -25,7 +25,7 @@ fn assert_output_of_host(tool: &str, source: &TempFile, script: &str) {
     assert!(host.code == Some(0) && !host.out.is_empty(), "{host:?}");
     let repeated = format!("for run in $(seq {RUNS}); do {script}; done");
     for no_fault in ["0", "1"] {
-        let guest = run(Command::new(env!("CARGO_BIN_EXE_boot"))
+        let guest = run(Command::new(BOOT)
             .args([
                 "--engine=dbt",
                 "--timeout=3000",

@@ -10,7 +10,7 @@ use std::thread;
 
 use test_support::require;
 
-use crate::common::RunOutput;
+use crate::common::{BOOT, RunOutput};
 
 fn run(program: &Path, dir: &Path, arguments: &[&str]) -> RunOutput {
     let mut command = Command::new(program);
@@ -20,7 +20,7 @@ fn run(program: &Path, dir: &Path, arguments: &[&str]) -> RunOutput {
 
 /// Makes the package files in `out`, and returns the archive's path.
 fn pack(here: &Path) -> String {
-    let wrapper = format!("#!/bin/sh\nexec '{}' \"$@\"\n", env!("CARGO_BIN_EXE_boot"));
+    let wrapper = format!("#!/bin/sh\nexec '{}' \"$@\"\n", BOOT);
     fs::write(here.join("boot"), wrapper).unwrap();
     fs::set_permissions(here.join("boot"), fs::Permissions::from_mode(0o755)).unwrap();
     for name in ["softmetal-kvm", "libsoft_kvm.so"] {

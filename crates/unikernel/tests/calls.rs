@@ -4,14 +4,14 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use example_support::cli;
+use example_unikernels::image::Image;
+use example_unikernels::program::Program;
+use machine::Machine;
 use test_support::require;
-
-const UNIKERNELS: &str = env!("CARGO_BIN_EXE_unikernels");
 
 /// Compiles a program, and runs it both ways.
 #[track_caller]
-fn compare(name: &str, memory: &str) {
+fn compare(name: &str, memory_mib: u64) {
     require!(program "cc");
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/calls");
     let directory = tempfile::tempdir().unwrap();
@@ -22,68 +22,67 @@ fn compare(name: &str, memory: &str) {
     assert!(compiled.unwrap().success());
     let program = program.to_str().unwrap();
     let linux = Command::new(program).stdin(Stdio::null()).output().unwrap();
-    let arguments = ["program", "--memory", memory, program];
-    let own = cli::output(UNIKERNELS, &arguments);
-    let printed = String::from_utf8_lossy(&own.stderr);
-    let [linux, own] = [linux.stdout, own.stdout].map(|text| String::from_utf8(text).unwrap());
+    let linux = String::from_utf8(linux.stdout).unwrap();
+    let program = Program::of_host(program).unwrap();
+    let mut machine = Machine::builder(Image::build("linux").unwrap().kernel().unwrap())
+        .initrd(program.archive().unwrap())
+        .command_line(&program.command_line())
+        .memory(memory_mib << 20)
+        .build()
+        .unwrap();
+    machine.run_to_end().unwrap();
+    let own = machine.console();
     let differ = linux
         .lines()
         .zip(own.lines())
         .filter(|(linux, own)| linux != own);
     let differ: Vec<_> = differ.collect();
-    assert!(
-        differ.is_empty(),
-        "Linux, and not Linux: {differ:#?}\n{printed}"
-    );
-    assert_eq!(
-        linux.lines().count(),
-        own.lines().count(),
-        "{own}\n{printed}"
-    );
+    assert!(differ.is_empty(), "Linux, and not Linux: {differ:#?}");
+    assert_eq!(linux.lines().count(), own.lines().count(), "{own}");
 }
 
 #[test]
 fn files_match_linux() {
-    compare("files", "32");
+    compare("files", 32);
 }
 
 #[test]
 fn locks_match_linux() {
-    compare("locks", "32");
+    compare("locks", 32);
 }
 
 #[test]
 fn pipes_match_linux() {
-    compare("pipes", "32");
+    compare("pipes", 32);
 }
 
 #[test]
 fn process_inheritance_matches_linux() {
-    compare("processes", "64");
+    compare("processes", 64);
 }
 
 #[test]
 fn threads_match_linux() {
-    compare("threads", "32");
+    compare("threads", 32);
 }
 
 #[test]
 fn signals_match_linux() {
-    compare("signals", "32");
+    compare("signals", 32);
 }
 
 #[test]
 fn clocks_match_linux() {
-    compare("times", "32");
+    compare("times", 32);
 }
 
 #[test]
 fn memory_mappings_match_linux() {
-    compare("memory", "32");
+    compare("memory", 32);
 }
 
 /// Local sockets work without a NIC.
 #[test]
 fn sockets_match_linux() {
-    compare("sockets", "32");
+    compare("sockets", 32);
 }

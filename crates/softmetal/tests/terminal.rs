@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};
 
-use crate::common::{TempFile, boot, kernel};
+use crate::common::{BOOT, TempFile, boot, kernel};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
@@ -106,7 +106,7 @@ fn runs_as_background_job() {
     require!(program "setsid");
     let (_user, terminal) = terminal();
     // A shell with job control that owns the terminal, and runs `boot` in the background.
-    let program = env!("CARGO_BIN_EXE_boot");
+    let program = BOOT;
     let job = format!(
         "set -m; {program} --guest embedded --timeout 60 & wait $!; echo \"ended with $?\""
     );

@@ -54,7 +54,7 @@ fn long_a_full_store_is_reported_and_can_be_pruned() {
     require!("user-namespaces", probe.unwrap().status.success());
     let busybox = debian::obtain(Flavour::Full, None).unwrap().busybox;
     let mut command = in_namespace(FILL_AND_PRUNE);
-    command.arg(env!("CARGO_BIN_EXE_boot")).arg(busybox);
+    command.arg(BOOT).arg(busybox);
     let ended = RunOutput::from(command.output().unwrap());
     let expected = "the store is full\nthe store is full\nworks\n";
     assert_eq!((ended.code, &*ended.out), (Some(0), expected), "{ended:?}");

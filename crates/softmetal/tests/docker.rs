@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::common::RunOutput;
+use crate::common::{BOOT, RunOutput};
 
 /// The subcommand in a directory, with a store that belongs to the test.
 fn docker(store: &Path, dir: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
+    let mut command = Command::new(BOOT);
     command.args(["docker", "--store"]).arg(store);
     command.args(arguments).current_dir(dir);
     command.stdin(Stdio::null());

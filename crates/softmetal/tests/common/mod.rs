@@ -9,9 +9,12 @@ use machine::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 use tempfile::TempDir;
 use test_support::skip;
 
+/// The same program as the package `boot` builds.
+pub(crate) const BOOT: &str = env!("CARGO_BIN_EXE_boot-under-test");
+
 /// A `boot` command on the emulator, without input.
 pub(crate) fn boot(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
+    let mut command = Command::new(BOOT);
     if !arguments.contains(&"--engine") {
         command.args(["--engine", "dbt"]);
     }

@@ -12,7 +12,7 @@ use linux_guests::{Flavour, cache, debian};
 use tempfile::TempDir;
 use test_support::require;
 
-use crate::common::{RunOutput, TempFile, boot, compile, run};
+use crate::common::{BOOT, RunOutput, TempFile, boot, compile, run};
 
 const PROBE: &[u8] = include_bytes!("ordinary/probe.c");
 const ANYWHERE: &str = include_str!("ordinary/anywhere.sh");
@@ -83,7 +83,7 @@ impl Project {
     /// Compares `ANYWHERE` on the host and in a guest, which then runs `extra` too.
     fn compare(&self, options: &[&str], extra: &str, extra_output: &str) {
         let (host, host_files) = self.run(&[], ANYWHERE);
-        let boot = [env!("CARGO_BIN_EXE_boot"), "--engine=dbt", "--timeout=200"];
+        let boot = [BOOT, "--engine=dbt", "--timeout=200"];
         let prefix = [&boot[..], options, &["--"]].concat();
         let (guest, guest_files) = self.run(&prefix, &format!("{ANYWHERE}{extra}"));
         assert_eq!(guest.out, host.out + extra_output);

@@ -11,7 +11,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::require;
 
-use crate::common::{RunOutput, TempFile, boot, compile};
+use crate::common::{BOOT, RunOutput, TempFile, boot, compile};
 
 /// A directory with the probe, and a command that runs it in a guest after the shell's `limits`.
 fn probe(kernel: &str, limits: &str) -> Option<(TempFile, Command)> {
@@ -23,7 +23,7 @@ fn probe(kernel: &str, limits: &str) -> Option<(TempFile, Command)> {
     let mut command = Command::new("bash");
     command
         .args(["-c", &format!("{limits}; exec \"$@\""), "bash"])
-        .args([env!("CARGO_BIN_EXE_boot"), "--engine=dbt", "--timeout=300"])
+        .args([BOOT, "--engine=dbt", "--timeout=300"])
         .args(["-k", kernel, "--", "./program"])
         .current_dir(source.dir());
     Some((source, command))

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use crate::common::{RunOutput, boot, run};
+use crate::common::{BOOT, RunOutput, boot, run};
 use linux_guests::{Flavour, Net, debian};
 use test_support::require;
 
@@ -51,7 +51,7 @@ fn long_a_running_guest_switches_to_kvm_and_back() {
     assert_eq!(saved.code, Some(0), "{}", saved.errors);
 
     // The host's /tmp is not in the guest, and this program may lie there.
-    std::fs::copy(env!("CARGO_BIN_EXE_boot"), file("boot")).unwrap();
+    std::fs::copy(BOOT, file("boot")).unwrap();
     let go_on = format!(
         "printf '{CHECKS}; echo again-$((40+3))\\n' | ./boot --engine kvm --timeout 90 \
          --restore first.vm --save last.vm --expect again-43 2>&1"

@@ -7,7 +7,7 @@ use test_support::require;
 
 use crate::common::RunOutput;
 
-const BOOT: &str = env!("CARGO_BIN_EXE_boot");
+use crate::common::BOOT;
 
 fn works(words: &[&str]) -> bool {
     let ended = Command::new(words[0]).args(&words[1..]).output();

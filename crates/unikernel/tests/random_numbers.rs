@@ -57,6 +57,7 @@ fn fork_randomness_depends_on_generation_id() {
 
 /// nginx's request IDs come from OpenSSL, which seeds itself at the first request.
 #[test]
+#[ignore = "system test"]
 fn on_demand_guests_get_distinct_randomness() {
     require!(program "apt-get");
     let settings = "daemon off; master_process off; events {}

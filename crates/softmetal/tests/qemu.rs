@@ -11,7 +11,7 @@ use iced_x86::code_asm::*;
 use linux_guests::{Flavour, debian};
 use test_support::require;
 
-use crate::common::{RunOutput, TempFile, boot, kernel, print, run};
+use crate::common::{BOOT, RunOutput, TempFile, boot, kernel, print, run};
 
 /// Prints B on COM1, and exits with code 3.
 const PRINTS_B: [u8; 11] = [
@@ -29,7 +29,7 @@ fn qemu(given: &TempFile, arguments: &[&str]) -> RunOutput {
 fn started(dir: &Path, arguments: &[&str]) -> Command {
     let name = dir.join("qemu-system-x86_64");
     if !name.exists() {
-        symlink(env!("CARGO_BIN_EXE_boot"), &name).unwrap();
+        symlink(BOOT, &name).unwrap();
     }
     let mut command = Command::new(name);
     command.args(arguments).current_dir(dir);

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use test_support::require;
 
-use crate::common::RunOutput;
+use crate::common::{BOOT, RunOutput};
 
 fn races(dir: &tempfile::TempDir, arguments: &[&str]) -> RunOutput {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
+    let mut command = Command::new(BOOT);
     command
         .current_dir(dir)
         .args(arguments)

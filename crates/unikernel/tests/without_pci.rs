@@ -38,6 +38,7 @@ fn run(kernel: &str, command_line: &str, more: &[&str]) -> Option<String> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn virtio_mmio_nic_works() {
     // Nothing but the echo service can be reached from there.
     let network = "user,id=n,restrict=on,guestfwd=tcp:10.0.2.100:7-cmd:cat";
@@ -55,6 +56,7 @@ fn virtio_mmio_nic_works() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn virtio_mmio_disk_is_readable() {
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(1 << 20).unwrap();

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use linux_guests::{Flavour, debian};
 use test_support::require;
 
-use crate::common::{TempFile, boot, run};
+use crate::common::{BOOT, TempFile, boot, run};
 
 /// Whether the output has these lines consecutively.
 fn has_lines(out: &str, lines: &[&str]) -> bool {
@@ -197,7 +197,7 @@ fn long_a_guest_with_svm_runs_kvm() {
     require!(program "apt-get");
     // The guest has no network to download packages.
     debian::obtain(Flavour::Cloud, None).unwrap();
-    let program = Path::new(env!("CARGO_BIN_EXE_boot"));
+    let program = Path::new(BOOT);
     // The package cache of the inner `boot`.
     let target = program.parent().and_then(Path::parent).unwrap();
     let inside = format!(
