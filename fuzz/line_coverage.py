@@ -26,7 +26,7 @@ EXPOSED = {
     "vtd": r"",
     "x86-dbt": r"",
 }
-# Cargo applies it only to this workspace, so the libraries that `cargo test` built are reused.
+# Cargo applies it only to this workspace, so other libraries are not instrumented.
 WRAPPER = '#!/bin/sh\nexec "$@" -Cinstrument-coverage -Copt-level=0\n'
 
 
@@ -49,7 +49,7 @@ def build() -> str:
     wrapper.chmod(0o755)
     # Build scripts are instrumented, too.
     os.environ.update(RUSTC_WORKSPACE_WRAPPER=str(wrapper), LLVM_PROFILE_FILE=os.devnull)
-    command = "cargo test --test=targets --no-run --message-format=json-render-diagnostics"
+    command = "cargo test -p fuzz-harness --no-run --message-format=json-render-diagnostics"
     messages = map(json.loads, output(*command.split()).splitlines())
     return next(m["executable"] for m in messages if m.get("target", {}).get("name") == "targets")
 

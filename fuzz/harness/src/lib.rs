@@ -1,126 +1,183 @@
 //! The bodies of the fuzz targets, one module each; `tests/targets.rs` runs them briefly.
+//!
+//! Each core crate has a feature with its targets, so that they build without the other crates.
+#![cfg_attr(
+    not(feature = "full"),
+    allow(dead_code, reason = "each target uses a part of the shared modules")
+)]
 
-mod ac97;
-mod apic;
-mod client_histories;
 mod damage;
-mod direct_paging;
-mod disk_image;
-mod e1000;
-mod e1000_restore;
-mod histories;
+#[cfg(feature = "saved-state")]
 mod hostile_state;
+#[cfg(feature = "guest-paging")]
 mod hostile_tables;
 mod image;
-mod interpreter;
-mod kernel_loader;
-mod kv_frames;
-mod kvm_requests;
-mod kvm_state;
-mod machine_state;
+#[cfg(feature = "memory")]
 mod memory;
-mod migration_frames;
-mod native_unit;
-mod nested_walk;
-mod page_walk;
-mod paging_tlb;
-mod pc_devices;
-mod pci_bars;
-mod pci_config;
-mod raft_step;
-mod raft_wal;
-mod rdd_blocks;
-mod rdd_scheduler;
 mod reached;
-mod replay_log;
-mod saved_machine;
-mod self_modifying;
-mod shadow;
-mod shfs_volume;
-mod snapshot_coordinator;
-mod snapshot_frames;
-mod snapshot_process;
-mod snapshot_restore;
-mod snapshot_state;
-mod sriov;
-mod stream_restore;
-mod svm;
-mod two_stages;
-mod vfio_user_messages;
-mod vhost_user_messages;
-mod virtio_9p;
-mod virtio_balloon;
-mod virtio_blk;
-mod virtio_console;
-mod virtio_fs;
-mod virtio_gpu;
-mod virtio_net;
-mod virtio_scsi;
-mod virtio_serial;
-mod virtqueue_device;
-mod virtqueue_driver;
+#[cfg(feature = "virtqueue")]
 mod virtqueue_setup;
-mod vmx;
-mod vtd;
-mod vtd_restore;
+#[cfg(feature = "x86-dbt")]
 mod x86;
-mod x86_emulate;
 
-pub use ac97::ac97;
-pub use apic::apic;
-pub use client_histories::client_histories;
-pub use direct_paging::direct_paging;
-pub use disk_image::disk_image;
-pub use e1000::e1000;
-pub use e1000_restore::e1000_restore;
-pub use histories::histories;
-pub use interpreter::interpreter;
-pub use kernel_loader::kernel_loader;
-pub use kv_frames::kv_frames;
-pub use kvm_requests::kvm_requests;
-pub use kvm_state::kvm_state;
-pub use machine_state::machine_state;
-pub use migration_frames::migration_frames;
-pub use native_unit::native_unit;
-pub use nested_walk::nested_walk;
-pub use page_walk::page_walk;
-pub use paging_tlb::paging_tlb;
-pub use pc_devices::pc_devices;
-pub use pci_bars::pci_bars;
-pub use pci_config::pci_config;
-pub use raft_step::raft_step;
-pub use raft_wal::raft_wal;
-pub use rdd_blocks::rdd_blocks;
-pub use rdd_scheduler::rdd_scheduler;
 pub use reached::Reached;
-pub use replay_log::replay_log;
-pub use saved_machine::saved_machine;
-pub use self_modifying::self_modifying;
-pub use shadow::shadow;
-pub use shfs_volume::shfs_volume;
-pub use snapshot_coordinator::snapshot_coordinator;
-pub use snapshot_frames::snapshot_frames;
-pub use snapshot_process::snapshot_process;
-pub use snapshot_restore::snapshot_restore;
-pub use snapshot_state::snapshot_state;
-pub use sriov::sriov;
-pub use stream_restore::stream_restore;
-pub use svm::svm;
-pub use two_stages::two_stages;
-pub use vfio_user_messages::vfio_user_messages;
-pub use vhost_user_messages::vhost_user_messages;
-pub use virtio_9p::virtio_9p;
-pub use virtio_balloon::virtio_balloon;
-pub use virtio_blk::virtio_blk;
-pub use virtio_console::virtio_console;
-pub use virtio_fs::virtio_fs;
-pub use virtio_gpu::virtio_gpu;
-pub use virtio_net::virtio_net;
-pub use virtio_scsi::virtio_scsi;
-pub use virtio_serial::virtio_serial;
-pub use virtqueue_device::virtqueue_device;
-pub use virtqueue_driver::virtqueue_driver;
-pub use vmx::vmx;
-pub use vtd::vtd;
-pub use vtd_restore::vtd_restore;
-pub use x86_emulate::x86_emulate;
+
+#[cfg(feature = "chandy-lamport")]
+mod snapshot_coordinator;
+#[cfg(feature = "chandy-lamport")]
+mod snapshot_frames;
+#[cfg(feature = "chandy-lamport")]
+mod snapshot_process;
+#[cfg(feature = "chandy-lamport")]
+mod snapshot_restore;
+#[cfg(feature = "chandy-lamport")]
+mod snapshot_state;
+#[cfg(feature = "chandy-lamport")]
+pub use self::{
+    snapshot_coordinator::snapshot_coordinator, snapshot_frames::snapshot_frames,
+    snapshot_process::snapshot_process, snapshot_restore::snapshot_restore,
+    snapshot_state::snapshot_state,
+};
+
+#[cfg(feature = "e1000")]
+mod e1000;
+#[cfg(feature = "e1000")]
+mod e1000_restore;
+#[cfg(feature = "e1000")]
+pub use self::{e1000::e1000, e1000_restore::e1000_restore};
+
+#[cfg(feature = "guest-paging")]
+mod direct_paging;
+#[cfg(feature = "guest-paging")]
+mod nested_walk;
+#[cfg(feature = "guest-paging")]
+mod page_walk;
+#[cfg(feature = "guest-paging")]
+mod paging_tlb;
+#[cfg(feature = "guest-paging")]
+mod shadow;
+#[cfg(feature = "guest-paging")]
+mod two_stages;
+#[cfg(feature = "guest-paging")]
+pub use self::{
+    direct_paging::direct_paging, nested_walk::nested_walk, page_walk::page_walk,
+    paging_tlb::paging_tlb, shadow::shadow, two_stages::two_stages,
+};
+
+#[cfg(feature = "raft-log")]
+mod raft_step;
+#[cfg(feature = "raft-log")]
+mod raft_wal;
+#[cfg(feature = "raft-log")]
+pub use self::{raft_step::raft_step, raft_wal::raft_wal};
+
+#[cfg(feature = "rdd")]
+mod rdd_blocks;
+#[cfg(feature = "rdd")]
+mod rdd_scheduler;
+#[cfg(feature = "rdd")]
+pub use self::{rdd_blocks::rdd_blocks, rdd_scheduler::rdd_scheduler};
+
+#[cfg(feature = "virtqueue")]
+mod virtqueue_device;
+#[cfg(feature = "virtqueue")]
+mod virtqueue_driver;
+#[cfg(feature = "virtqueue")]
+pub use self::{virtqueue_device::virtqueue_device, virtqueue_driver::virtqueue_driver};
+
+#[cfg(feature = "vtd")]
+mod vtd;
+#[cfg(feature = "vtd")]
+mod vtd_restore;
+#[cfg(feature = "vtd")]
+pub use self::{vtd::vtd, vtd_restore::vtd_restore};
+
+#[cfg(feature = "x86-dbt")]
+mod interpreter;
+#[cfg(feature = "x86-dbt")]
+mod native_unit;
+#[cfg(feature = "x86-dbt")]
+mod svm;
+#[cfg(feature = "x86-dbt")]
+mod vmx;
+#[cfg(feature = "x86-dbt")]
+pub use self::{interpreter::interpreter, native_unit::native_unit, svm::svm, vmx::vmx};
+
+#[cfg(feature = "full")]
+mod ac97;
+#[cfg(feature = "full")]
+mod apic;
+#[cfg(feature = "full")]
+mod client_histories;
+#[cfg(feature = "full")]
+mod disk_image;
+#[cfg(feature = "full")]
+mod histories;
+#[cfg(feature = "full")]
+mod kernel_loader;
+#[cfg(feature = "full")]
+mod kv_frames;
+#[cfg(feature = "full")]
+mod kvm_requests;
+#[cfg(feature = "full")]
+mod kvm_state;
+#[cfg(feature = "full")]
+mod machine_state;
+#[cfg(feature = "full")]
+mod migration_frames;
+#[cfg(feature = "full")]
+mod pc_devices;
+#[cfg(feature = "full")]
+mod pci_bars;
+#[cfg(feature = "full")]
+mod pci_config;
+#[cfg(feature = "full")]
+mod replay_log;
+#[cfg(feature = "full")]
+mod saved_machine;
+#[cfg(feature = "full")]
+mod self_modifying;
+#[cfg(feature = "full")]
+mod shfs_volume;
+#[cfg(feature = "full")]
+mod sriov;
+#[cfg(feature = "full")]
+mod stream_restore;
+#[cfg(feature = "full")]
+mod vfio_user_messages;
+#[cfg(feature = "full")]
+mod vhost_user_messages;
+#[cfg(feature = "full")]
+mod virtio_9p;
+#[cfg(feature = "full")]
+mod virtio_balloon;
+#[cfg(feature = "full")]
+mod virtio_blk;
+#[cfg(feature = "full")]
+mod virtio_console;
+#[cfg(feature = "full")]
+mod virtio_fs;
+#[cfg(feature = "full")]
+mod virtio_gpu;
+#[cfg(feature = "full")]
+mod virtio_net;
+#[cfg(feature = "full")]
+mod virtio_scsi;
+#[cfg(feature = "full")]
+mod virtio_serial;
+#[cfg(feature = "full")]
+mod x86_emulate;
+#[cfg(feature = "full")]
+pub use self::{
+    ac97::ac97, apic::apic, client_histories::client_histories, disk_image::disk_image,
+    histories::histories, kernel_loader::kernel_loader, kv_frames::kv_frames,
+    kvm_requests::kvm_requests, kvm_state::kvm_state, machine_state::machine_state,
+    migration_frames::migration_frames, pc_devices::pc_devices, pci_bars::pci_bars,
+    pci_config::pci_config, replay_log::replay_log, saved_machine::saved_machine,
+    self_modifying::self_modifying, shfs_volume::shfs_volume, sriov::sriov,
+    stream_restore::stream_restore, vfio_user_messages::vfio_user_messages,
+    vhost_user_messages::vhost_user_messages, virtio_9p::virtio_9p, virtio_balloon::virtio_balloon,
+    virtio_blk::virtio_blk, virtio_console::virtio_console, virtio_fs::virtio_fs,
+    virtio_gpu::virtio_gpu, virtio_net::virtio_net, virtio_scsi::virtio_scsi,
+    virtio_serial::virtio_serial, x86_emulate::x86_emulate,
+};
