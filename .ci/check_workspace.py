@@ -21,6 +21,7 @@ WITHOUT_EDGE_RULE = {
     "cli-output",
     "example-fraud",
     "example-migrate",
+    "example-raft-kv",
     "test-support",
     "unikernel",
     "workspace-hack",
@@ -69,16 +70,17 @@ def edges() -> Iterator[str]:
 
 
 def features() -> Iterator[str]:
-    """The system tests reuse every library that `cargo test` has built."""
+    """`cargo test -p CORE` reuses every library that `cargo test` has built."""
 
     def builds(*selection: str) -> set[str]:
         tree = output("cargo", "tree", "--prefix=none", "--format={p} [{f}]", *selection)
         return {line.removesuffix(" (*)") for line in tree.splitlines()}
 
-    system = builds(*TESTED_PACKAGES)
-    for build in sorted(builds() - system):
-        others = [other for other in system if other.split()[:2] == build.split()[:2]]
-        yield f"{build} is rebuilt as {others}: add the missing features to crates/workspace-hack"
+    together = builds()
+    for core in tomllib.loads(Path("Cargo.toml").read_text())["workspace"]["default-members"]:
+        for build in sorted(builds(f"--package={Path(core).name}") - together):
+            others = [other for other in together if other.split()[:2] == build.split()[:2]]
+            yield f"{core} rebuilds {others} as {build}: add the features to crates/workspace-hack"
 
 
 def scripts() -> Iterator[str]:
@@ -107,7 +109,8 @@ def scripts() -> Iterator[str]:
 
 def tests() -> Iterator[str]:
     """No test is hidden by a feature, a missing `mod` or `test = false`, or is in two tiers."""
-    listing = output("cargo", "nextest", "list", "--message-format=json", *TESTED_PACKAGES)
+    command = "cargo nextest list --cargo-profile=system --tests --message-format=json"
+    listing = output(*command.split(), *TESTED_PACKAGES)
     built = defaultdict(set)
     for suite in json.loads(listing)["rust-suites"].values():
         for name, case in suite["testcases"].items():

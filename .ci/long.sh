@@ -1,8 +1,9 @@
 # shellcheck shell=bash disable=SC2034,SC2154 # It shares variables with .ci/run.
 # The slow suites. Each shard installs its own peers, so shards can run on separate machines.
 
-shards=(slow seeds toolchains tools dpdk pyspark selftests threads kafka parquet ballista semver
-  benches iommu features alone platforms msrv outside publish packages libafl)
+shards=(slow seeds libraries nested toolchains tools dpdk pyspark selftests threads kafka parquet
+  ballista semver benches iommu peer_benches features alone platforms msrv outside publish packages
+  libafl)
 
 # Long tests that need large peers have shards of their own.
 toolchain_tests='test(/^direct::toolchains::/)'
@@ -20,8 +21,24 @@ step_slow() {
 
 step_seeds() {
   local seeds=("PROPTEST_RNG_SEED=$SRANDOM" "SOFTMETAL_FUZZ_SEED=$SRANDOM")
-  echo "to repeat this run: ${seeds[*]} cargo test"
-  env "${seeds[@]}" cargo test --no-fail-fast --tests
+  local test=(cargo test --profile system "${tested_packages[@]}" --exclude 'example-*' --tests)
+  echo "to repeat this run: ${seeds[*]} SOFTMETAL_TEST_SIZE=$SOFTMETAL_TEST_SIZE ${test[*]}"
+  env "${seeds[@]}" "${test[@]}" --no-fail-fast
+}
+
+# The README's command for all libraries: unoptimized, with small searches.
+step_libraries() {
+  env -u SOFTMETAL_TEST_SIZE cargo test --workspace --exclude 'example-*' --no-fail-fast
+}
+
+# The tests whose reference is Linux's KVM, on kvm-amd in a guest. None may skip.
+step_nested() {
+  local tool
+  update_package_lists
+  tool=$(realpath -m "${CARGO_TARGET_DIR:-target}/system/softmetal")
+  SOFTMETAL_ALLOWED_SKIPS="" nextest \
+    --config "target.'cfg(unix)'.runner = ['$tool', 'run', '--engine=dbt', '--svm', '--']" \
+    -E '(binary_id(apic::all) or binary_id(guest-paging::all)) and test(/^kvm/)'
 }
 
 step_toolchains() {
@@ -61,15 +78,16 @@ step_threads() {
 
 step_kafka() {
   install_programs c++:g++ make
-  cargo test -p dataflow -p example-fraud --test all \
+  cargo test --profile system -p dataflow -p example-fraud --test all \
     --features dataflow/micro-batch,dataflow/threads,example-fraud/kafka -- kafka broker
 }
 
 # Also the other optional storage formats and backends.
 step_parquet() {
-  cargo test -p rdd --features csv,object-store,parquet --lib --test all -- sources objects
-  cargo test -p chandy-lamport --features object-store --test all -- object_stores
-  cargo test -p vm-snapshot --features lz4 --test all
+  cargo test --profile system -p rdd --features csv,object-store,parquet --lib --test all \
+    -- sources objects
+  cargo test --profile system -p chandy-lamport --features object-store --test all -- object_stores
+  cargo test --profile system -p vm-snapshot --features lz4 --test all
 }
 
 step_sources() {
@@ -91,10 +109,17 @@ step_semver() {
 }
 
 # Runs each bench once.
-step_benches() { cargo bench -p benches --profile dev -- --test > /dev/null; }
+step_benches() { cargo bench -p benches --profile system -- --test > /dev/null; }
 
 # vm-memory's IOMMU changes the types that every other build uses.
-step_iommu() { cargo bench -p benches --profile dev --features iommu --bench vtd -- --test; }
+step_iommu() { cargo bench -p benches --profile system --features iommu --bench vtd -- --test; }
+
+# The comparisons with other people's engines compile.
+step_peer_benches() {
+  install_programs c++:g++ clang cmake make pkg-config protoc:protobuf-compiler
+  CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
+    cargo clippy --manifest-path benches/peers/Cargo.toml --all-features -- -D warnings
+}
 
 step_features() {
   install_programs c++:g++ make
@@ -104,10 +129,15 @@ step_features() {
 
 # Each package builds without the features that its neighbours enable.
 step_alone() {
-  local manifest
+  local manifest core
   for manifest in {crates,examples,examples/course}/*/Cargo.toml; do
     [[ $manifest == */rdd-ballista/* ]] ||
       cargo check -q --manifest-path "$manifest" --no-default-features
+  done
+  install_programs c++:g++
+  for core in $(cargo tree --depth 0 --prefix none | cut -d ' ' -f 1); do
+    cargo check -q -p benches --benches --no-default-features --features "$core"
+    cargo check -q -p fuzz --no-default-features --features "$core"
   done
 }
 

@@ -25,11 +25,6 @@ EXCLUDED = {
     "rdd": ["csv", "objects", "row_groups", "save_parquet"],
     "chandy-lamport": ["mutation", "objects", "sim"],
 }
-# Features and tests that `cargo test` has for the workspace, but not for the crate alone.
-CARGO_ARGUMENTS = {
-    "vtd": ["--features=dmar,iommu"],
-    "rdd": ["--features=processes"],
-}
 OUTCOMES = ["caught", "timeout", "missed", "unviable"]
 # The exit codes of cargo-mutants for: all caught, some missed, some timed out.
 COMPLETED = {0, 2, 3}
@@ -41,7 +36,8 @@ def command(crate: str) -> list[str]:
         for module in EXCLUDED[crate]
         for suffix in (".rs", "/**")
     ]
-    return ["cargo", "mutants", f"--package={crate}", "--colors=never", *excluded]
+    options = [f"--package={crate}", "--profile=system", "--colors=never"]
+    return ["cargo", "mutants", *options, *excluded]
 
 
 def shuffled_mutants(crate: str, seed: int) -> list[str]:
@@ -54,7 +50,6 @@ def run_sample(crate: str, seed: int, count: int, arguments: list[str]) -> dict[
     mutants = shuffled_mutants(crate, seed)
     directory = Path("target/mutants", crate)
     shutil.rmtree(directory, ignore_errors=True)
-    arguments = [*(f"--cargo-arg={each}" for each in CARGO_ARGUMENTS.get(crate, [])), *arguments]
     results: dict[str, list[str]] = {outcome: [] for outcome in OUTCOMES}
     start = 0
     while start < (end := min(count + len(results["unviable"]), len(mutants))):
@@ -92,6 +87,7 @@ def report(results: dict[str, dict[str, list[str]]]) -> None:
 
 
 def main() -> None:
+    os.environ.setdefault("SOFTMETAL_TEST_SIZE", "full")
     os.chdir(Path(__file__).resolve().parents[1])
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1, help="default: 1")

@@ -37,6 +37,7 @@ jobs:
       matrix:
         shards:
           - slow seeds
+          - libraries nested
           - toolchains tools
           - dpdk pyspark
           - selftests
@@ -44,7 +45,7 @@ jobs:
           - kafka parquet
           - ballista
           - semver publish
-          - benches iommu
+          - benches iommu peer_benches
           - features alone
           - platforms msrv
           - outside

@@ -17,18 +17,22 @@ fn explored(protocol: Protocol, links: &[(usize, usize)], change: impl Fn(&mut S
         anywhere: false,
     };
     change(&mut setup);
-    let explored = explore(setup, STATES_MAX).unwrap_or_else(|(violation, steps)| {
+    // A small run checks only the first states.
+    let (states_max, may_stop) = test_support::sized((1_000, true), (2_000_000, false));
+    let explored = explore(setup, states_max).unwrap_or_else(|(violation, steps)| {
         panic!("{protocol:?} of {links:?}: {violation} after {steps:?}")
     });
     eprintln!("{protocol:?} of {links:?}: {explored:?}");
-    assert!(explored.complete, "every state was looked at: {explored:?}");
+    assert!(
+        explored.complete || may_stop,
+        "every state was looked at: {explored:?}"
+    );
     assert!(explored.ends > 0, "some run ends");
     explored
 }
 
 const DIAMOND: &[(usize, usize)] = &[(0, 2), (1, 2)];
 const CYCLE: &[(usize, usize)] = &[(0, 1), (1, 2), (2, 1)];
-const STATES_MAX: usize = 2_000_000;
 
 #[test]
 fn two_sources_into_one() {

@@ -15,7 +15,7 @@ fn schedule(seed: u64) -> Schedule {
 #[test]
 fn records_are_emitted_exactly_once() {
     let mut total = JobOutcome::default();
-    for seed in 0..1_000 {
+    for seed in 0..test_support::cases(1_000) {
         let outcome = run_job(&schedule(seed), seed)
             .unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
         total.completed += outcome.completed;
@@ -24,9 +24,9 @@ fn records_are_emitted_exactly_once() {
         total.rebased += outcome.rebased;
     }
     println!("{total:?}");
-    assert!(total.completed > 10_000, "{total:?}");
+    assert!(total.completed > test_support::cases(10_000), "{total:?}");
     assert!(
-        total.skipped > 100,
+        total.skipped > test_support::cases(100),
         "torn manifests were passed over: {total:?}"
     );
     assert!(total.rebased > 0, "increments lost their base: {total:?}");

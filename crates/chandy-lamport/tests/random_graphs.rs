@@ -43,13 +43,15 @@ const PROTOCOLS: [Protocol; 7] = [
     Protocol::LaiYang,
 ];
 
-const SEEDS: u64 = 1_000;
+fn seeds() -> u64 {
+    test_support::sized(20, 1_000)
+}
 
 #[test]
 fn every_protocol_cuts_consistently_and_restores() {
     for protocol in PROTOCOLS {
         let mut total = Outcome::default();
-        for seed in 0..SEEDS {
+        for seed in 0..seeds() {
             match run(setup(protocol, seed), seed) {
                 Ok(outcome) => {
                     total.steps += outcome.steps;
@@ -59,14 +61,14 @@ fn every_protocol_cuts_consistently_and_restores() {
             }
         }
         println!("{protocol:?}: {total:?}");
-        assert!(total.completed > SEEDS, "snapshots complete");
+        assert!(total.completed > seeds(), "snapshots complete");
     }
 }
 
 #[test]
 fn concurrently_initiated_snapshots_are_consistent() {
     for protocol in [Protocol::ChandyLamport, Protocol::Unaligned] {
-        for seed in 0..500 {
+        for seed in 0..test_support::cases(500) {
             let mut random = Random::new(seed);
             let setup = Setup {
                 graph: Graph::strongly_connected(&mut random),

@@ -103,6 +103,8 @@ impl<V: Number> Pair<V> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(256)))]
+
     /// A snapshot has the state of its time, whatever changes while it is written: for one task or
     /// for three.
     #[test]

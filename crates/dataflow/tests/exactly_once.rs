@@ -222,7 +222,7 @@ fn collatz_by_hand() -> Vec<String> {
 #[test]
 fn cycles_lose_nothing() {
     for protocol in PROTOCOLS {
-        for seed in 0..30 {
+        for seed in 0..test_support::cases(30) {
             let outputs = [Shared::default(), Shared::default()];
             let outcome = crashing(protocol, seed).run(&collatz(&outputs)).unwrap();
             assert_eq!(

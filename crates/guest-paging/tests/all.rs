@@ -3,6 +3,7 @@
 mod arm;
 mod composed;
 mod direct;
+mod el2;
 mod kvm;
 mod kvm_faults;
 mod mappings;

@@ -200,6 +200,8 @@ fn run(seed: u64) -> u32 {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(256)))]
+
     #[test]
     fn walk_matches_model(seed: u64) {
         run(seed);

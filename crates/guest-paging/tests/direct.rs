@@ -154,6 +154,8 @@ fn random_entry(random: &mut Random) -> u64 {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(256)))]
+
     #[test]
     fn frame_types_and_counts_match_tables(seed: u64) {
         let mut random = Random(seed);

@@ -82,7 +82,7 @@ const LA57: u64 = 1 << 12;
 const LMA: u64 = 1 << 10;
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(300)))]
 
     #[test]
     fn legacy_paging_agrees_with_the_model(seed: u64) {

@@ -304,7 +304,7 @@ fn walk(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(200)))]
 
     #[test]
     fn two_dimensions_agree_with_the_composition(seed: u64) {
@@ -319,7 +319,7 @@ proptest! {
 
 #[test]
 fn random_stacks_lead_to_every_outcome() {
-    for stages in [1, 2] {
+    for stages in 1..=test_support::sized(1, 2) {
         let outcomes: Vec<_> = (0..400).flat_map(|seed| compare(seed, stages)).collect();
         let count = |of: fn(&Outcome) -> bool| outcomes.iter().filter(|o| of(o)).count();
         let counts = [

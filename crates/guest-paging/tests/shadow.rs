@@ -44,7 +44,7 @@ fn run(config: Config, mode: Mode, seed: u64, steps: u32) -> World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(400)))]
     #[test]
     fn shadow_permissions_never_exceed_guest(config in config(), mode in mode(), seed: u64) {
         run(config, mode, seed, 200);
@@ -59,6 +59,7 @@ fn random_run_covers_all_events() {
 }
 
 fn meets_everything(mode: Mode) {
+    let (steps, least) = test_support::sized((2_000, 0), (20_000, 20));
     let world = run(
         Config {
             flood_writes: 3,
@@ -67,7 +68,7 @@ fn meets_everything(mode: Mode) {
         },
         mode,
         1,
-        20_000,
+        steps,
     );
     let EventCounts {
         filled,
@@ -79,7 +80,7 @@ fn meets_everything(mode: Mode) {
     } = world.events;
     let counters = *world.shadow.counters();
     for count in [filled, faults, emulated, silent_writes, stale, large] {
-        assert!(count > 20, "{mode:?}: {:?}", world.events);
+        assert!(count > least, "{mode:?}: {:?}", world.events);
     }
     for count in [
         counters.unsyncs,
@@ -93,6 +94,6 @@ fn meets_everything(mode: Mode) {
         counters.root_hits,
         counters.root_misses,
     ] {
-        assert!(count > 20, "{mode:?}: {counters:?}");
+        assert!(count > u64::from(least), "{mode:?}: {counters:?}");
     }
 }

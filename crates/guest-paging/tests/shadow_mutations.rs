@@ -42,7 +42,7 @@ fn a_bug_planted_in_each_step_is_found() {
         Step::ForgetMoved,
     ];
     for mode in Mode::ALL {
-        for step in steps {
+        for step in steps.into_iter().take(test_support::sized(4, usize::MAX)) {
             assert!(
                 finds(step, mode, Config::new(FRAMES, 64)),
                 "{step:?} {mode:?}"
@@ -62,12 +62,15 @@ fn a_bug_planted_in_each_step_is_found() {
 fn no_false_positive_without_planted_bug() {
     for mode in Mode::ALL {
         let mut stale = 0;
-        for seed in 0..RUNS {
+        for seed in 0..test_support::cases(RUNS) {
             let mut world = World::new(Config::new(FRAMES, 64), mode);
             run(&mut world, seed).unwrap();
             stale += world.events.stale;
         }
-        assert!(stale > 100, "{mode:?}: the TLB was never behind: {stale}");
+        assert!(
+            stale > test_support::cases(100),
+            "{mode:?}: the TLB was never behind: {stale}"
+        );
     }
 }
 

@@ -209,7 +209,7 @@ fn first_stage_entry(frame: u64, number: u64) -> u64 {
 const SECOND_STAGE: u64 = 3;
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(200)))]
     #[test]
     fn arm_stages_match_independent_walks(seed: u64) {
         let mut random = Random(seed);

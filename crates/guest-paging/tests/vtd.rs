@@ -109,6 +109,8 @@ fn memory(words: &[u64]) -> GuestMemoryMmap {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(256)))]
+
     #[test]
     fn walk_matches_model(
         seed: u64,

@@ -11,5 +11,8 @@ mod verify;
 /// The number of random histories per test. Override it with `LINEARIZABILITY_CASES`.
 fn cases() -> u32 {
     let cases = std::env::var("LINEARIZABILITY_CASES").ok();
-    cases.map_or(10_000, |cases| cases.parse().expect("a number of cases"))
+    cases.map_or_else(
+        || test_support::cases(10_000),
+        |cases| cases.parse().expect("a number of cases"),
+    )
 }

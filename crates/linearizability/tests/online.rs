@@ -55,7 +55,10 @@ fn answer(value: &mut Option<u8>, input: Input, lie: bool) -> Output {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 5_000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(test_support::cases(5_000))
+    })]
 
     #[test]
     fn online_and_offline_agree(events in prop::collection::vec(event(), 0..30)) {

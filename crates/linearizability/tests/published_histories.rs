@@ -33,7 +33,7 @@ fn jit_matches_etcd_verdicts() {
 }
 
 fn jepsen_etcd(engines: Engines) {
-    for number in 0..50 {
+    for number in 0..test_support::sized(6, 50) {
         let history = jepsen_log(&read(&format!("jepsen-etcd/etcd_{number:03}.log"))).unwrap();
         let linearizable = LINEARIZABLE.contains(&number);
         judge(
@@ -76,7 +76,10 @@ fn keys_checked_together_give_the_same_verdicts() {
 }
 
 fn key_value(engines: Engines) {
-    for (name, linearizable) in KEY_VALUE {
+    for (name, linearizable) in KEY_VALUE
+        .into_iter()
+        .take(test_support::sized(3, usize::MAX))
+    {
         let history = key_value_history(&read(&format!("kv-histories/{name}.txt"))).unwrap();
         judge(name, &KeyValue, &history, engines, linearizable);
     }

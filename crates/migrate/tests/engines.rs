@@ -90,7 +90,7 @@ fn guest_migrates_to_kvm_and_back() {
     let folder = Path::new(MIGRATE).parent().unwrap();
     let boot = folder.join("boot");
     if !boot.exists() {
-        return skip("boot", "run `cargo build -p boot`");
+        return skip("boot", "run `cargo build -p boot` with the same profile");
     }
     let (boot, folder) = (boot.to_str().unwrap(), folder.to_str().unwrap());
     let done = std::thread::scope(|scope| {

@@ -8,11 +8,23 @@ use crate::world::{Op, Op::*, World, fingerprint};
 
 /// Searches all states breadth first. The error is the shortest path to a violated guarantee.
 fn search(start: World) -> Result<usize, String> {
+    search_up_to(start, usize::MAX)
+}
+
+/// Like `search`, but a small run checks only the first states.
+fn sized_search(start: World) -> Result<usize, String> {
+    search_up_to(start, test_support::sized(2_000, usize::MAX))
+}
+
+fn search_up_to(start: World, states_max: usize) -> Result<usize, String> {
     let mut places = HashMap::from([(fingerprint(&start), 0)]);
     let mut came_from: Vec<Vec<usize>> = vec![Vec::new()];
     let mut done = Vec::new();
     let mut frontier = VecDeque::from([(0, start, Vec::new())]);
     while let Some((here, world, path)) = frontier.pop_front() {
+        if here >= states_max {
+            return Ok(here);
+        }
         if world.is_done() {
             done.push(here);
         }
@@ -63,9 +75,9 @@ fn holds(nodes: u8, pages: u32, programs: &[&[Op]], crashes: u8) {
     for manager in MANAGERS {
         let begun = std::time::Instant::now();
         let world = World::new(&config(manager, nodes, pages), programs, crashes);
-        let ordered = search(world.clone().in_order())
+        let ordered = sized_search(world.clone().in_order())
             .unwrap_or_else(|broken| panic!("{manager:?}, in order: {broken}"));
-        let states = search(world).unwrap_or_else(|broken| panic!("{manager:?}: {broken}"));
+        let states = sized_search(world).unwrap_or_else(|broken| panic!("{manager:?}: {broken}"));
         eprintln!(
             "{manager:?} {programs:?} {crashes}: {states} states, {ordered} in order, {:?}",
             begun.elapsed()
@@ -135,9 +147,10 @@ fn copies_outlive_their_owner() {
             config.copies = 2;
             let mut world = World::new(&config, programs, 1);
             world.may_lose = false;
-            search(world.clone().in_order())
+            sized_search(world.clone().in_order())
                 .unwrap_or_else(|broken| panic!("{manager:?}, in order: {broken}"));
-            let states = search(world).unwrap_or_else(|broken| panic!("{manager:?}: {broken}"));
+            let states =
+                sized_search(world).unwrap_or_else(|broken| panic!("{manager:?}: {broken}"));
             eprintln!("{manager:?} {programs:?}, copies: {states} states");
         }
     }

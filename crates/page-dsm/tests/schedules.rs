@@ -65,7 +65,7 @@ fn run(seed: u64) -> Result<(), String> {
 
 #[test]
 fn random_schedules_are_consistent() {
-    for seed in 0..5000 {
+    for seed in 0..test_support::cases(5000) {
         run(seed).unwrap_or_else(|broken| panic!("seed {seed}: {broken}"));
     }
 }

@@ -1,14 +1,20 @@
 //! Every order of events in a cluster of three, within bounds small enough for every build.
 use raft_log::model::{Bounds, explore};
 
+/// A small run checks only the first states.
 fn holds(bounds: Bounds) {
-    let explored = explore(bounds, 2_000_000);
+    let (states_max, may_stop) = test_support::sized((3_000, true), (2_000_000, false));
+    let explored = explore(bounds, states_max);
     if let Some((broken, path)) = explored.violation {
         let path: Vec<_> = path.iter().map(ToString::to_string).collect();
         panic!("{broken} after\n{}", path.join("\n"));
     }
     eprintln!("{bounds:?}: {} states", explored.states);
-    assert!(explored.complete, "more than {} states", explored.states);
+    assert!(
+        explored.complete || may_stop,
+        "more than {} states",
+        explored.states
+    );
     assert!(explored.states > 1_000, "hardly anything happens");
 }
 

@@ -64,9 +64,10 @@ fn script(mutation: Mutation) -> Option<fn(With<'_>) -> bool> {
     })
 }
 
+/// A small run plants only one of the bugs.
 fn all_are_found(mutations: &[Mutation]) {
     let mut missed = Vec::new();
-    for mutation in mutations.iter().copied() {
+    for &mutation in test_support::sized(&mutations[1..2], mutations) {
         if let Some(holds) = script(mutation) {
             let broken = |options| Options {
                 mutation: Some(mutation),

@@ -15,9 +15,10 @@ fn ends_with(code: i32, program: &str, arguments: &[&str]) {
 #[test]
 fn simulator_finds_no_violation() {
     let program = env!("CARGO_BIN_EXE_raft-sim");
-    ends_with(0, program, &["--runs", "300"]);
-    ends_with(0, program, &["--runs", "100", "--bytes"]);
-    ends_with(0, program, &["--runs", "100", "--sync", "300"]);
+    let [many, few] = [300, 100].map(|runs| test_support::cases(runs).to_string());
+    ends_with(0, program, &["--runs", &many]);
+    ends_with(0, program, &["--runs", &few, "--bytes"]);
+    ends_with(0, program, &["--runs", &few, "--sync", "300"]);
     ends_with(2, program, &["--runs", "none"]);
 }
 

@@ -4,7 +4,12 @@ use raft_log::sim::{
     run_syncing,
 };
 
-const SCHEDULES: u64 = 2_000;
+/// Bounds the searches that end at their first violation.
+const SEEDS_MAX: u64 = 2_000;
+
+fn schedules() -> u64 {
+    test_support::sized(40, 2_000)
+}
 
 /// With the feature for mutation tests a scenario has one more field; the functional update covers
 /// both cases.
@@ -21,16 +26,19 @@ fn quiet(seed: u64) -> Scenario {
 #[test]
 fn invariants_hold_under_random_faults() {
     let (mut steps, mut committed, mut answered) = (0, 0, 0);
-    for seed in 0..SCHEDULES {
+    for seed in 0..schedules() {
         let outcome = run(&Scenario::from_seed(seed));
         assert_eq!(outcome.violation, None, "seed {seed}");
         steps += outcome.steps;
         committed += outcome.committed;
         answered += outcome.answered;
     }
-    eprintln!("{SCHEDULES} schedules: {steps} steps, {committed} entries, {answered} answers");
+    eprintln!(
+        "{} schedules: {steps} steps, {committed} entries, {answered} answers",
+        schedules()
+    );
     assert!(
-        committed > 50 * SCHEDULES && answered > 50 * SCHEDULES,
+        committed > 50 * schedules() && answered > 50 * schedules(),
         "the clusters do work"
     );
 }
@@ -38,7 +46,7 @@ fn invariants_hold_under_random_faults() {
 #[test]
 fn invariants_hold_under_byte_level_disk_faults() {
     // Seed 102954: a log that ended earlier than before was considered damaged.
-    for seed in (0..SCHEDULES / 4).chain([102_954]) {
+    for seed in (0..schedules() / 4).chain([102_954]) {
         let scenario = Scenario {
             bytes: true,
             ..Scenario::from_seed(seed)
@@ -50,7 +58,7 @@ fn invariants_hold_under_byte_level_disk_faults() {
 #[test]
 fn lagging_followers_catch_up_from_leader_disk() {
     let mut read = 0;
-    for seed in 0..SCHEDULES / 4 {
+    for seed in 0..schedules() / 4 {
         let mut scenario = Scenario::from_seed(seed);
         scenario.bytes = seed % 2 == 0;
         if !scenario.faults.contains(&Fault::Compact) {
@@ -60,7 +68,10 @@ fn lagging_followers_catch_up_from_leader_disk() {
         assert_eq!(outcome.violation, None, "seed {seed}");
         read += entries;
     }
-    assert!(read > 10 * SCHEDULES, "{read} entries were read");
+    assert!(
+        read > test_support::sized(1, 10) * schedules(),
+        "{read} entries were read"
+    );
 }
 
 fn check_extensions(schedules: u64) {
@@ -76,12 +87,14 @@ fn check_extensions(schedules: u64) {
         resumptions += coverage.resumptions;
     }
     eprintln!("{reads} follower reads, {installations} installations, {resumptions} resumptions");
-    assert!(reads > 50 * schedules && installations > schedules / 2 && resumptions > 0);
+    assert!(reads > 50 * schedules && installations > schedules / 2);
+    // Too rare for a small run.
+    assert!(resumptions >= test_support::sized(0, 1));
 }
 
 #[test]
 fn follower_reads_and_snapshot_files_are_linearizable() {
-    check_extensions(300);
+    check_extensions(test_support::cases(300));
 }
 
 #[test]
@@ -109,19 +122,19 @@ fn regression_seeds_pass() {
 #[test]
 fn wiped_server_rejoins_safely() {
     let mut answered = 0;
-    for seed in 0..SCHEDULES / 2 {
+    for seed in 0..schedules() / 2 {
         let outcome = run_emptying(&Scenario::from_seed(seed), Return::LetIn);
         assert_eq!(outcome.violation, None, "seed {seed}");
         answered += outcome.answered;
     }
-    assert!(answered > 25 * SCHEDULES, "the clusters do work");
+    assert!(answered > 25 * schedules(), "the clusters do work");
     // If it rejoins as new, a wiped server may vote for a candidate that lacks what it had
     // acknowledged.
     let lost = |seed| {
         let outcome = run_emptying(&Scenario::from_seed(seed), Return::AtOnce);
         outcome.violation.map(|violation| violation.what)
     };
-    let lost = (0..SCHEDULES)
+    let lost = (0..SEEDS_MAX)
         .find_map(lost)
         .expect("a loss that is noticed");
     eprintln!("at once: {lost}");
@@ -129,7 +142,7 @@ fn wiped_server_rejoins_safely() {
 
 #[test]
 fn rolled_back_server_rejoins_safely() {
-    for seed in 0..SCHEDULES / 2 {
+    for seed in 0..schedules() / 2 {
         let outcome = run_restoring(&Scenario::from_seed(seed), Return::LetIn);
         assert_eq!(outcome.violation, None, "seed {seed}");
     }
@@ -139,7 +152,7 @@ fn rolled_back_server_rejoins_safely() {
         let outcome = run_restoring(&Scenario::from_seed(seed), Return::AtOnce);
         outcome.violation.map(|violation| violation.what)
     };
-    let lost = (0..SCHEDULES)
+    let lost = (0..SEEDS_MAX)
         .find_map(lost)
         .expect("a loss that is noticed");
     eprintln!("at once: {lost}");
@@ -151,7 +164,7 @@ fn rolled_back_server_rejoins_safely() {
 fn leader_is_elected_despite_slow_disks() {
     for sync in [75, 150, 200, 400] {
         let mut committed = 0;
-        for seed in 0..SCHEDULES / 20 {
+        for seed in 0..schedules() / 20 {
             let mut scenario = quiet(seed);
             scenario.faults = vec![Fault::Crash];
             scenario.lease = seed % 2 == 0;
@@ -159,7 +172,10 @@ fn leader_is_elected_despite_slow_disks() {
             assert_eq!(outcome.violation, None, "seed {seed}, {sync} ms");
             committed += outcome.committed;
         }
-        assert!(committed > SCHEDULES / 2, "{sync} ms: {committed} entries");
+        assert!(
+            committed > schedules() / 2,
+            "{sync} ms: {committed} entries"
+        );
     }
 }
 

@@ -451,7 +451,10 @@ fn recovery_handles_commit_after_lost_commit() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(test_support::cases(2_000))
+    })]
 
     #[test]
     fn acknowledged_data_survives_or_is_reported_lost(steps in prop::collection::vec(step(), 1..40)) {

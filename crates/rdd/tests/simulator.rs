@@ -533,7 +533,7 @@ fn a_straggler_among_ten_workers_costs_less_than_a_third() {
             .map(|(k, v)| (k % 10, v))
             .reduce_by_key(200, |a, b| a + b)
     };
-    for seed in 0..5 {
+    for seed in 0..test_support::cases(5) {
         let script = |slow_worker| Script {
             slow_worker,
             more_workers: 7,

@@ -5,6 +5,7 @@
 
 mod logs;
 mod qtest;
+mod size;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -16,6 +17,7 @@ use std::{env, thread};
 
 pub use logs::capture_logs;
 pub use qtest::Qtest;
+pub use size::{cases, sized};
 
 /// Unwraps a [`Probe`] of the host, or reports a skip and returns `Default::default()`: `()` from a
 /// test, `None` or `false` from a helper function.

@@ -52,3 +52,29 @@ fn missing_requirement_is_reported_or_fails() {
         }
     }
 }
+
+#[test]
+fn size_follows_the_environment() {
+    if env::var_os("IS_CHILD").is_some() {
+        return println!("{:?}", [5, 1000].map(test_support::cases::<u32>));
+    }
+    for (size, expected) in [
+        (None, "[1, 50]"),
+        (Some("small"), "[1, 50]"),
+        (Some("full"), "[5, 1000]"),
+        (Some("Full"), "set it to small or full"),
+    ] {
+        let output = Command::new(env::current_exe().unwrap())
+            .args(["size_follows_the_environment", "--show-output"])
+            .env("IS_CHILD", "1")
+            .env_remove("RUST_TEST_NOCAPTURE")
+            .env_remove("SOFTMETAL_TEST_SIZE")
+            .envs(size.map(|size| ("SOFTMETAL_TEST_SIZE", size)))
+            .output()
+            .unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains(expected),
+            "{output:?}"
+        );
+    }
+}

@@ -97,7 +97,7 @@ struct Posted {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(300)))]
 
     #[test]
     fn chains_round_trip_exactly_once((layout, size, features, steps) in case()) {
@@ -258,7 +258,9 @@ fn nothing_is_lost_across_wraparounds() {
             let (mut device, mut chain) = device(&config, &memory);
             let (mut sent, mut received) = (0_u32, 0_u32);
             let mut taken = 0;
-            while received < 140_000 {
+            // Once or twice past the end of a 16-bit index.
+            let chains = test_support::sized(66_000, 140_000);
+            while received < chains {
                 let batch = sent % 5 + 1;
                 for _ in 0..batch {
                     memory.write_obj(sent, GuestAddress(BUFFERS)).unwrap();

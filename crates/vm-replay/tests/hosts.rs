@@ -516,8 +516,13 @@ const TWO_HOSTS: Scope = Scope {
 
 #[test]
 fn two_hosts_appear_as_one_vm_under_faults() {
-    let worlds = search(TWO_HOSTS).unwrap();
-    assert!(worlds > 10_000, "only {worlds}");
+    let (questions, least) = test_support::sized((1, 100), (TWO_HOSTS.questions, 10_000));
+    let worlds = search(Scope {
+        questions,
+        ..TWO_HOSTS
+    })
+    .unwrap();
+    assert!(worlds > least, "only {worlds}");
 }
 
 #[test]

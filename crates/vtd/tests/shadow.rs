@@ -156,6 +156,8 @@ fn invalidation_updates_only_overlapping_mappings_of_its_domain() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(256)))]
+
     /// After any mapping and invalidation, the copy equals a new one.
     #[test]
     fn incremental_shadow_matches_rebuild(

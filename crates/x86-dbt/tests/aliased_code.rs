@@ -62,7 +62,7 @@ fn jump_over(gap: u16) -> Vec<u8> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(300)))]
 
     #[test]
     fn aliased_code_matches_interpreter(

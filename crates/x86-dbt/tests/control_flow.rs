@@ -94,7 +94,7 @@ fn scatter(a: &mut CodeAssembler, pieces: &[(Vec<u8>, Way, u16)]) -> Result<(), 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(500)))]
 
     #[test]
     fn random_control_flow_matches_interpreter(

@@ -120,7 +120,7 @@ fn run(steps: &[Vec<u8>], period: u64, translate: Option<u32>) -> (State, u64) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(200)))]
 
     #[test]
     fn interrupt_timing_matches_interpreter(

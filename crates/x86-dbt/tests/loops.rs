@@ -55,7 +55,7 @@ fn program(body: &[Vec<u8>], rest: &[u8], ends_in_jump: bool) -> Guest {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(1000)))]
 
     #[test]
     fn loop_exits_restore_swapped_registers(

@@ -23,7 +23,10 @@ const FILL: u64 = 0x1_0000;
 const CODE: u64 = 0x2_0000;
 const RESULTS: u64 = 0x4_0000;
 const RESULTS_BYTES: u64 = 0x1_0000;
-const ROUNDS: u32 = 2_000;
+
+fn rounds() -> u32 {
+    test_support::cases(2_000)
+}
 
 /// How the processors execute the test.
 #[derive(Clone, Copy, Debug)]
@@ -67,7 +70,7 @@ fn stagger(a: &mut CodeAssembler, number: u8) {
     a.jns(again).unwrap();
 }
 
-/// Runs each body on a processor of its own, `ROUNDS` times at once. X and Y begin with 0 each
+/// Runs each body on a processor of its own, `rounds()` times at once. X and Y begin with 0 each
 /// time; what a body leaves in EAX is its result. Returns the results of all rounds.
 fn race(how: How, bodies: &[Body<'_>]) -> (GuestMemoryMmap, Vec<Vec<u32>>) {
     let memory = Guest::long_mode(|a| a.hlt().unwrap()).memory;
@@ -79,7 +82,7 @@ fn race(how: How, bodies: &[Body<'_>]) -> (GuestMemoryMmap, Vec<Vec<u32>>) {
         let code = assembled(64, at, |a| {
             let mut again = a.create_label();
             a.xor(r8d, r8d).unwrap();
-            a.mov(ecx, ROUNDS).unwrap();
+            a.mov(ecx, rounds()).unwrap();
             a.set_label(&mut again).unwrap();
             meet(a, parties);
             stagger(a, number);
@@ -137,7 +140,7 @@ fn race(how: How, bodies: &[Body<'_>]) -> (GuestMemoryMmap, Vec<Vec<u32>>) {
     });
     let results = (0..bodies.len() as u64).map(|number| {
         let first = RESULTS + number * RESULTS_BYTES + 4;
-        let at = (0..u64::from(ROUNDS)).map(|round| GuestAddress(first + round * 4));
+        let at = (0..u64::from(rounds())).map(|round| GuestAddress(first + round * 4));
         at.map(|at| memory.read_obj(at).unwrap()).collect()
     });
     let results = results.collect();
@@ -152,7 +155,7 @@ fn count<const N: usize>(results: &[Vec<u32>], wanted: [u32; N]) -> usize {
             .zip(results)
             .all(|(it, all)| all[*round] == *it)
     };
-    (0..ROUNDS as usize).filter(is_it).count()
+    (0..rounds() as usize).filter(is_it).count()
 }
 
 fn store(a: &mut CodeAssembler, at: u64, value: i32) {
@@ -210,7 +213,7 @@ fn no_load_overtakes_a_store_through_a_fence() {
         }
     }
     let seen: usize = (0..5).map(|_| run(How::Translated, &|_| ())).sum();
-    println!("{seen} of {} rounds without a fence", 5 * ROUNDS);
+    println!("{seen} of {} rounds without a fence", 5 * rounds());
 }
 
 #[test]
@@ -291,10 +294,10 @@ fn locked_instructions_are_atomic() {
         let (memory, _) = race(how, &[&body, &body]);
         let word = |at| memory.read_obj::<u32>(GuestAddress(at)).unwrap();
         for at in [X + 16, X + 20, X + 24, SPLIT, X + 40] {
-            assert_eq!(word(at), 2 * ROUNDS, "{at:#x}, {how:?}");
+            assert_eq!(word(at), 2 * rounds(), "{at:#x}, {how:?}");
         }
         let down = memory.read_obj::<i64>(GuestAddress(X + 32)).unwrap();
-        assert_eq!(down, -2 * i64::from(ROUNDS));
+        assert_eq!(down, -2 * i64::from(rounds()));
     }
 }
 
@@ -354,7 +357,7 @@ fn cross_modified_code_runs_after_signal() {
                 },
             ],
         );
-        let expected: Vec<_> = (1..=ROUNDS).collect();
+        let expected: Vec<_> = (1..=rounds()).collect();
         assert!(results[1] == expected, "{how:?}");
     }
 }

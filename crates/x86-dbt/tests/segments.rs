@@ -393,7 +393,7 @@ fn run(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1500, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(1500)))]
 
     #[test]
     fn translator_matches_interpreter(

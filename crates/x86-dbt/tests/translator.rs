@@ -395,7 +395,7 @@ pub(crate) fn start(guest: &mut Guest, seed: u64) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(500)))]
 
     #[test]
     fn translator_matches_interpreter(
@@ -415,7 +415,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(500)))]
 
     /// The same bytes as 32-bit code, in which REX prefixes are INC and DEC.
     #[test]
@@ -435,7 +435,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(200)))]
 
     /// Reads and clears the bitmap between runs, as a live migration would.
     #[test]

@@ -208,7 +208,7 @@ fn run(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(500)))]
 
     #[test]
     fn translated_vector_code_matches_interpreter(

@@ -126,7 +126,10 @@ fn long_a_suspended_leader_serves_stale_lease_reads() {
     let server = Path::new(PROGRAM).with_file_name("raft-kv");
     require!(program "apt-get");
     if !server.exists() {
-        return skip("raft-kv", "run `cargo build -p example-raft-kv`");
+        return skip(
+            "raft-kv",
+            "run `cargo build -p example-raft-kv` with the same profile",
+        );
     }
     // Each node is suspended once, so one of the faults hits the leader.
     let faults = [(0, 1), (1, 4), (2, 7)]

@@ -69,7 +69,10 @@ fn every_form_yields_a_case() {
 
 #[test]
 fn the_native_unit_agrees_with_the_host() {
-    let Some(report) = compared(&mut NativeSubject::new(), Effort::from_environment(5)) else {
+    let Some(report) = compared(
+        &mut NativeSubject::new(),
+        Effort::from_environment(test_support::cases(5)),
+    ) else {
         return;
     };
     eprintln!(
@@ -83,7 +86,10 @@ fn the_native_unit_agrees_with_the_host() {
 
 #[test]
 fn the_interpreter_agrees_with_the_host() {
-    let Some(report) = compared(&mut Interpreter::new(), Effort::from_environment(5)) else {
+    let Some(report) = compared(
+        &mut Interpreter::new(),
+        Effort::from_environment(test_support::cases(5)),
+    ) else {
         return;
     };
     eprintln!("{} cases of {} forms", report.cases, report.forms.len());
@@ -94,7 +100,10 @@ fn the_interpreter_agrees_with_the_host() {
 #[test]
 fn the_translator_agrees_with_the_host() {
     let mut translator = Translator::new();
-    let Some(report) = compared(&mut translator, Effort::from_environment(5)) else {
+    let Some(report) = compared(
+        &mut translator,
+        Effort::from_environment(test_support::cases(5)),
+    ) else {
         return;
     };
     let (units, interpreted) = translator.translated();

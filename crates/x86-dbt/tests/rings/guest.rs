@@ -201,7 +201,7 @@ pub(super) fn run(
 pub(super) fn compare(make: &dyn Fn() -> Guest) -> (Guest, TranslatorCounters) {
     const TICKS: u64 = 4000;
     for period in [u64::MAX, 7, 13, 101] {
-        for budget in [u64::MAX, 1, 2, 3, 5, 64] {
+        for &budget in test_support::sized(&[u64::MAX, 3][..], &[u64::MAX, 1, 2, 3, 5, 64]) {
             let expected = run(&mut make(), None, period, &[budget], TICKS);
             let found = run(&mut make(), Some(1), period, &[budget], TICKS);
             assert!(expected == found, "period {period}, budget {budget}");

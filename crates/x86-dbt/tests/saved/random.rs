@@ -289,8 +289,8 @@ fn check(case: &Case) -> TestCaseResult {
     Ok(())
 }
 
-/// Checks random values for `SOFTMETAL_SAVED_SECONDS` or one second, and at least 20 values even if
-/// the host is busy.
+/// Checks random values for `SOFTMETAL_SAVED_SECONDS` or one second, and a minimum number of them
+/// even if the host is busy.
 pub(crate) fn for_a_while<S: Strategy>(strategy: &S, check: impl Fn(S::Value) -> TestCaseResult) {
     const DONE: &str = "time is up";
     let seconds = std::env::var("SOFTMETAL_SAVED_SECONDS").ok();
@@ -304,7 +304,7 @@ pub(crate) fn for_a_while<S: Strategy>(strategy: &S, check: impl Fn(S::Value) ->
     // A failure is minimized even after this time.
     let (runs, failed) = (Cell::new(0), Cell::new(false));
     let outcome = runner.run(strategy, |value| {
-        if Instant::now() > end && runs.get() >= 20 && !failed.get() {
+        if Instant::now() > end && runs.get() >= test_support::sized(5, 20) && !failed.get() {
             return Err(TestCaseError::fail(DONE));
         }
         // Stays set while shrinking: otherwise `DONE` could replace a real failure.
