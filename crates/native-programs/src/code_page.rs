@@ -98,9 +98,14 @@ impl CodePage {
         Some(mask)
     }
 
+    /// The page without its neighbours.
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.0[MARGIN..][..PAGE]
+    }
+
     /// The bytes of the page, with HLT at each offset of `mask`.
     pub(crate) fn masked(&self, mask: &Mask) -> Vec<u8> {
-        let mut bytes = self.0[MARGIN..][..PAGE].to_vec();
+        let mut bytes = self.bytes().to_vec();
         mask.iter().for_each(|&offset| bytes[offset] = HLT);
         bytes
     }

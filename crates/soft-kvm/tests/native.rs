@@ -100,8 +100,26 @@ fn user_code_xsavec_respects_guest_xcr0() {
     }
 }
 
-/// Runs a program that calls its kernel, which writes each of the program's results to a port.
+/// With XGETBV in its page, the program runs from a masked copy on hosts with protection keys.
+#[test]
+fn user_code_follows_writes_of_the_vmm() {
+    const FACTOR: GuestAddress = GuestAddress(PROGRAM + 12);
+    // xor ecx, ecx; xgetbv; ret
+    for unused in [&b""[..], b"\x31\xc9\x0f\x01\xd0\xc3"] {
+        let program = [PROGRAM_CODE, &[0x90; 100], unused].concat();
+        expect_with(&program, &[7, 2 * 8, 3 * 9], |memory| {
+            let factor: u8 = memory.read_obj(FACTOR).unwrap();
+            memory.write_obj(factor + 1, FACTOR).unwrap();
+        });
+    }
+}
+
 fn expect(program: &[u8], results: &[u8]) {
+    expect_with(program, results, |_| {});
+}
+
+/// Runs a program that calls its kernel, which writes each of the program's results to a port.
+fn expect_with(program: &[u8], results: &[u8], after_exit: fn(&GuestMemoryMmap)) {
     let memory = allocate();
     let write = |at, bytes: &[u8]| memory.write_slice(bytes, GuestAddress(at)).unwrap();
     // Identity-map all memory, with user access.
@@ -153,6 +171,7 @@ fn expect(program: &[u8], results: &[u8]) {
             VcpuExit::IoOut(0x3f8, &[byte]) => assert_eq!(byte, result),
             other => panic!("not a result: {other:?}"),
         }
+        after_exit(&memory);
     }
     if env::var(THRESHOLD_VARIABLE).as_deref() == Ok("0") {
         assert!(has_child(), "the program was translated");
@@ -167,7 +186,7 @@ fn programs_run_natively() {
         let output = linked(memory).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(
-            output.status.success() && text.contains("2 passed"),
+            output.status.success() && text.contains("3 passed"),
             "{memory}: {text}"
         );
     }

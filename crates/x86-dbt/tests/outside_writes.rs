@@ -190,26 +190,40 @@ fn new_code_runs_after_tlb_flush() {
     new_code_runs_after(|_| {}, |guest| guest.cpu.flush_tlb());
 }
 
-#[test]
-fn new_code_runs_after_interrupt() {
+/// Installs a handler that only returns. It does so once, since `set_state` flushes the TLB.
+fn install_handler(guest: &mut Guest, vector: u64) {
     const GDT: u64 = 0x2000;
     const IDT: u64 = 0x3000;
     const HANDLER: u64 = 0x4000;
-    const VECTOR: u8 = 0x20;
+    let mut state = guest.cpu.state();
+    if state.idtr.base != IDT {
+        let table = |base| TableRegister { base, limit: 0xfff };
+        (state.gdtr, state.idtr) = (table(GDT), table(IDT));
+        guest.cpu.set_state(&state);
+        guest.load_words(GDT, 8, &[0, 0x00af_9b00_0000_ffff, 0x00cf_9300_0000_ffff]);
+        guest.load_words(IDT + vector * 16, 2, &[HANDLER, 8, 0x8e00]);
+        guest.load(HANDLER, &[0x48, 0xcf]); // iretq
+    }
+}
+
+#[test]
+fn new_code_runs_after_interrupt() {
     new_code_runs_after(
         |a| a.sti().unwrap(),
         |guest| {
-            // Only once, since `set_state` flushes the TLB.
-            let mut state = guest.cpu.state();
-            if state.idtr.base != IDT {
-                let table = |base| TableRegister { base, limit: 0xfff };
-                (state.gdtr, state.idtr) = (table(GDT), table(IDT));
-                guest.cpu.set_state(&state);
-                guest.load_words(GDT, 8, &[0, 0x00af_9b00_0000_ffff, 0x00cf_9300_0000_ffff]);
-                guest.load_words(IDT + u64::from(VECTOR) * 16, 2, &[HANDLER, 8, 0x8e00]);
-                guest.load(HANDLER, &[0x48, 0xcf]); // iretq
-            }
-            guest.bare.vector = Some(VECTOR);
+            install_handler(guest, 0x20);
+            guest.bare.vector = Some(0x20);
+        },
+    );
+}
+
+#[test]
+fn new_code_runs_after_nmi() {
+    new_code_runs_after(
+        |_| {},
+        |guest| {
+            install_handler(guest, 2);
+            guest.bare.nmi = true;
         },
     );
 }

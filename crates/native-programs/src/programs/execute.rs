@@ -170,6 +170,7 @@ impl NativePrograms {
             return Ok(NativeStop::Interrupted);
         }
         let space = self.spaces.last_mut().expect(CURRENT);
+        space.unmap_stale_copies(cpu)?;
         if is_checked {
             space.protect_all()?;
         }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use user_stubs::{Context, Exit, Stub, StubError};
+use x86_dbt::Cpu;
 
 use super::{AddressSpace, PAGE};
 use crate::code_page::{CodePage, Mask};
@@ -33,10 +34,14 @@ pub(crate) struct MaskedPages {
     /// The number of `file` in the stub.
     number: usize,
     copies: HashMap<u64, MaskedPage>,
+    /// [`Cpu::outside_write_events`] when the copies were last compared with guest memory.
+    compared_at: u64,
 }
 
 struct MaskedPage {
     offset: u64,
+    /// The guest's bytes from which the copy was made.
+    original: Box<[u8]>,
     mask: Mask,
     reads: u32,
     is_data: bool,
@@ -48,6 +53,7 @@ impl MaskedPages {
             file: memfd_create("masked code", MemfdFlags::CLOEXEC)?.into(),
             number,
             copies: HashMap::new(),
+            compared_at: 0,
         })
     }
 
@@ -85,6 +91,7 @@ impl MaskedPages {
             linear,
             MaskedPage {
                 offset,
+                original: code.bytes().into(),
                 mask,
                 reads,
                 is_data: false,
@@ -132,6 +139,22 @@ impl AddressSpace {
         self.mappings.set(linear, mapping | MASKED);
         self.stub.map_execute_only(linear, PAGE, location)?;
         Ok(true)
+    }
+
+    /// Unmaps the copies of pages that a device has overwritten without notice. This address space
+    /// must be current. The stub runs all other pages from guest memory itself.
+    pub(crate) fn unmap_stale_copies(&mut self, cpu: &Cpu) -> Result<(), StubError> {
+        let events = cpu.outside_write_events();
+        let Some(masked) = self.masked.as_mut().filter(|all| all.compared_at != events) else {
+            return Ok(());
+        };
+        masked.compared_at = events;
+        let stale = masked.copies.iter().filter(|&(&linear, copy)| {
+            self.mappings.get(linear) & MASKED != 0
+                && *CodePage::read(cpu, linear).bytes() != *copy.original
+        });
+        let stale = stale.map(|(&linear, _)| linear).collect();
+        self.unmap(stale)
     }
 
     /// Whether the stub has HLT at `rip` instead of the guest's instruction.

@@ -79,6 +79,7 @@ pub(crate) struct BlockCache {
     /// Copies of pages on which blocks were [decoded ahead](super::ahead).
     pub(super) ahead: FxHashMap<u64, Rc<[u8]>>,
     pub(super) epoch: Epoch,
+    pub(super) outside_write_events: u64,
     /// The rest of the block in which the latest run ended.
     pub(super) rest: Option<Rest>,
     /// Blocks added since [`forget_cold`](Self::forget_cold).
@@ -103,6 +104,7 @@ impl BlockCache {
             recent: Recent::new(),
             ahead: FxHashMap::default(),
             epoch: Epoch::default(),
+            outside_write_events: 0,
             rest: None,
             new: 0,
             sweeps: 0,

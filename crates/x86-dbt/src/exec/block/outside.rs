@@ -210,6 +210,7 @@ impl Cpu {
         if !self.ram.is_written_outside() {
             return;
         }
+        self.blocks.outside_write_events += 1;
         let epoch = self.blocks.epoch;
         match epoch.all() {
             Some(pages) => pages.iter().for_each(|&gpa| self.compare_copy(gpa)),
@@ -220,8 +221,17 @@ impl Cpu {
     /// Compares each page of code with [memory that others
     /// write](crate::Ram::with_outside_writes) before it runs again, and flushes the TLB.
     pub fn compare_all_code(&mut self) {
+        self.blocks.outside_write_events += 1;
         self.start_epoch();
         self.flush_tlb();
+    }
+
+    /// Counts the events after which the guest may know of an [outside
+    /// write](crate::Ram::with_outside_writes). A caller that runs its own copy of guest code must
+    /// compare it with memory when this has changed.
+    #[must_use]
+    pub fn outside_write_events(&self) -> u64 {
+        self.blocks.outside_write_events
     }
 
     fn start_epoch(&mut self) {
