@@ -17,15 +17,11 @@ pub(crate) enum Transport {
 }
 
 pub(crate) fn choose(path: &Path, arguments: &[OsString]) -> Transport {
-    let elf = Elf::read(path);
     match env::var(VARIABLE).as_deref() {
         Ok("preload") => Transport::Preload,
         Ok("server") => Transport::Server,
-        _ if elf.as_ref().is_some_and(Elf::is_static) => Transport::Server,
-        // Go makes system calls without the C library.
-        _ if elf.as_ref().is_some_and(Elf::is_go) || starts_filtered_vmm(path, arguments) => {
-            Transport::PreferServer
-        }
+        _ if crate::is_static(path) => Transport::Server,
+        _ if prefers_server(path, arguments) => Transport::PreferServer,
         _ => Transport::Preload,
     }
 }
@@ -33,12 +29,13 @@ pub(crate) fn choose(path: &Path, arguments: &[OsString]) -> Transport {
 /// Checks that this process may run the emulator itself. The library must ask, because the launcher
 /// does not see what a script starts, and is not involved if the user sets `LD_PRELOAD`.
 ///
-/// Returns a warning if this program's options ask for a sandbox.
+/// Returns a warning if this program's options ask for a sandbox. `is_filtered` tells whether it
+/// has installed a seccomp filter, which is the only sign of one in QEMU's `-readconfig`.
 ///
 /// # Errors
 ///
 /// A message for the user, if `SOFT_KVM_TRANSPORT` asks for anything but the preloaded library.
-pub fn check_in_process() -> Result<Option<String>, String> {
+pub fn check_in_process(is_filtered: bool) -> Result<Option<String>, String> {
     let transport = env::var_os(VARIABLE).unwrap_or_default();
     let remedy = format!("start the VMM with `{VARIABLE}=server softmetal kvm`");
     match transport.to_str() {
@@ -47,7 +44,12 @@ pub fn check_in_process() -> Result<Option<String>, String> {
             let words: Vec<_> = env::args_os().collect();
             // QEMU may have any name here, such as that of a link.
             let name = words.first().map_or_else(|| Path::new(""), Path::new);
-            let is_expected = uses_seccomp(name, &words) || uses_seccomp("qemu".as_ref(), &words);
+            let has_config = words
+                .iter()
+                .any(|word| word == "-readconfig" || word == "--readconfig");
+            let is_expected = uses_seccomp(name, &words)
+                || uses_seccomp("qemu".as_ref(), &words)
+                || has_config && is_filtered;
             Ok(is_expected.then(|| {
                 format!(
                     "the emulator runs inside the VMM, not in the server's sandbox: {remedy}, or \
@@ -64,20 +66,26 @@ pub fn check_in_process() -> Result<Option<String>, String> {
     }
 }
 
-/// Like [`uses_seccomp`], also behind a command such as `nice`. Debuggers and `sudo` are not
-/// listed, because they do not work under the server.
-fn starts_filtered_vmm(path: &Path, arguments: &[OsString]) -> bool {
+/// Whether the program runs better under the server, also behind a command such as `nice`.
+fn prefers_server(path: &Path, arguments: &[OsString]) -> bool {
+    // Not debuggers or `sudo`, which do not work under the server.
     const WRAPPERS: [&str; 12] = [
         "chrt", "env", "ionice", "nice", "nohup", "numactl", "prlimit", "setsid", "stdbuf",
         "taskset", "time", "timeout",
     ];
     if !WRAPPERS.contains(&file_name(path)) {
-        return uses_seccomp(path, arguments);
+        // Go makes system calls without the C library.
+        let lacks_libc = Elf::read(path).is_some_and(|elf| elf.is_go() || elf.is_static());
+        return lacks_libc || uses_seccomp(path, arguments);
+    }
+    if arguments.contains(&format!("{VARIABLE}=preload").into()) {
+        return false;
     }
     // The wrapper's own options and their values do not name programs.
-    let mut words = arguments.iter().enumerate();
-    let wrapped = words.find_map(|(at, word)| Some((crate::find_program(word)?, at)));
-    wrapped.is_some_and(|(path, at)| starts_filtered_vmm(&path, &arguments[at + 1..]))
+    let program = |word| crate::find_program(word).filter(|path| path.is_file());
+    let mut words = arguments.iter().map(OsString::as_os_str).enumerate();
+    let wrapped = words.find_map(|(at, word)| Some((program(word)?, at)));
+    wrapped.is_some_and(|(path, at)| prefers_server(&path, &arguments[at + 1..]))
 }
 
 /// Whether the program is known to put its VMM under a seccomp filter, with which the preloaded

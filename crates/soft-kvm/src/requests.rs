@@ -37,7 +37,7 @@ pub(crate) unsafe fn ioctl(object: &Object, request: u32, value: u64) -> IoctlRe
 }
 
 fn create_vm() -> IoctlResult {
-    let checked = kvm_launcher::check_in_process();
+    let checked = kvm_launcher::check_in_process(has_seccomp());
     if let Ok(Some(message)) | Err(message) = &checked {
         // A daemon's standard error may be a closed pipe, on which `eprintln!` panics.
         let _ = writeln!(io::stderr(), "soft-kvm: {message}");
