@@ -109,7 +109,7 @@ def main() -> None:
         return
     os.environ.setdefault("PROPTEST_RNG_SEED", "1")
     os.environ.setdefault("CARGO_INCREMENTAL", "1")
-    os.environ.setdefault("CARGO_PROFILE_DEV_CODEGEN_UNITS", "256")
+    os.environ.setdefault("CARGO_PROFILE_SYSTEM_CODEGEN_UNITS", "256")
     report({crate: run_sample(crate, seed, count, arguments) for crate in crates})
 
 

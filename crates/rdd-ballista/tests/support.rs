@@ -20,6 +20,7 @@ pub(crate) fn program(name: &str) -> PathBuf {
                 .args([
                     "test",
                     "--no-run",
+                    "--profile=system",
                     "--message-format=json",
                     "--test=all",
                     "--test=cli",

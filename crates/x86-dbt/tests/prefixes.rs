@@ -49,8 +49,10 @@ fn instructions(prefix: u8, (rex, modrm): (u8, u8)) -> impl Iterator<Item = Vec<
 }
 
 fn compare_engines(prefix: u8) {
+    let (operands, least) = test_support::sized((1, 100), (OPERANDS.len(), 1000));
     let cases = OPERANDS
         .into_iter()
+        .take(operands)
         .flat_map(|operands| instructions(prefix, operands));
     let cases: Vec<_> = (PROGRAMS..).step_by(32).zip(cases).collect();
     let mut guests = [None, Some(0)].map(|threshold| {
@@ -82,7 +84,7 @@ fn compare_engines(prefix: u8) {
         });
         assert_eq!(translated, interpreted, "{code:02x?}");
     }
-    assert!(cases.len() > 1000);
+    assert!(cases.len() > least);
     assert!(guests[1].cpu.translator_stats().units > cases.len() as u64 / 2);
 }
 

@@ -185,14 +185,10 @@ impl Args {
 /// Finds another program of this workspace in this executable's directory.
 fn sibling_executable(name: &str) -> Result<PathBuf> {
     let file = env::current_exe()?.with_file_name(name);
-    let release = if cfg!(debug_assertions) {
-        ""
-    } else {
-        " --release"
-    };
     ensure!(
         file.exists(),
-        "{} is not there: build it with `cargo build{release} -p example-{name}`",
+        "{} is not there: run `cargo build -p example-{name}` with this program's profile, such as \
+         --release",
         file.display()
     );
     Ok(file)
