@@ -1,8 +1,8 @@
 //! Code that the benchmarks share. Each `benches/<crate>.rs` measures one crate.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
+#[cfg(feature = "full")]
 use rustix::time::{ClockId, clock_gettime};
 
 /// Makes sure that the examples in the main README and in the crates' guide compile.
@@ -99,9 +99,10 @@ impl Pages {
 }
 
 /// The time of a clock in seconds, for example of processor time.
+#[cfg(feature = "full")]
 #[must_use]
 pub fn time(clock: ClockId) -> f64 {
-    let time = Duration::try_from(clock_gettime(clock));
+    let time = std::time::Duration::try_from(clock_gettime(clock));
     time.expect("a time since the beginning").as_secs_f64()
 }
 
