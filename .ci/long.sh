@@ -33,11 +33,13 @@ step_libraries() {
 
 # The tests whose reference is Linux's KVM, on kvm-amd in a guest. None may skip.
 step_nested() {
-  local tool
+  # Without NPT, KVM walks the page tables itself; with it, our own walker would be the reference.
+  # Linux 6.1 sets remote IRR for an interrupt that no APIC accepts.
+  local tool options="'--engine=dbt', '--svm', '-k', '6.12', '--append', 'kvm_amd.npt=0'"
   update_package_lists
   tool=$(realpath -m "${CARGO_TARGET_DIR:-target}/system/softmetal")
   SOFTMETAL_ALLOWED_SKIPS="" nextest \
-    --config "target.'cfg(unix)'.runner = ['$tool', 'run', '--engine=dbt', '--svm', '--']" \
+    --config "target.'cfg(unix)'.runner = ['$tool', 'run', $options, '--']" \
     -E '(binary_id(apic::all) or binary_id(guest-paging::all)) and test(/^kvm/)'
 }
 

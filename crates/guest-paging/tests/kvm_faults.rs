@@ -289,10 +289,18 @@ fn compare(
                 arena::read_back(&ours, shape),
                 arena::read_back(memory, shape),
             );
-            assert!(
-                ours.0[..2] == theirs.0[..2],
-                "flags differ after {request:x?}"
-            );
+            for ((base, ours), (_, theirs)) in ours.0.iter().zip(&theirs.0).take(2) {
+                let entries = (*base..)
+                    .step_by(8)
+                    .zip(ours.chunks(8).zip(theirs.chunks(8)));
+                let differing: Vec<_> = entries
+                    .filter(|(_, (ours, theirs))| ours != theirs)
+                    .collect();
+                assert!(
+                    differing.is_empty(),
+                    "{differing:x?} after {request:x?}, {walked:x?}"
+                );
+            }
             agreed.done += 1;
         }
         Outcome::PageFault { error_code, cr2 } => {

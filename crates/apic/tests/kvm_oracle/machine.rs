@@ -38,8 +38,14 @@ impl Oracle {
         // alive as long as `vm`.
         unsafe { vm.set_user_memory_region(slot) }.unwrap();
         let vcpu = vm.create_vcpu(0).unwrap();
-        vcpu.set_cpuid2(&kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).unwrap())
-            .unwrap();
+        let mut cpuid = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).unwrap();
+        // Some kernels leave the TSC-deadline timer out of this list, for the VMM to add.
+        for entry in cpuid.as_mut_slice() {
+            if entry.function == 1 {
+                entry.ecx |= 1 << 24;
+            }
+        }
+        vcpu.set_cpuid2(&cpuid).unwrap();
         enter_long_mode(&vcpu);
         let mut oracle = Self {
             vcpu,
@@ -204,6 +210,14 @@ impl Host {
             );
         }
         Some(host)
+    }
+
+    /// The bits of TPR that this KVM keeps. `kvm-amd` reloads TPR from CR8 after an exit, which
+    /// clears the sub-class in bits 3:0.
+    pub(crate) fn tpr_mask(&self) -> u8 {
+        let mut oracle = Oracle::new(self);
+        oracle.write(LAPIC + 0x80, 0xff);
+        oracle.page()[0x80] | 0xf0
     }
 
     /// Delivers one interrupt in a new machine and checks the registers afterwards.

@@ -21,7 +21,7 @@ enum Step {
     Accept,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step(tpr_mask: u8) -> impl Strategy<Value = Step> {
     let vector = 16u64..=255;
     let lvt = [
         0x0007_00ff,
@@ -70,7 +70,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => anywhere.prop_map(Step::Read),
         4 => Just(Step::Write(0x80b, 0)),
-        2 => any::<u8>().prop_map(|tpr| Step::Write(0x808, tpr.into())),
+        2 => any::<u8>().prop_map(move |tpr| Step::Write(0x808, (tpr & tpr_mask).into())),
         1 => (vector.clone(), prop::bool::weighted(0.8))
             .prop_map(|(spurious, on)| Step::Write(0x80f, spurious | u64::from(on) << 8)),
         2 => lvt,
@@ -144,7 +144,7 @@ fn picture(page: &[u8; 1024]) -> Vec<(usize, u32)> {
 #[test]
 fn kvm_and_the_model_agree_in_x2apic_mode() {
     let Some(host) = Host::open() else { return };
-    run(100, step(), |steps| {
+    run(100, step(host.tpr_mask()), |steps| {
         let (mut lapics, mut oracle) = ([LocalApic::new(CONFIG)], Oracle::new(&host));
         let enter = [Step::Write(0x1b, LAPIC | 0xd00), Step::Write(0x80f, 0x1ff)];
         for (index, step) in enter.iter().chain(steps).enumerate() {

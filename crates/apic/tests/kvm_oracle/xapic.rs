@@ -22,7 +22,7 @@ enum Step {
     Accept,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step(tpr_mask: u8) -> impl Strategy<Value = Step> {
     let vector = 16u32..=255;
     let lvt = (0u64..6, vector.clone(), any::<bool>()).prop_map(|(entry, vector, masked)| {
         // Fixed delivery; LINT0 and LINT1 without modes that the guest would accept at once.
@@ -45,7 +45,7 @@ fn step() -> impl Strategy<Value = Step> {
     let destination = (any::<u8>(), single.clone());
     let lapic = prop_oneof![
         4 => Just(Step::Lapic(0xb0, 0)),
-        2 => any::<u8>().prop_map(|tpr| Step::Lapic(0x80, tpr.into())),
+        2 => any::<u8>().prop_map(move |tpr| Step::Lapic(0x80, (tpr & tpr_mask).into())),
         // A single logical id bit: otherwise KVM leaves its fast path, on which a message without a
         // destination sets remote IRR.
         1 => (0u32..4).prop_map(|bit| Step::Lapic(0xd0, 1 << (24 + bit))),
@@ -214,7 +214,7 @@ fn picture(oracle: &mut Oracle) -> Picture {
 #[test]
 fn kvm_and_the_model_agree_after_every_request() {
     let Some(host) = Host::open() else { return };
-    run(100, step(), |steps| {
+    run(100, step(host.tpr_mask()), |steps| {
         let (mut model, mut oracle) = (Model::new(), Oracle::new(&host));
         let enable = Step::Lapic(0xf0, 0x1ff);
         for (index, step) in std::iter::once(&enable).chain(steps).enumerate() {
