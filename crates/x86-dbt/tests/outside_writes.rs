@@ -1,6 +1,6 @@
 //! Externally modified code takes effect after a remap, an announcement, an interrupt or CPUID.
 
-use crate::common::{CODE, Guest};
+use crate::common::{CODE, Guest, assembled};
 use iced_x86::code_asm::*;
 use x86_dbt::{Exit, Ram, Segment, TableRegister};
 
@@ -190,8 +190,12 @@ fn new_code_runs_after_tlb_flush() {
     new_code_runs_after(|_| {}, |guest| guest.cpu.flush_tlb());
 }
 
-/// Installs a handler that only returns. It does so once, since `set_state` flushes the TLB.
-fn install_handler(guest: &mut Guest, vector: u64) {
+const IRETQ: &[u8] = &[0x48, 0xcf];
+/// `pop rax; add rsp, 16; pop rsp; jmp rax`
+const RETURN_WITHOUT_IRET: &[u8] = &[0x58, 0x48, 0x83, 0xc4, 16, 0x5c, 0xff, 0xe0];
+
+/// Installs an interrupt handler. It does so once, since `set_state` flushes the TLB.
+fn install_handler(guest: &mut Guest, vector: u64, handler: &[u8]) {
     const GDT: u64 = 0x2000;
     const IDT: u64 = 0x3000;
     const HANDLER: u64 = 0x4000;
@@ -202,7 +206,7 @@ fn install_handler(guest: &mut Guest, vector: u64) {
         guest.cpu.set_state(&state);
         guest.load_words(GDT, 8, &[0, 0x00af_9b00_0000_ffff, 0x00cf_9300_0000_ffff]);
         guest.load_words(IDT + vector * 16, 2, &[HANDLER, 8, 0x8e00]);
-        guest.load(HANDLER, &[0x48, 0xcf]); // iretq
+        guest.load(HANDLER, handler);
     }
 }
 
@@ -211,20 +215,38 @@ fn new_code_runs_after_interrupt() {
     new_code_runs_after(
         |a| a.sti().unwrap(),
         |guest| {
-            install_handler(guest, 0x20);
+            install_handler(guest, 0x20, RETURN_WITHOUT_IRET);
             guest.bare.vector = Some(0x20);
         },
     );
 }
 
 #[test]
-fn new_code_runs_after_nmi() {
+fn new_code_runs_in_nmi_handler() {
+    let mut guest = Guest::long_mode(|a| {
+        a.hlt().unwrap();
+        a.jmp(CODE).unwrap();
+    });
+    tell_nobody(&mut guest, Some(1));
+    let handler = assembled(64, 0, |a| {
+        a.xor(ebx, ebx).unwrap();
+        a.mov(rax, FUNCTION).unwrap();
+        a.call(rax).unwrap();
+        a.iretq().unwrap();
+    });
+    install_handler(&mut guest, 2, &handler);
+    for n in 1..10 {
+        guest.load(FUNCTION, &function(n));
+        guest.bare.nmi = true;
+        assert_eq!(call(&mut guest), u64::from(n));
+    }
+}
+
+#[test]
+fn new_code_runs_after_iret() {
     new_code_runs_after(
-        |_| {},
-        |guest| {
-            install_handler(guest, 2);
-            guest.bare.nmi = true;
-        },
+        |a| a.int3().unwrap(),
+        |guest| install_handler(guest, 3, IRETQ),
     );
 }
 

@@ -1,9 +1,10 @@
 //! Code in memory that others write without notice, as the devices of a VMM do.
 //!
 //! There is a copy of all decoded code. Each event that can tell the guest of a device's write
-//! starts an epoch: a new run, an interrupt, and CPUID, with which software serializes (Intel SDM
-//! volume 3, "Handling Self- and Cross-Modifying Code"). No code runs in an epoch before its page
-//! has been compared with the copy. A page is also compared when a page walk finds it.
+//! starts an epoch: a new run, an interrupt, and CPUID or an IRET within one ring, with which
+//! software serializes (Intel SDM volume 3, "Handling Self- and Cross-Modifying Code"). No code
+//! runs in an epoch before its page has been compared with the copy. A page is also compared when
+//! a page walk finds it.
 
 use super::Block;
 use super::cache::{LINE, lines};

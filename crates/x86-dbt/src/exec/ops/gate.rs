@@ -18,6 +18,7 @@ pub(crate) fn iret<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Res
     cpu.serialize();
     cpu.intercept(codes::IRET)?;
     let size = T::BYTES as Size;
+    let cpl = cpu.cpl;
     cpu.attempt(|cpu| match cpu.derived.mode {
         Mode::Real => cpu.iret_real(p, size),
         Mode::V86 => cpu.iret_v86(p, size),
@@ -30,6 +31,11 @@ pub(crate) fn iret<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Res
         }
         _ => cpu.iret_protected(p, size),
     })?;
+    // Linux serializes with an IRET to itself. Comparing code at each return to user mode would
+    // slow every page fault.
+    if cpu.cpl == cpl {
+        cpu.refetch_code();
+    }
     cpu.count_transfer();
     cpu.nmi_blocked = false;
     cpu.events |= EVENT_BREAK | EVENT_POLL;
