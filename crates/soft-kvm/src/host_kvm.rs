@@ -12,7 +12,10 @@ pub(crate) fn has_kvm() -> bool {
         LazyLock::new(|| match std::env::var(BACKEND_VARIABLE).as_deref() {
             Ok("host") => true,
             Ok("soft") => false,
-            _ => has_virtualization() && can_open(),
+            // The server's `SOFT_KVM=host` does not survive a cleared environment.
+            _ => {
+                open_status().is_some_and(|status| is_from_server(&status) || has_virtualization())
+            }
         });
     *HAS_KVM
 }
@@ -27,13 +30,24 @@ fn has_virtualization() -> bool {
     })
 }
 
-fn can_open() -> bool {
+/// The server hands out a memfd, which unlike a placeholder in `/dev` has no links.
+fn is_from_server(status: &libc::stat) -> bool {
+    status.st_mode & libc::S_IFMT == libc::S_IFREG && status.st_nlink == 0
+}
+
+/// The status of the file that opening `/dev/kvm` gives, if that succeeds.
+fn open_status() -> Option<libc::stat> {
     let (path, flags) = (c"/dev/kvm".as_ptr(), libc::O_RDWR | libc::O_CLOEXEC);
     // SAFETY: a C string.
     let file = unsafe { libc::syscall(libc::SYS_openat, libc::AT_FDCWD, path, flags) } as c_int;
-    if file >= 0 {
-        // SAFETY: the file was opened above.
-        unsafe { libc::syscall(libc::SYS_close, file) };
+    if file < 0 {
+        return None;
     }
-    file >= 0
+    // SAFETY: the structure has only integers.
+    let mut status: libc::stat = unsafe { std::mem::zeroed() };
+    // SAFETY: the kernel writes one such structure.
+    let result = unsafe { libc::syscall(libc::SYS_fstat, file, &raw mut status) };
+    // SAFETY: the file was opened above.
+    unsafe { libc::syscall(libc::SYS_close, file) };
+    (result == 0).then_some(status)
 }

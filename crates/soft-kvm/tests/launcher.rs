@@ -2,6 +2,9 @@
 
 use std::process::Command;
 
+/// Perl that prints 0, or the error number of `KVM_CREATE_VM`.
+const CREATE_VM: &str = "open(KVM, '/dev/kvm'); print ioctl(KVM, 0xae01, 0) ? 0 : $! + 0";
+
 fn launcher() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_softmetal-kvm"));
     command.env("SOFT_KVM", "soft");
@@ -100,7 +103,6 @@ fn transport_depends_on_the_program() {
 #[ignore = "system test"]
 fn library_refuses_or_reports_a_missing_sandbox() {
     test_support::require!(program "perl");
-    let create_vm = "open(KVM, '/dev/kvm'); print ioctl(KVM, 0xae01, 0) ? 0 : $! + 0";
     for (transport, sandbox, errno, message) in [
         ("server", "off", libc::EPERM, "requires the sandbox"),
         ("Server", "off", libc::EPERM, "cannot be \"Server\""),
@@ -115,7 +117,7 @@ fn library_refuses_or_reports_a_missing_sandbox() {
                 "LC_ALL=C",
                 &format!("SOFT_KVM_TRANSPORT={transport}"),
             ])
-            .args(["perl", "-e", create_vm, "--", "-sandbox", sandbox])
+            .args(["perl", "-e", CREATE_VM, "--", "-sandbox", sandbox])
             .output()
             .unwrap();
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -123,4 +125,22 @@ fn library_refuses_or_reports_a_missing_sandbox() {
         assert!(errors.contains(message), "{output:?}");
         assert_eq!(errors.is_empty(), message.is_empty(), "{output:?}");
     }
+}
+
+/// The library would warn if it created the VM itself.
+#[test]
+#[ignore = "system test"]
+fn sandbox_survives_a_cleared_environment() {
+    let perl = test_support::require!(program "perl");
+    test_support::require!("kvm-server", crate::server::probe());
+    let output = crate::server::launcher()
+        .args(["env", "-i", env!("CARGO_BIN_EXE_softmetal-kvm")])
+        .arg(perl)
+        .args(["-e", CREATE_VM, "--", "-sandbox", "on"])
+        .output()
+        .unwrap();
+    assert!(
+        output.stdout == b"0" && output.stderr.is_empty(),
+        "{output:?}"
+    );
 }
