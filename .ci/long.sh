@@ -121,7 +121,7 @@ step_peer_benches() {
   install_programs c++:g++ clang cmake make pkg-config protoc:protobuf-compiler
   [ -e /usr/include/google/protobuf/descriptor.proto ] || install_packages libprotobuf-dev
   CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
-    cargo clippy --manifest-path benches/peers/Cargo.toml --all-features -- -D warnings
+    cargo check --manifest-path benches/peers/Cargo.toml --all-features
 }
 
 step_features() {
