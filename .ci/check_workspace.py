@@ -30,7 +30,9 @@ WITHOUT_EDGE_RULE = {
 TESTED_BY_SHARDS = {
     "crates/dataflow/tests/broker.rs",
     "crates/dataflow/tests/kafka.rs",
-    "crates/rdd/src/objects.rs",
+    "crates/blocking-store/src/settings.rs",
+    "crates/rdd/tests/object_stores.rs",
+    "crates/rdd/tests/parquet_rows.rs",
     "crates/rdd/tests/sources.rs",
     "crates/fraud/tests/kafka.rs",
     "compressed_pages_round_trip",

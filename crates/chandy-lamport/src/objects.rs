@@ -4,9 +4,9 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use blocking_store::{BlockingStore, RuntimeHandle, optional};
 use object_store::path::Path;
-use object_store::{Error, ObjectStore, ObjectStoreExt, Result};
-use tokio::runtime::Handle;
+use object_store::{Error, ObjectStore, Result};
 
 use crate::Storage;
 
@@ -16,26 +16,24 @@ use crate::Storage;
 /// [`Directory`](crate::Directory) always does.
 #[derive(Clone, Debug)]
 pub struct Objects {
-    store: Arc<dyn ObjectStore>,
+    store: BlockingStore,
     below: Path,
-    runtime: Option<Handle>,
 }
 
 impl Objects {
     /// Uses the objects below `below` in `store`.
     pub fn new(store: Arc<dyn ObjectStore>, below: Path) -> Self {
         Self {
-            store,
+            store: BlockingStore::new(store),
             below,
-            runtime: None,
         }
     }
 
     /// Runs operations on this runtime. Stores that use the network need one.
     #[must_use]
-    pub fn on(self, runtime: Handle) -> Self {
+    pub fn on(self, runtime: RuntimeHandle) -> Self {
         Self {
-            runtime: Some(runtime),
+            store: self.store.on(runtime),
             ..self
         }
     }
@@ -43,46 +41,27 @@ impl Objects {
     fn path(&self, name: &str) -> Path {
         self.below.clone().join(name)
     }
-
-    fn wait<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
-        match &self.runtime {
-            Some(runtime) => runtime.block_on(future),
-            None => futures_executor::block_on(future),
-        }
-    }
 }
 
 impl Storage for Objects {
     type Error = Error;
 
     fn put(&mut self, name: &str, bytes: &[u8]) -> Result<()> {
-        let payload = bytes.to_vec().into();
-        self.wait(self.store.put(&self.path(name), payload))?;
-        Ok(())
+        self.store.put(&self.path(name), bytes)
     }
 
     fn read(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        let path = self.path(name);
-        let got = self.wait(async { self.store.get(&path).await?.bytes().await });
-        unless_missing(got.map(|bytes| Some(bytes.to_vec())))
+        optional(self.store.get(&self.path(name)))
     }
 
     fn names(&self) -> Result<Vec<String>> {
-        let listed = self.wait(self.store.list_with_delimiter(Some(&self.below)))?;
+        let listed = self.store.list(&self.below)?;
         let paths = listed.objects.iter().map(|object| &object.location);
         let names = paths.filter_map(|path| path.filename().map(ToString::to_string));
         Ok(names.collect())
     }
 
     fn delete(&mut self, name: &str) -> Result<()> {
-        unless_missing(self.wait(self.store.delete(&self.path(name))))
-    }
-}
-
-/// Treats a missing object as no error.
-fn unless_missing<T: Default>(done: Result<T>) -> Result<T> {
-    match done {
-        Err(Error::NotFound { .. }) => Ok(T::default()),
-        done => done,
+        optional(self.store.delete(&self.path(name))).map(drop)
     }
 }

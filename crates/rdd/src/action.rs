@@ -259,7 +259,7 @@ impl<T: Data> Rdd<T> {
         self.results(&Job::new(self, Box::new(result)))
     }
 
-    fn results<U: Data>(&self, job: &Job) -> Result<Vec<U>, JobError> {
+    pub(crate) fn results<U: Data>(&self, job: &Job) -> Result<Vec<U>, JobError> {
         let outputs = self.context.runner().run(job)?;
         let mut all = Vec::with_capacity(outputs.len());
         for output in outputs {

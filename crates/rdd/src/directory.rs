@@ -1,10 +1,11 @@
 //! Checkpoints in a directory.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
 use crate::checkpoint::Storage;
+use crate::local_files::sync_directory;
 
 /// A directory for checkpoints, for example on a network file system.
 #[derive(Clone, Debug)]
@@ -26,13 +27,13 @@ impl Directory {
 impl Storage for Directory {
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let path = self.0.join(name);
-        let folder = path.parent().unwrap_or(&self.0);
-        fs::create_dir_all(folder)?;
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        let directory = path.parent().unwrap_or(&self.0);
+        fs::create_dir_all(directory)?;
+        let mut file = tempfile::NamedTempFile::new_in(directory)?;
         file.write_all(bytes)?;
         file.as_file().sync_all()?;
         file.persist(&path)?;
-        File::open(folder)?.sync_all()
+        sync_directory(directory)
     }
 
     fn read(&self, name: &str) -> io::Result<Vec<u8>> {

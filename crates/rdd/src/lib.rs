@@ -7,12 +7,12 @@ mod batch;
 mod block;
 #[cfg(any(feature = "processes", all(unix, feature = "cluster")))]
 mod block_file;
+mod cell;
 mod checkpoint;
 #[cfg(all(unix, feature = "cluster"))]
 mod cluster;
 mod combine;
 mod context;
-#[cfg(feature = "csv")]
 mod csv;
 mod data;
 mod deep_drop;
@@ -20,12 +20,15 @@ mod directory;
 mod disk_block;
 #[cfg(any(feature = "threads", feature = "processes"))]
 mod executor;
+mod file_system;
 mod heavy;
 mod job;
 mod join;
+mod json_lines;
 mod lineage;
 mod lineage_graph;
 mod listing;
+mod local_files;
 mod map_side;
 mod more_actions;
 mod narrow;
@@ -33,13 +36,19 @@ mod narrow;
 mod objects;
 mod output;
 mod pair;
+#[cfg(feature = "parquet")]
+mod parquet_input;
+mod partition_columns;
 mod partitioner;
+mod pattern;
 #[cfg(feature = "processes")]
 mod processes;
 mod rdd;
 mod replay;
 #[cfg(feature = "parquet")]
 mod row_groups;
+mod row_type;
+mod rows;
 mod run_file;
 mod save;
 #[cfg(feature = "parquet")]
@@ -55,6 +64,7 @@ mod store;
 mod task;
 #[cfg(test)]
 mod test_env;
+mod text_input;
 #[cfg(feature = "threads")]
 mod threads;
 mod wide;
@@ -62,7 +72,7 @@ mod wide;
 #[cfg(feature = "csv")]
 pub use arrow_csv;
 #[cfg(feature = "object-store")]
-pub use object_store;
+pub use blocking_store::object_store;
 #[cfg(feature = "parquet")]
 pub use parquet;
 #[cfg(any(feature = "csv", feature = "parquet"))]
@@ -78,10 +88,12 @@ pub use cluster::protocol as cluster_protocol;
 #[cfg(all(unix, feature = "cluster"))]
 pub use cluster::{Cluster, ClusterOptions};
 pub use context::{Broadcast, Context, Runner};
+pub use csv::CsvFormat;
 pub use data::{Data, Key, RddId, ShuffleId};
 pub use directory::Directory;
 #[cfg(any(feature = "threads", feature = "processes"))]
 pub use executor::{Faults, NotDeterministic, RunCounters};
+pub use file_system::Location;
 pub use heavy::Joined;
 pub use job::{Job, JobError};
 pub use join::{Either, Groups};
@@ -94,6 +106,7 @@ pub use partitioner::{HashPartitioner, Partitioner, PartitionerId, Parts, RangeP
 #[cfg(feature = "processes")]
 pub use processes::{ProcessOptions, Processes, serve_if_worker};
 pub use rdd::Rdd;
+pub use rows::{BadRows, ReadOptions};
 pub use run_file::RunReader;
 pub use stats::Stats;
 pub use task::{FetchError, StorageLevel, TaskContext, TaskEnv, TaskError};

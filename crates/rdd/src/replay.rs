@@ -2,7 +2,6 @@
 
 use std::any::type_name;
 use std::io;
-use std::path::{Path, PathBuf};
 
 use crate::block::{decode, try_encode};
 use crate::context::Context;
@@ -42,33 +41,5 @@ impl Context {
             Some(bytes) => decode(&bytes).expect("the driver's values arrive intact"),
             None => values,
         }
-    }
-
-    /// The driver's value of a path. Workers may have another working directory.
-    pub(crate) fn path_of_driver(&self, path: &Path) -> PathBuf {
-        if self.replay_log().is_none() {
-            return path.to_owned();
-        }
-        let absolute = || std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        self.on_driver(|| absolute().into_os_string()).into()
-    }
-}
-
-#[cfg(any(feature = "csv", feature = "parquet"))]
-impl Context {
-    /// The driver's list of the files of `path`: a worker that starts later may find other files.
-    pub(crate) fn files_of_driver(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
-        let path = self.path_of_driver(path);
-        let mut kind = io::ErrorKind::Other;
-        let listed: Result<Vec<std::ffi::OsString>, String> =
-            self.on_driver(|| match crate::listing::files(&path, true) {
-                Ok(files) => Ok(files.into_iter().map(Into::into).collect()),
-                Err(error) => {
-                    kind = error.kind();
-                    Err(error.to_string())
-                }
-            });
-        let files = listed.map_err(|message| io::Error::new(kind, message))?;
-        Ok(files.into_iter().map(Into::into).collect())
     }
 }

@@ -1,151 +1,168 @@
-//! Saves datasets: one part per partition, then an empty `_SUCCESS`.
+//! The output commit of all formats.
+//!
+//! Each task attempt writes a hidden file with a name of its own, and returns that name. So the
+//! job's result says which attempts count, and attempts that were retried, rolled back or are still
+//! running cannot change the output. The driver then publishes those files together.
 
 use std::fmt::Display;
-use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufWriter, Write};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
-use tempfile::NamedTempFile;
-
+use crate::context::Context;
 use crate::data::Data;
+use crate::file_system::{AttemptFile, Location, Save, with_sharing_hint};
 use crate::job::{Job, JobError};
 use crate::output::Output;
 use crate::rdd::Rdd;
 use crate::task::{Halt, TaskContext, TaskError};
 
-/// A directory, or a prefix in an object store.
-pub(crate) trait Destination: Send + Sync {
-    /// The name for errors.
-    fn name(&self) -> String;
-    /// Fails if the destination exists.
-    fn create(&self) -> io::Result<()>;
-    fn start_part(&self, name: &str) -> io::Result<Box<dyn Part>>;
-    fn has_part(&self, name: &str) -> io::Result<bool>;
-}
+const WRITE_BYTES: usize = 256 << 10;
 
-/// A part that is being written. It appears only on commit, since two attempts may write at once.
-pub(crate) trait Part: Write + Send {
-    fn commit(self: Box<Self>) -> io::Result<()>;
-}
-
+pub(crate) type PartWriter = BufWriter<Box<dyn AttemptFile>>;
 /// Turns an error of writing into an error of the task that names the part.
 pub(crate) type PartError<'a> = &'a dyn Fn(io::Error) -> TaskError;
 
 impl<T: Data + Display> Rdd<T> {
     /// Writes each partition to a file `part-00000` and so on in a new directory, one line per
-    /// element. An empty file `_SUCCESS` marks a complete directory.
+    /// element. The directory appears as a whole, with an empty file `_SUCCESS`, or not at all.
+    /// Missing parent directories are created.
     ///
     /// # Errors
     ///
     /// [`JobError`] if the job fails or the directory exists.
-    pub fn save_as_text_file(&self, folder: impl AsRef<Path>) -> Result<(), JobError> {
-        self.save_text(Arc::new(self.context.path_of_driver(folder.as_ref())))
+    pub fn save_as_text_file(&self, directory: impl AsRef<Path>) -> Result<(), JobError> {
+        self.save_text(&directory.into())
     }
 
-    pub(crate) fn save_text(&self, destination: Arc<dyn Destination>) -> Result<(), JobError> {
-        self.save(destination, "", |rdd, task, part, failed| {
-            let mut writer = BufWriter::new(part);
-            rdd.partition_ref(task.partition(), task, &mut |batch| {
-                for value in batch {
-                    writeln!(writer, "{value}").map_err(failed)?;
-                }
-                Ok(())
-            })?;
-            Ok(writer.flush().map_err(failed)?)
-        })
+    pub(crate) fn save_text(&self, location: &Location) -> Result<(), JobError> {
+        self.save_lines(location, "", |value, line| write!(line, "{value}"))
     }
 }
 
 impl<T: Data> Rdd<T> {
+    pub(crate) fn save_lines(
+        &self,
+        location: &Location,
+        suffix: &'static str,
+        write: fn(&T, &mut PartWriter) -> io::Result<()>,
+    ) -> Result<(), JobError> {
+        self.save(location, suffix, move |rdd, task, part, failed| {
+            rdd.partition_ref(task.partition(), task, &mut |batch| {
+                for value in batch {
+                    write(value, part)
+                        .and_then(|()| part.write_all(b"\n"))
+                        .map_err(failed)?;
+                }
+                Ok(())
+            })
+        })
+    }
+
     pub(crate) fn save(
         &self,
-        destination: Arc<dyn Destination>,
+        location: &Location,
         suffix: &'static str,
-        write: impl Fn(&Self, &TaskContext<'_>, &mut dyn Part, PartError<'_>) -> Result<(), Halt>
+        write: impl Fn(&Self, &TaskContext<'_>, &mut PartWriter, PartError<'_>) -> Result<(), Halt>
         + Send
         + Sync
         + 'static,
     ) -> Result<(), JobError> {
-        let part_name = move |p: usize| format!("part-{p:05}{suffix}");
-        let (rdd, target) = (self.clone(), destination.clone());
-        let step = move |step: &dyn Fn(&dyn Destination) -> io::Result<()>| {
-            self.context.on_driver(|| {
-                step(&*destination).map_err(|error| JobError::Executor {
-                    message: format!("cannot write {}: {error}", destination.name()),
-                })
-            })
-        };
-        step(&|destination| destination.create())?;
+        let committer = Committer::begin(&self.context, location, suffix)?;
+        let (rdd, shared) = (self.clone(), committer.clone());
         let task = move |p: usize, task: &TaskContext<'_>| {
-            let failed = |source| TaskError::Storage {
-                name: format!("{}/{}", target.name(), part_name(p)),
-                source,
-            };
-            let mut part = target.start_part(&part_name(p)).map_err(failed)?;
-            write(&rdd, task, &mut *part, &failed)?;
-            part.commit().map_err(failed)?;
-            Ok(Output::of(vec![()]))
+            shared.write_attempt(p, &|part, failed| write(&rdd, task, part, failed))
         };
-        self.context.runner().run(&Job::new(self, Box::new(task)))?;
-        step(&|destination| {
-            for name in (0..self.num_partitions()).map(part_name) {
-                if !destination.has_part(&name)? {
-                    let message = format!("{name} is missing: use storage that all workers share");
-                    return Err(io::Error::other(message));
-                }
-            }
-            destination.start_part("_SUCCESS")?.commit()
+        committer.finish(&self.context, self.results(&Job::new(self, Box::new(task))))
+    }
+}
+
+#[derive(Clone)]
+struct Committer {
+    location: Location,
+    save: Save,
+    suffix: &'static str,
+}
+
+impl Committer {
+    fn begin(
+        context: &Context,
+        location: &Location,
+        suffix: &'static str,
+    ) -> Result<Self, JobError> {
+        let save = context.io_on_driver(|| {
+            let destination = location.file_system.absolute(&location.path)?.into();
+            let save = Save {
+                destination,
+                id: random_name(),
+            };
+            location.file_system.begin_save(&save)?;
+            Ok(save)
+        });
+        let save = save.map_err(|error| cannot_write(location, &error))?;
+        Ok(Self {
+            location: location.clone(),
+            save,
+            suffix,
+        })
+    }
+
+    fn part_name(&self, partition: usize) -> String {
+        format!("part-{partition:05}{}", self.suffix)
+    }
+
+    fn write_attempt(
+        &self,
+        partition: usize,
+        write: &dyn Fn(&mut PartWriter, PartError<'_>) -> Result<(), Halt>,
+    ) -> Result<Output, Halt> {
+        let failed = |source| TaskError::Storage {
+            name: format!(
+                "{}/{}",
+                self.save.destination.display(),
+                self.part_name(partition)
+            ),
+            source: with_sharing_hint(source),
+        };
+        let attempt = format!("{partition}-{}", random_name());
+        let file = self
+            .location
+            .file_system
+            .create_attempt(&self.save, &attempt);
+        let mut part = BufWriter::with_capacity(WRITE_BYTES, file.map_err(failed)?);
+        write(&mut part, &failed)?;
+        let file = part.into_inner().map_err(|error| failed(error.into()))?;
+        file.finish().map_err(failed)?;
+        Ok(Output::of(vec![attempt]))
+    }
+
+    fn finish(
+        &self,
+        context: &Context,
+        attempts: Result<Vec<String>, JobError>,
+    ) -> Result<(), JobError> {
+        let file_system = &self.location.file_system;
+        let commit = |attempts: Vec<String>| {
+            let names = (0..).map(|partition| self.part_name(partition));
+            let parts: Vec<_> = attempts.into_iter().zip(names).collect();
+            let result = file_system.commit_save(&self.save, &parts);
+            result.map_err(|error| cannot_write(&self.location, &with_sharing_hint(error)))
+        };
+        context.on_driver(|| {
+            attempts.and_then(commit).inspect_err(|_| {
+                // The first error is the one to report. No reader accepts what remains.
+                let _ = file_system.abort_save(&self.save);
+            })
         })
     }
 }
 
-impl Destination for PathBuf {
-    fn name(&self) -> String {
-        self.display().to_string()
-    }
-
-    fn create(&self) -> io::Result<()> {
-        fs::create_dir(self)
-    }
-
-    fn start_part(&self, name: &str) -> io::Result<Box<dyn Part>> {
-        let mut builder = tempfile::Builder::new();
-        #[cfg(unix)]
-        builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o666));
-        Ok(Box::new(FilePart {
-            file: builder.prefix(".part-").tempfile_in(self)?,
-            directory: self.clone(),
-            name: name.to_owned(),
-        }))
-    }
-
-    fn has_part(&self, name: &str) -> io::Result<bool> {
-        self.join(name).try_exists()
+pub(crate) fn cannot_write(location: &Location, error: &dyn Display) -> JobError {
+    JobError::Executor {
+        message: format!("cannot write {}: {error}", location.path.display()),
     }
 }
 
-struct FilePart {
-    file: NamedTempFile,
-    directory: PathBuf,
-    name: String,
-}
-
-impl Write for FilePart {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.file.flush()
-    }
-}
-
-impl Part for FilePart {
-    fn commit(self: Box<Self>) -> io::Result<()> {
-        // After a power failure, the name must not exist without the content.
-        self.file.as_file().sync_all()?;
-        self.file.persist(self.directory.join(self.name))?;
-        File::open(self.directory)?.sync_all()
-    }
+fn random_name() -> String {
+    format!("{:016x}", RandomState::new().hash_one(()))
 }

@@ -3,10 +3,14 @@
 mod actions;
 mod checkpoints;
 mod cluster;
+mod csv_rows;
+mod datasets;
 mod gateway;
 mod lineage;
 mod memory;
+mod object_stores;
 mod operators;
+mod parquet_rows;
 mod pool;
 mod pyspark;
 mod scheduler;

@@ -56,6 +56,68 @@ mod csv {
         assert!(count("*.tsv").is_err() && count("/dev/null").is_err());
     }
 
+    /// The first column that Arrow returns, for a schema of the texts `a` and `b`.
+    fn read(files: &[&str], dialect: fn(ReaderBuilder) -> ReaderBuilder) -> Result<String, String> {
+        let directory = crate::datasets::numbered_files(files);
+        let fields = ["a", "b"].map(|name| Field::new(name, DataType::Utf8, false));
+        let schema = Arc::new(Schema::new(fields.to_vec()));
+        let reader = move || dialect(ReaderBuilder::new(schema.clone()).with_header(true));
+        let rows = Context::local(1)
+            .unwrap()
+            .csv_files([&directory], reader, |batch| {
+                batch
+                    .column(0)
+                    .as_string::<i32>()
+                    .iter()
+                    .flatten()
+                    .map(str::to_owned)
+                    .collect()
+            });
+        rows.collect()
+            .map(|cells| cells.concat())
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn quotes_that_swallow_rows_are_refused_in_any_dialect() {
+        for text in ["a,b\n1,\"x\n2,y\n", "a,b\n1,\"x\n2,\"y\n3,z\n"] {
+            assert!(read(&[text], |plain| plain).unwrap_err().contains("line 2"));
+        }
+        let dialect = |builder: ReaderBuilder| {
+            builder
+                .with_delimiter(b';')
+                .with_quote(b'/')
+                .with_escape(b'!')
+                .with_comment(b'#')
+                .with_terminator(b'~')
+        };
+        assert_eq!(read(&["a;b~#;/\n1;\"~2;/~!/x/~"], dialect).unwrap(), "12");
+        assert!(
+            read(&["a;b~1;/x!/~2;y~"], dialect)
+                .unwrap_err()
+                .contains("not closed")
+        );
+    }
+
+    #[test]
+    fn columns_may_be_renamed_but_not_moved() {
+        assert_eq!(
+            read(&["x,y\n1,2\n", "X,z\r3,4\r"], |plain| plain).unwrap(),
+            "13"
+        );
+        assert_eq!(
+            read(&["a,b\n1,2\n"], |all| all.with_projection(vec![1, 0])).unwrap(),
+            "2"
+        );
+        for files in [&["B,A\n1,2\n"][..], &["x,y\n1,2\n", "y,x\n3,4\n"]] {
+            assert!(
+                read(files, |plain| plain)
+                    .unwrap_err()
+                    .contains("is not column 1")
+            );
+        }
+    }
+
     #[test]
     fn invalid_row_reports_file_and_line() {
         let folder = tempfile::tempdir().expect("a folder");
@@ -203,7 +265,11 @@ mod parquet {
         assert_eq!(read("files/*1.parquet"), Ok((3_000..5_000).collect()));
         let mismatch = rows.save_as_parquet(path("bad"), schema(DataType::Utf8), columns);
         assert!(mismatch.unwrap_err().to_string().contains("Utf8"));
-        assert_eq!(path("bad").read_dir().unwrap().count(), 0);
+        assert!(!path("bad").exists());
+        rows.filter(|_| false)
+            .save_as_parquet(path("empty"), schema(DataType::UInt64), columns)
+            .unwrap();
+        assert_eq!(read("empty"), Ok(vec![]));
         #[cfg(feature = "object-store")]
         {
             let objects =

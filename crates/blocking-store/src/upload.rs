@@ -1,0 +1,86 @@
+//! Writes an object without holding all of it in memory.
+
+use std::io::{self, Write};
+
+use object_store::path::Path;
+use object_store::{MultipartUpload, ObjectStoreExt, Result};
+
+use crate::BlockingStore;
+
+/// Size of each request of a multipart upload but the last. S3 requires at least 5 MiB.
+const REQUEST_BYTES: usize = 8 << 20;
+
+/// An object that appears at [`Self::finish`]. Dropping it aborts the upload.
+#[derive(Debug)]
+pub struct Upload {
+    store: BlockingStore,
+    path: Path,
+    buffer: Vec<u8>,
+    /// Started when the object exceeds one request.
+    multipart: Option<Box<dyn MultipartUpload>>,
+}
+
+impl BlockingStore {
+    /// Starts to write an object.
+    pub fn upload(&self, path: Path) -> Upload {
+        Upload {
+            store: self.clone(),
+            path,
+            buffer: Vec::new(),
+            multipart: None,
+        }
+    }
+}
+
+impl Upload {
+    /// Sends the remaining bytes, and creates the object.
+    ///
+    /// # Errors
+    ///
+    /// If the store fails.
+    pub fn finish(mut self) -> Result<()> {
+        let (store, rest) = (&self.store, std::mem::take(&mut self.buffer).into());
+        if let Some(multipart) = &mut self.multipart {
+            store.wait(multipart.put_part(rest))?;
+            store.wait(multipart.complete())?;
+        } else {
+            store.wait(store.store.put(&self.path, rest))?;
+        }
+        self.multipart = None;
+        Ok(())
+    }
+
+    fn send_buffer(&mut self) -> Result<()> {
+        let store = &self.store;
+        let multipart = match &mut self.multipart {
+            Some(multipart) => multipart,
+            none => none.insert(store.wait(store.store.put_multipart(&self.path))?),
+        };
+        store.wait(multipart.put_part(std::mem::take(&mut self.buffer).into()))
+    }
+}
+
+impl Write for Upload {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.buffer.len() == REQUEST_BYTES && !bytes.is_empty() {
+            self.send_buffer()?;
+        }
+        let count = bytes.len().min(REQUEST_BYTES - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..count]);
+        Ok(count)
+    }
+
+    /// Requests have a fixed size, so only [`Self::finish`] sends the rest.
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        if let Some(multipart) = &mut self.multipart {
+            // The writer has failed already, and reports that error.
+            let _ = self.store.wait(multipart.abort());
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Converts the text of a CSV cell or a partition directory to the type of a field.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use serde::Deserializer;
+use serde::de::value::StrDeserializer;
+use serde::de::{self, Visitor};
+
+/// Why a row cannot be converted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RowError {
+    /// This row is bad.
+    #[error("{0}")]
+    Value(Box<str>),
+    /// The columns do not fit the type. This holds for all rows, so it is never skipped.
+    #[error("{0}")]
+    Schema(Box<str>),
+}
+
+impl RowError {
+    #[cold]
+    pub(crate) fn in_column(mut self, name: &str) -> Self {
+        let (Self::Value(message) | Self::Schema(message)) = &mut self;
+        *message = format!("column {name}: {message}").into();
+        self
+    }
+}
+
+impl de::Error for RowError {
+    #[cold]
+    fn custom<T: Display>(message: T) -> Self {
+        Self::Value(message.to_string().into())
+    }
+
+    fn missing_field(field: &'static str) -> Self {
+        Self::Schema(format!("no column {field}").into())
+    }
+
+    fn unknown_field(field: &str, _: &'static [&'static str]) -> Self {
+        Self::Schema(format!("unknown column {field}").into())
+    }
+
+    fn duplicate_field(field: &'static str) -> Self {
+        Self::Schema(format!("two columns for the field {field}").into())
+    }
+}
+
+impl serde::ser::Error for RowError {
+    fn custom<T: Display>(message: T) -> Self {
+        de::Error::custom(message)
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Cell<'a> {
+    pub(crate) text: &'a str,
+    pub(crate) is_null: bool,
+}
+
+impl Cell<'_> {
+    /// Accepts surrounding spaces, and `5.0` for 5: pandas writes that in columns with nulls.
+    #[cold]
+    fn parse_padded<N: FromStr>(self) -> Result<N, RowError> {
+        let text = self.text.trim();
+        let text = text
+            .strip_suffix(".0")
+            .filter(|whole| !whole.contains('.'))
+            .unwrap_or(text);
+        text.parse()
+            .map_err(|_| self.invalid(std::any::type_name::<N>()))
+    }
+
+    #[cold]
+    fn invalid(self, expected: &str) -> RowError {
+        de::Error::custom(if self.is_null {
+            format!("no value: make the field an Option<{expected}>")
+        } else {
+            let start: String = self.text.chars().take(60).collect();
+            format!("{start:?} is not a valid {expected}")
+        })
+    }
+}
+
+macro_rules! numbers {
+    ($($method:ident $visit:ident)*) => {$(
+        #[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
+            visitor.$visit(self.text.parse().or_else(|_| self.parse_padded())?)
+        }
+    )*};
+}
+
+macro_rules! strings {
+    ($($method:ident)*) => {$(
+        #[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
+            visitor.visit_str(self.text)
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Cell<'_> {
+    type Error = RowError;
+
+    /// Infers the type. Codes such as `007`, and integers beyond 64 bits, remain text.
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
+        let digits = self.text.strip_prefix('-').unwrap_or(self.text).as_bytes();
+        if self.is_null {
+            return visitor.visit_unit();
+        } else if let Ok(value) = self.text.parse() {
+            return visitor.visit_bool(value);
+        } else if matches!(digits, [b'0'] | [b'0', b'.', ..] | [b'1'..=b'9', ..]) {
+            if let Ok(value) = self.text.parse() {
+                return visitor.visit_u64(value);
+            } else if let Ok(value) = self.text.parse() {
+                return visitor.visit_i64(value);
+            } else if let (Ok(value), true) = (self.text.parse(), digits.contains(&b'.')) {
+                return visitor.visit_f64(value);
+            }
+        }
+        visitor.visit_str(self.text)
+    }
+
+    numbers! {
+        deserialize_u8 visit_u8 deserialize_u16 visit_u16 deserialize_u32 visit_u32
+        deserialize_u64 visit_u64 deserialize_u128 visit_u128
+        deserialize_i8 visit_i8 deserialize_i16 visit_i16 deserialize_i32 visit_i32
+        deserialize_i64 visit_i64 deserialize_i128 visit_i128
+        deserialize_f32 visit_f32 deserialize_f64 visit_f64
+    }
+
+    strings! {
+        deserialize_char deserialize_str deserialize_string deserialize_identifier
+        deserialize_bytes deserialize_byte_buf deserialize_ignored_any
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
+        match self.text.trim_ascii() {
+            "true" | "True" | "TRUE" | "t" | "1" => visitor.visit_bool(true),
+            "false" | "False" | "FALSE" | "f" | "0" => visitor.visit_bool(false),
+            _ => Err(self.invalid("bool")),
+        }
+    }
+
+    #[inline]
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
+        if self.is_null {
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(self)
+        }
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, RowError> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, RowError> {
+        visitor.visit_enum(StrDeserializer::new(self.text))
+    }
+
+    serde::forward_to_deserialize_any! { unit unit_struct seq tuple tuple_struct map struct }
+}

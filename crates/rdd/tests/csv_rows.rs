@@ -1,0 +1,252 @@
+//! CSV into serde types and back: dialects, splits and bad rows.
+#![cfg(feature = "threads")]
+
+use std::collections::BTreeMap;
+
+use rdd::{BadRows, Context, CsvFormat, Data, ReadOptions};
+use serde::{Deserialize, Serialize};
+
+use crate::datasets::{Sale, assert_fails, numbered_files, sale};
+
+fn read_with<T: Data>(
+    files: &[impl AsRef<[u8]>],
+    format: &CsvFormat,
+    partitions: usize,
+) -> Result<Vec<T>, rdd::JobError> {
+    let (context, directory) = (Context::local(1).unwrap(), numbered_files(files));
+    let options = ReadOptions::default().partitions(partitions);
+    context
+        .read_csv_with(&directory, format, &options)
+        .unwrap()
+        .collect()
+}
+
+fn read<T: Data>(files: &[&str]) -> Result<Vec<T>, rdd::JobError> {
+    read_with(files, &CsvFormat::default(), 3)
+}
+
+#[test]
+fn columns_are_found_by_name_in_ordinary_files() {
+    let files = [
+        "town,cents\nKöln,5\n",
+        "cents,id,town\n5,1,Köln",
+        "\u{feff}town;cents\r\nKöln;5\r\n;\r\n",
+        "\n,\n Town ,CENTS\n\n  \nKöln, 5 \n",
+        "\"town\"\t\"cents\"\r\"Köln\"\t\"5\"\r",
+        "sep=|\ntown|cents||\nKöln|5.0||\n",
+        "a, b, c, d;town;cents\n5\" disk;Köln;5\n",
+    ];
+    assert_eq!(read(&files), Ok(vec![sale("Köln", 5); files.len()]));
+    let utf16: Vec<u8> = files[2].encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert_eq!(
+        read_with(&[utf16], &CsvFormat::default(), 9),
+        Ok(vec![sale("Köln", 5)])
+    );
+    assert_eq!(read::<Sale>(&["", "\n", "town,cents"]), Ok(vec![]));
+    let format = CsvFormat::default()
+        .header(false)
+        .skip_lines(1)
+        .quote(None)
+        .delimiter(b':');
+    assert_eq!(
+        read_with(&["title\n\"a:1\nb:2"], &format, 9),
+        Ok(vec![sale("\"a", 1), sale("b", 2)])
+    );
+}
+
+#[test]
+fn serde_attributes_are_honoured() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Strict {
+        #[serde(alias = "city")]
+        town: String,
+        #[serde(default)]
+        cents: u8,
+    }
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Outer {
+        #[serde(flatten)]
+        sale: Sale,
+    }
+    assert_eq!(
+        read(&["city\nBonn\n"]),
+        Ok(vec![Strict {
+            town: "Bonn".into(),
+            cents: 0
+        }])
+    );
+    assert_fails(
+        read::<Strict>(&["town,other\na,1\n"]),
+        "unknown column other",
+    );
+    assert_fails(read::<Strict>(&["town,city,cents\n1,2,3\n"]), "alias");
+    assert_eq!(
+        read(&["cents,town\n5,007\n"]),
+        Ok(vec![Outer {
+            sale: sale("007", 5)
+        }])
+    );
+    assert_eq!(
+        read(&["a\n1\n"]),
+        Ok(vec![BTreeMap::from([("a".to_owned(), 1)])])
+    );
+    assert_eq!(read(&["a\n1\n\n2\n"]), Ok(vec![Some(1), None, Some(2)]));
+    assert_fails(
+        read::<(u8, u8)>(&["", "a,b\n1,2\n", "b,a\n2,1\n"]),
+        "header differs",
+    );
+}
+
+#[test]
+fn bad_rows_are_located_or_counted_once() {
+    let context = Context::local(2).unwrap();
+    let good = "\"a\nb\",1\n".repeat(100);
+    for (row, message) in [
+        (&b"x,1.5\n"[..], "column cents: \"1.5\" is not a valid i64"),
+        (b"x,\n", "column cents: no value"),
+        (b"x\n", "1 cells instead of 2"),
+        (b"x,1,2\n", "3 cells instead of 2"),
+        (b"\"x\"y,1\n", "text follows a closing quote"),
+        (b"K\xf6ln,1\n", "the text is not UTF-8"),
+    ] {
+        let files = [[b"town,cents\n", good.as_bytes(), row, good.as_bytes()].concat()];
+        assert_fails(
+            read_with::<Sale>(&files, &CsvFormat::default(), 5),
+            &format!("00: line 202: {message}"),
+        );
+        let (bad, directory) = (BadRows::new(&context), numbered_files(&files));
+        let options = ReadOptions::default().partitions(5).skip_bad_rows(&bad);
+        let rows = context
+            .read_csv_with::<Sale>(&directory, &CsvFormat::default(), &options)
+            .unwrap();
+        assert_eq!(
+            (rows.count(), rows.count(), bad.count()),
+            (Ok(200), Ok(200), 1)
+        );
+    }
+}
+
+#[test]
+fn faults_of_the_whole_file_are_never_skipped() {
+    let context = Context::local(1).unwrap();
+    let options = ReadOptions::default().skip_bad_rows(&BadRows::new(&context));
+    for (text, message) in [
+        ("cents,town\n1,\"a\n2,b\n", "line 2: a quote is not closed"),
+        ("cents,town\n1,\"a\n2,\"b\n3,c\n", "line 2: text follows"),
+        ("town,euros\na,1\n", "no column cents"),
+        ("town,cents,cents\na,1,2\n", "two columns"),
+        ("Sales\ntown,cents\na,1\n", "skip_lines"),
+        ("town,cents,x\ra,1,\"\n\"\r", "CR alone"),
+        (
+            "town,cents\nLlanfairpwllgwyngyllgogerychwyrndrobwll,1\n",
+            "max_row_bytes",
+        ),
+    ] {
+        let (directory, format) = (
+            numbered_files(&[text]),
+            CsvFormat::default().max_row_bytes(30),
+        );
+        assert_fails(
+            context
+                .read_csv_with::<Sale>(&directory, &format, &options)
+                .unwrap()
+                .count(),
+            message,
+        );
+    }
+}
+
+/// Cells look like rows, or start and end with separators, so that a split cannot tell locally
+/// whether it starts within quotes.
+#[test]
+fn splits_agree_with_the_rows_that_were_written() {
+    let alphabets: [&[&str]; 4] = [
+        &["\n"],
+        &[",", "\n"],
+        &["1,2\n"],
+        &["\"", ",", "\r\n", "ä", "text"],
+    ];
+    for seed in 0..24 {
+        let mut random = fastrand::Rng::with_seed(seed as u64);
+        let alphabet = alphabets[seed % 4];
+        let mut cell = || -> String {
+            let length = if random.u8(..40) == 0 {
+                1500
+            } else {
+                random.usize(..4)
+            };
+            (0..length)
+                .map(|_| *random.choice(alphabet).unwrap())
+                .collect()
+        };
+        let rows: Vec<_> = (0..100).map(|_| (cell(), cell())).collect();
+        let quoted = |cell: &str| format!("\"{}\"", cell.replace('"', "\"\""));
+        let lines: Vec<_> = rows
+            .iter()
+            .map(|(a, b)| format!("{},{}", quoted(a), quoted(b)))
+            .collect();
+        let mut text = format!("a,b\n{}", lines.join(["\n", "\r\n"][seed / 4 % 2])).into_bytes();
+        let read =
+            |text: &[u8], partitions| read_with(&[text], &CsvFormat::default(), partitions).ok();
+        assert!(read(&text, 2 + seed) == Some(rows), "seed {seed}");
+        for _ in 0..2 {
+            text.insert(random.usize(4..text.len()), b'"');
+            assert!(
+                read(&text, 2 + seed) == read(&text, 1),
+                "seed {seed}, damaged"
+            );
+        }
+    }
+}
+
+#[test]
+fn an_open_quote_is_found_with_any_number_of_splits() {
+    let rows = (1..=1000).map(|n| format!("{n},{}note\n", if n == 10 { "\"" } else { "" }));
+    let (files, format) = (
+        [rows.collect::<String>()],
+        CsvFormat::default().header(false),
+    );
+    for partitions in [1, 2, 30] {
+        assert_fails(
+            read_with::<(u32, String)>(&files, &format, partitions),
+            "line 10: a quote",
+        );
+    }
+}
+
+#[test]
+fn saved_csv_follows_rfc_4180() {
+    fn saved<T: Data>(rows: Vec<T>, format: &CsvFormat) -> Result<String, rdd::JobError> {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("out");
+        Context::local(1)
+            .unwrap()
+            .parallelize(rows, 1)
+            .save_as_csv_with(&path, format)?;
+        Ok(std::fs::read_to_string(path.join("part-00000.csv")).unwrap())
+    }
+    let format = CsvFormat::default();
+    let rows = vec![(0.1, sale("a,\"b\"\n", -1)), (f64::INFINITY, sale("", 2))];
+    assert_eq!(
+        saved(rows, &format).unwrap(),
+        "_c0,town,cents\n0.1,\"a,\"\"b\"\"\n\",-1\ninf,,2\n"
+    );
+    assert_eq!(saved::<Sale>(vec![], &format).unwrap(), "town,cents\n");
+    assert_fails(saved(vec![vec![1], vec![1, 2]], &format), "rows differ");
+    assert_fails(
+        saved(vec![BTreeMap::from([(1, 0)]), [(2, 0)].into()], &format),
+        "rows differ",
+    );
+    assert_fails(saved(vec![(1, vec![2])], &format), "one cell");
+    assert_fails(saved(vec![1], &format.clone().skip_lines(1)), "for reading");
+    assert_fails(saved(vec![1], &format.clone().delimiter(b'"')), "different");
+    let (format, rows) = (
+        format.null("NA"),
+        vec![None, Some("NA".to_owned()), Some(String::new())],
+    );
+    assert_eq!(
+        read_with(&[saved(rows.clone(), &format).unwrap()], &format, 2),
+        Ok(rows)
+    );
+}

@@ -1,0 +1,127 @@
+//! Parquet into serde types.
+#![cfg(all(feature = "threads", feature = "parquet"))]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use rdd::arrow_array::{ArrayRef, Int32Array, RecordBatch, StringArray};
+use rdd::parquet::arrow::ArrowWriter;
+use rdd::parquet::basic::{BrotliLevel, Compression, GzipLevel, ZstdLevel};
+use rdd::parquet::file::properties::WriterProperties;
+use rdd::{BadRows, Context, ReadOptions};
+use serde::{Deserialize, Serialize};
+
+use crate::datasets::{Sale, assert_fails, numbered_files, sale};
+
+/// 100 rows in ten row groups. Row 57 has null in all columns but `town`.
+fn file(names: &[&str], compression: Compression) -> Vec<u8> {
+    let column = |name: &str| -> ArrayRef {
+        match name {
+            "town" => Arc::new(StringArray::from(vec!["a"; 100])),
+            _ => Arc::new(Int32Array::from_iter(
+                (1..=100).map(|n| (n != 57).then_some(n)),
+            )),
+        }
+    };
+    let batch = RecordBatch::try_from_iter(names.iter().map(|name| (name, column(name)))).unwrap();
+    let properties = WriterProperties::builder()
+        .set_compression(compression)
+        .set_max_row_group_row_count(Some(10));
+    let mut writer =
+        ArrowWriter::try_new(Vec::new(), batch.schema(), Some(properties.build())).unwrap();
+    writer.write(&batch).unwrap();
+    writer.into_inner().unwrap()
+}
+
+#[test]
+fn each_row_is_read_or_counted_once_with_any_codec() {
+    let context = Context::local(2).unwrap();
+    let expected: Vec<_> = (1..=100)
+        .filter(|n| *n != 57)
+        .map(|n| sale("a", n))
+        .collect();
+    for (partitions, compression) in [
+        (1, Compression::LZ4),
+        (2, Compression::LZ4_RAW),
+        (3, Compression::BROTLI(BrotliLevel::default())),
+        (10, Compression::GZIP(GzipLevel::default())),
+        (23, Compression::ZSTD(ZstdLevel::default())),
+    ] {
+        let directory = numbered_files(&[file(&["Cents", "id", "town"], compression)]);
+        let read = |options: &ReadOptions| {
+            context
+                .read_parquet_with::<Sale>(&directory, options)
+                .unwrap()
+                .collect()
+        };
+        let (options, bad) = (
+            ReadOptions::default().partitions(partitions),
+            BadRows::new(&context),
+        );
+        assert_fails(read(&options), "00: row 57: ");
+        assert_eq!(read(&options.skip_bad_rows(&bad)).unwrap(), expected);
+        assert_eq!(bad.count(), 1);
+    }
+}
+
+#[test]
+fn columns_are_never_confused() {
+    let context = Context::local(1).unwrap();
+    let options = ReadOptions::default().skip_bad_rows(&BadRows::new(&context));
+    let directory = numbered_files(
+        &[["id", "cents"], ["cents", "id"]].map(|names| file(&names, Compression::SNAPPY)),
+    );
+    assert_fails(
+        context
+            .read_parquet_with::<Sale>(&directory, &options)
+            .unwrap()
+            .count(),
+        "town",
+    );
+    assert_fails(
+        context
+            .read_parquet_with::<(i32, i32)>(&directory, &options)
+            .unwrap()
+            .count(),
+        "differ",
+    );
+    let first = context.parquet_files([&directory], &[], |batch| {
+        vec![batch.schema().field(0).name().clone()]
+    });
+    assert_eq!(first.unwrap().collect().unwrap(), ["id"; 20]);
+    assert_fails(
+        context
+            .read_parquet::<Sale>(&numbered_files(&[""]))
+            .unwrap()
+            .count(),
+        "00: ",
+    );
+}
+
+#[test]
+fn nested_values_are_saved_and_read_back() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Payment {
+        Cash,
+        Card,
+    }
+    type Row = (Payment, Vec<Sale>, Option<f64>, BTreeMap<String, u64>);
+    let rows: Vec<Row> = vec![
+        (
+            Payment::Card,
+            vec![sale("a", -1)],
+            Some(0.1),
+            [("k".into(), u64::MAX)].into(),
+        ),
+        (Payment::Cash, vec![], None, [].into()),
+    ];
+    let (context, directory) = (Context::local(1).unwrap(), tempfile::tempdir().unwrap());
+    context
+        .parallelize(rows.clone(), 3)
+        .save_as_parquet_rows(directory.path().join("out"))
+        .unwrap();
+    assert_eq!(
+        context.read_parquet(&directory).unwrap().collect(),
+        Ok(rows)
+    );
+}
