@@ -13,6 +13,7 @@ extern crate alloc;
 extern crate std;
 
 mod aligned;
+mod compat;
 mod coordinator;
 mod cut;
 #[cfg(feature = "directory")]

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use chandy_lamport::schema::SchemaError;
 use chandy_lamport::{Channel, Edge, KeyGroups, Task as TaskId};
+use schema_codec::SchemaError;
 
 use crate::body::{Body, Place};
 use crate::operators::Operator;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use chandy_lamport::StateError;
-use chandy_lamport::schema::{self, SchemaError};
+use schema_codec::SchemaError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -38,7 +38,7 @@ pub trait Batch: Send + Sync {
     }
     /// The batch in postcard's encoding, without a schema.
     fn to_bytes(&self) -> Vec<u8>;
-    /// The records as [`schema::to_bytes`] writes them, if the batch supports this encoding.
+    /// The records as [`schema_codec::to_bytes`] writes them, if the batch supports this encoding.
     fn to_bytes_with_schema(&self) -> Option<Result<Vec<u8>, SchemaError>> {
         None
     }
@@ -56,7 +56,7 @@ impl<T: Record> Batch for Vec<T> {
     }
 
     fn to_bytes_with_schema(&self) -> Option<Result<Vec<u8>, SchemaError>> {
-        Some(schema::to_bytes(self))
+        Some(schema_codec::to_bytes(self))
     }
 
     fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync> {
@@ -118,7 +118,7 @@ impl Message {
                 .map(Time::from_le_bytes)
                 .map(Self::Watermark),
             Some((1, records)) => from_bytes(records).ok().map(Self::of::<T>),
-            Some((2, records)) => Some(Self::of::<T>(schema::from_bytes(records)?)),
+            Some((2, records)) => Some(Self::of::<T>(schema_codec::from_bytes(records)?)),
             _ => None,
         };
         Ok(message.ok_or(StateError::Form)?)

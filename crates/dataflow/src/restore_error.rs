@@ -2,8 +2,8 @@
 
 use std::io;
 
-use chandy_lamport::schema::SchemaError;
 use chandy_lamport::{SnapshotId, Unusable};
+use schema_codec::SchemaError;
 
 use crate::TaskError;
 

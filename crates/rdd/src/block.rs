@@ -3,22 +3,25 @@
 //! ```text
 //! 0        4        12       20                     28
 //! +--------+--------+--------+----------------------+-----------
-//! | "RDB1" | count  | length | xxh3 of all the rest | postcard
+//! | "RDB1" | count  | length | xxh3 of all the rest | payload
 //! +--------+--------+--------+----------------------+-----------
 //! ```
 //! Integers are little-endian. The checksum covers count, length and payload, so a corrupt header
-//! is detected too. Values that postcard cannot read back, such as `serde_json::Value` and untagged
-//! enums, are a sequence of CBOR items instead, after the magic number "RDB2".
+//! is detected too. The magic number gives the form of the payload:
+//!
+//! - "RDB1": positional values, which only the same type can read.
+//! - "RDB3": values with their schema, for checkpoints and for types such as untagged enums.
+//! - "RDB2": a sequence of CBOR items, which earlier releases wrote.
 
-use std::any::{Any, type_name};
+use std::any::Any;
 use std::io;
 use std::sync::Arc;
 
+use schema_codec::{RowEncoder, SchemaError, take_positional};
 use twox_hash::XxHash3_64;
 
 use crate::data::Data;
 use crate::disk_block::DiskBlock;
-use crate::size::Measurement;
 
 /// Values shared in memory, or their encoded form.
 #[derive(Clone)]
@@ -96,7 +99,8 @@ pub enum BlockError {
     OtherType,
 }
 
-/// Encodes `values` as one block.
+/// Encodes `values` as one block for [`decode`] with the same type. To store values for a later
+/// version of the program, use [`Rdd::checkpoint`](crate::Rdd::checkpoint).
 ///
 /// # Panics
 ///
@@ -107,82 +111,32 @@ pub fn encode<T: Data>(values: &[T]) -> Vec<u8> {
 
 /// Encodes `values` as a block that is known to be readable. The error names the type.
 pub(crate) fn try_encode<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
-    if let Some(bytes) = encode_postcard(values) {
-        return Ok(with_header(bytes, POSTCARD, values.len()));
-    }
-    match encode_cbor(values) {
-        Ok(bytes) => Ok(with_header(bytes, CBOR, values.len())),
-        Err(cause) => Err(unreadable_type(type_name::<T>(), &cause)),
-    }
-}
-
-/// Whether postcard can read a value back depends on the value, so each one is tried.
-fn encode_postcard<T: Data>(values: &[T]) -> Option<Vec<u8>> {
-    let verify = !is_standard_type(type_name::<T>());
-    let mut bytes = vec![0; HEADER];
-    for value in values {
-        let start = bytes.len();
-        postcard::serialize_with_flavor(value, Append(&mut bytes)).ok()?;
-        if verify
-            && (Measurement::of(value).skips_fields
-                || !matches!(postcard::take_from_bytes::<T>(&bytes[start..]), Ok((_, []))))
-        {
-            return None;
-        }
-    }
+    let (mut encoder, mut bytes) = (RowEncoder::new(), vec![0; HEADER]);
+    let is_positional = values
+        .iter()
+        .all(|value| encoder.append_positional(value, &mut bytes));
     // `decode` refuses a count that no payload bounds.
-    (bytes.len() > HEADER || size_of_val(values) == 0).then_some(bytes)
+    if is_positional && (bytes.len() > HEADER || size_of_val(values) == 0) {
+        return Ok(with_header(bytes, POSITIONAL, values.len()));
+    }
+    encode_with_schema(values)
 }
 
-/// Postcard output that copies strings as slices; `postcard::to_extend` iterates over their bytes.
-struct Append<'a>(&'a mut Vec<u8>);
-
-impl postcard::ser_flavors::Flavor for Append<'_> {
-    type Output = ();
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    #[inline]
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
+/// Encodes `values` as a block that a program with a changed type migrates or refuses.
+pub(crate) fn encode_with_schema<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
+    let mut bytes = schema_codec::to_canonical_bytes(values).map_err(codec_error)?;
+    bytes.splice(..0, [0; HEADER]);
+    Ok(with_header(bytes, WITH_SCHEMA, values.len()))
 }
 
-fn encode_cbor<T: Data>(values: &[T]) -> Result<Vec<u8>, Box<dyn std::error::Error>> {
-    let mut bytes = vec![0; HEADER];
-    for value in values {
-        let start = bytes.len();
-        ciborium::into_writer(value, &mut bytes)?;
-        let copy: T = ciborium::from_reader(&mut &bytes[start..])?;
-        if Measurement::of(&copy).somes < Measurement::of(value).somes {
-            return Err("`Some` of a null value would become `None`".into());
-        }
-    }
-    Ok(bytes)
-}
-
-/// Whether a type consists only of types of the standard library, all of which postcard reads.
-fn is_standard_type(name: &str) -> bool {
-    name.split(['<', '(', '[', ' '])
-        .filter_map(|path| path.split_once("::"))
-        .all(|(root, _)| matches!(root, "alloc" | "core" | "std"))
-}
-
-fn unreadable_type(name: &str, cause: &dyn std::fmt::Display) -> io::Error {
-    let message = format!(
-        "a value of type {name} cannot be read back ({cause}): make its Deserialize restore the \
-         output of its Serialize, or convert it to another type first"
-    );
+pub(crate) fn codec_error(error: SchemaError) -> io::Error {
+    let message = match error {
+        SchemaError::Unreadable { type_name, reason } => format!(
+            "a value of type {type_name} cannot be read back ({reason}): make its Deserialize \
+             restore the output of its Serialize, or convert it to another type first"
+        ),
+        other => other.to_string(),
+    };
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
@@ -203,6 +157,12 @@ fn with_header(mut bytes: Vec<u8>, magic: &[u8; 4], count: usize) -> Vec<u8> {
 /// The first [`BlockError`] found. Never allocates more than the bytes can hold.
 pub fn decode<T: Data>(bytes: &[u8]) -> Result<Vec<T>, BlockError> {
     let (count, mut rest) = check(bytes)?;
+    if has_schema(bytes) {
+        let values = schema_codec::from_bytes(rest).ok();
+        return values
+            .filter(|values| values.len() as u64 == count)
+            .ok_or(BlockError::Payload { count });
+    }
     // A value may take no bytes at all, so the count limits the loop but not the allocation.
     let mut values =
         Vec::with_capacity(usize::try_from(count).unwrap_or(usize::MAX).min(rest.len()));
@@ -217,11 +177,10 @@ pub fn decode<T: Data>(bytes: &[u8]) -> Result<Vec<T>, BlockError> {
             };
             values.push(value);
         } else {
-            let Ok((value, left)) = postcard::take_from_bytes(rest) else {
+            let Ok(value) = take_positional(&mut rest) else {
                 return Err(BlockError::Payload { count });
             };
             values.push(value);
-            rest = left;
         }
     }
     if rest.is_empty() {
@@ -243,7 +202,7 @@ pub(crate) fn check(bytes: &[u8]) -> Result<(u64, &[u8]), BlockError> {
             length: bytes.len(),
         });
     }
-    if !bytes.starts_with(POSTCARD) && !bytes.starts_with(CBOR) {
+    if !bytes.starts_with(POSITIONAL) && !has_schema(bytes) && !bytes.starts_with(CBOR) {
         return Err(BlockError::NoBlock);
     }
     let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
@@ -260,13 +219,20 @@ pub(crate) fn check(bytes: &[u8]) -> Result<(u64, &[u8]), BlockError> {
     Ok((word(4), payload))
 }
 
-/// Covers everything but the magic number and the checksum itself.
-fn checksum(bytes: &[u8]) -> u64 {
-    XxHash3_64::oneshot(&bytes[4..20]) ^ XxHash3_64::oneshot(&bytes[HEADER..]).rotate_left(1)
+/// Whether the payload is for [`schema_codec::from_bytes`].
+pub(crate) fn has_schema(bytes: &[u8]) -> bool {
+    bytes.starts_with(WITH_SCHEMA)
 }
 
-const POSTCARD: &[u8; 4] = b"RDB1";
+/// Covers everything but the checksum itself and the two older magic numbers.
+fn checksum(bytes: &[u8]) -> u64 {
+    let start = if has_schema(bytes) { 0 } else { 4 };
+    XxHash3_64::oneshot(&bytes[start..20]) ^ XxHash3_64::oneshot(&bytes[HEADER..]).rotate_left(1)
+}
+
+const POSITIONAL: &[u8; 4] = b"RDB1";
 const CBOR: &[u8; 4] = b"RDB2";
+const WITH_SCHEMA: &[u8; 4] = b"RDB3";
 pub(crate) const HEADER: usize = 28;
 
 #[cfg(test)]
@@ -302,6 +268,14 @@ mod tests {
         assert_eq!(encode(&values), bytes);
         assert_eq!(decode(bytes), Ok(values));
         assert_eq!(digest(bytes).to_le_bytes(), bytes[20..28]);
+    }
+
+    #[test]
+    fn released_cbor_is_read() {
+        // RFC 8949, appendix A.
+        let bytes = [&[0; HEADER][..], b"\xa2\x61a\x01\x61b\x82\x02\x03"].concat();
+        let expected = serde_json::json!({"a": 1, "b": [2, 3]});
+        assert_eq!(decode(&with_header(bytes, CBOR, 1)), Ok(vec![expected]));
     }
 
     #[test]

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::in_batches;
-use crate::block::{Block, decode, digest, encode, try_encode};
+use crate::block::{
+    Block, BlockError, check, codec_error, decode, digest, encode, encode_with_schema, has_schema,
+};
 use crate::context::Context;
 use crate::data::Data;
 use crate::job::{Job, JobError};
@@ -91,7 +93,8 @@ impl<T: Data> Rdd<T> {
             })?;
         let (rdd, into, own_name) = (self.clone(), storage.clone(), name.to_owned());
         let write = move |p: usize, task: &TaskContext<'_>| {
-            let bytes = try_encode(&rdd.collected(p, task)?).map_err(TaskError::encoding)?;
+            let bytes =
+                encode_with_schema(&rdd.collected(p, task)?).map_err(TaskError::encoding)?;
             let digest = digest(&bytes);
             let part = part_name(&own_name, p, digest);
             into.write(&part, &bytes)
@@ -127,9 +130,14 @@ impl Context {
     /// Returns a dataset that reads the checkpoint `name`, which may be from an earlier run of the
     /// program. Its partitioner is ignored, since another build may have partitioned differently.
     ///
+    /// If the definition of `T` has changed, the values are
+    /// [migrated](schema_codec#schema-evolution), or the job that reads them fails and names the
+    /// field. Checkpoints in the formats `RDB1` and `RDB2` have no schema: restore and write them
+    /// again before you change the type.
+    ///
     /// # Errors
     ///
-    /// [`JobError::Checkpoint`] if the checkpoint does not exist, or has another element type.
+    /// [`JobError::Checkpoint`] if the checkpoint does not exist, or its type has another name.
     pub fn restore<T: Data>(
         &self,
         storage: Arc<dyn Storage>,
@@ -186,18 +194,35 @@ fn read<T: Data>(
             partitioner,
             move |p, task, sink| {
                 let part = part_name(&own_name, p, digests[p]);
-                let bytes = storage
-                    .read(&part)
-                    .map_err(|source| TaskError::Storage { name: part, source })?;
-                // The block's checksum shows that it is intact, and its name that it is the right
-                // one.
-                in_batches(decode::<T>(&bytes)?, task, sink)
+                in_batches(read_part::<T>(&*storage, &part, digests[p])?, task, sink)
             },
         )
         .set_name(name)
 }
 
-fn digests(outputs: Vec<Block>) -> Result<Vec<u64>, crate::block::BlockError> {
+fn read_part<T: Data>(
+    storage: &dyn Storage,
+    name: &str,
+    expected: u64,
+) -> Result<Vec<T>, TaskError> {
+    let failed = |source| TaskError::Storage {
+        name: name.to_owned(),
+        source,
+    };
+    let bytes = storage.read(name).map_err(failed)?;
+    let (_, payload) = check(&bytes)?;
+    let found = digest(&bytes);
+    if found != expected {
+        return Err(BlockError::Checksum { expected, found }.into());
+    }
+    if !has_schema(&bytes) {
+        return Ok(decode(&bytes)?);
+    }
+    // Unlike a `BlockError`, this error names the field that cannot be migrated.
+    schema_codec::from_bytes(payload).map_err(|error| failed(codec_error(error)))
+}
+
+fn digests(outputs: Vec<Block>) -> Result<Vec<u64>, BlockError> {
     let mut all = Vec::with_capacity(outputs.len());
     for output in outputs {
         all.extend(output.values::<u64>()?.iter());

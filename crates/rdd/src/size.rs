@@ -31,10 +31,6 @@ pub(crate) fn total_size<T: Serialize>(values: &[T]) -> usize {
 #[derive(Default)]
 pub(crate) struct Measurement {
     bytes: usize,
-    /// Whether a field was left out, as by `skip_serializing_if`.
-    pub(crate) skips_fields: bool,
-    /// Number of options that are `Some`.
-    pub(crate) somes: usize,
 }
 
 impl Measurement {
@@ -134,7 +130,6 @@ impl Serializer for &mut Measurement {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
-        self.somes += 1;
         self.bytes += TAG;
         self.field(value)
     }
@@ -164,7 +159,7 @@ impl Serializer for &mut Measurement {
 }
 
 macro_rules! members {
-    ($($state:ident: $($method:ident($($key:ty)?) => $visit:ident),* $(| $skip:ident)?;)*) => {$(
+    ($($state:ident: $($method:ident($($key:ty)?) => $visit:ident),*;)*) => {$(
         impl ser::$state for &mut Measurement {
             type Ok = ();
             type Error = Error;
@@ -176,11 +171,6 @@ macro_rules! members {
             {
                 self.$visit(value)
             })*
-
-            $(fn $skip(&mut self, _: Name) -> Result<(), Error> {
-                self.skips_fields = true;
-                Ok(())
-            })?
 
             #[inline]
             fn end(self) -> Result<(), Error> {
@@ -196,8 +186,8 @@ members! {
     SerializeTupleStruct: serialize_field() => field;
     SerializeTupleVariant: serialize_field() => field;
     SerializeMap: serialize_key() => element, serialize_value() => element;
-    SerializeStruct: serialize_field(Name) => field | skip_field;
-    SerializeStructVariant: serialize_field(Name) => field | skip_field;
+    SerializeStruct: serialize_field(Name) => field;
+    SerializeStructVariant: serialize_field(Name) => field;
 }
 
 #[cfg(test)]
@@ -216,7 +206,6 @@ mod tests {
             total_size(&[None, Some(text())]),
             size_of::<String>() + TAG + bytes
         );
-        assert_eq!(Measurement::of(&Some(Some(()))).somes, 2);
         assert_eq!((deep_size(&7u32), total_size(&[7u32; 3])), (4, 12));
     }
 }

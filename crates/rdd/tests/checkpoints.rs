@@ -175,3 +175,34 @@ fn a_full_disk_leaves_no_checkpoint() {
     let error = kept.map(drop).expect_err("full").to_string();
     assert!(error.contains("no storage space"), "{error}");
 }
+
+#[test]
+fn changed_type_is_migrated_or_refused() {
+    // Types in different blocks have the same name, as in different builds.
+    macro_rules! account {
+        ($field:ident: $type:ty) => {
+            #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+            struct Account {
+                $field: $type,
+            }
+        };
+    }
+    let root = tempfile::tempdir().unwrap();
+    let storage = || directory(root.path());
+    {
+        account!(cents: u64);
+        let accounts = context().parallelize([Account { cents: 1_000 }], 1);
+        accounts.checkpoint(storage(), "day").unwrap();
+    }
+    {
+        account!(cents: i64);
+        let accounts = context().restore(storage(), "day").unwrap();
+        assert_eq!(accounts.collect(), Ok(vec![Account { cents: 1_000 }]));
+    }
+    {
+        account!(balance: Option<u64>);
+        let accounts = context().restore::<Account>(storage(), "day").unwrap();
+        let error = accounts.count().unwrap_err().to_string();
+        assert!(error.contains("`record.cents`"), "{error}");
+    }
+}

@@ -201,8 +201,29 @@ fn serde_attributes_survive_encoding() {
             rest: json!({"a": 1}),
         },
     ] {
-        round_trip(&[Row::Plain(1), row], b"RDB2");
+        round_trip(&[Row::Plain(1), row], b"RDB3");
     }
+}
+
+#[test]
+fn value_that_a_spill_would_change_is_refused() {
+    #[derive(Clone, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Cell {
+        Float(f64),
+        Int(i64),
+    }
+
+    let cells = (0..500).map(|n| {
+        if n < 400 {
+            Cell::Float(0.5)
+        } else {
+            Cell::Int(n)
+        }
+    });
+    let moved = with_budget(1).parallelize(cells, 1).repartition(2);
+    let error = moved.count().unwrap_err().to_string();
+    assert!(error.contains("read as another value"), "{error}");
 }
 
 #[test]

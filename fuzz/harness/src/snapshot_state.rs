@@ -31,7 +31,7 @@ struct Record {
 }
 
 /// [`Record`] with reordered, widened and removed fields.
-#[derive(Debug, PartialEq, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct NewerRecord {
     kept: Detail,
     count: u64,
@@ -73,8 +73,8 @@ fn run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let mut file = schema::to_bytes(&records).expect("a readable type");
     let is_damaged = damage_bytes(u, &mut file)?;
     let (same, newer) = (
-        schema::from_bytes::<Record>(&file),
-        schema::from_bytes::<NewerRecord>(&file),
+        schema::restore::<Record>(&file),
+        schema::restore::<NewerRecord>(&file),
     );
     if !is_damaged {
         assert_eq!(same.expect("the same type"), records);

@@ -3,22 +3,12 @@
 use alloc::vec::Vec;
 use core::hash::Hash;
 
+pub use schema_codec::FormatError as StateError;
+use schema_codec::{Decoder, Encoder, Run, SchemaError, take_positional as take};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::table::{KeyLocation, Keyed};
-use crate::schema::{Decoder, Encoder, Run, SchemaError, take};
-
-/// Why bytes are not valid state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StateError {
-    /// The bytes begin with another signature.
-    #[error("not a file of keyed state")]
-    Magic,
-    /// The bytes end too early, contain a number that is too large, or have an incompatible type.
-    #[error("not well formed")]
-    Form,
-}
 
 impl<K, V> Keyed<K, V>
 where
@@ -104,7 +94,7 @@ pub(super) fn read<K, V, E>(
 ) -> Result<(), E>
 where
     K: Serialize + DeserializeOwned,
-    V: DeserializeOwned,
+    V: Serialize + DeserializeOwned,
     E: From<StateError> + From<SchemaError>,
 {
     let (version, mut rest) = bytes.split_first_chunk().ok_or(StateError::Magic)?;
@@ -155,7 +145,7 @@ where
             left -= 1;
             if decoders
                 .as_ref()
-                .is_some_and(|(keys, values)| keys.is_known() && values.is_known())
+                .is_some_and(|(keys, values)| keys.is_positional() && values.is_positional())
             {
                 let count = read_known(&mut rest, left.min(*unflagged / 2), &mut each)?;
                 left -= count;
@@ -292,7 +282,7 @@ impl Section {
         if self.gone == 0 && self.kept == 0 {
             return Vec::new();
         }
-        let counts = [self.gone, self.kept, self.run.unflagged].map(u32::to_le_bytes);
+        let counts = [self.gone, self.kept, self.run.unflagged()].map(u32::to_le_bytes);
         self.bytes[..COUNTS].copy_from_slice(counts.as_flattened());
         self.bytes
     }

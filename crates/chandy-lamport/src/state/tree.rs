@@ -14,6 +14,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, UserKey};
+use schema_codec::Encoder;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -25,7 +26,6 @@ use super::tree_error::TreeError;
 use super::tree_files::TreeFiles;
 use super::view::{Search, View};
 use crate::KeyGroups;
-use crate::schema::Encoder;
 
 /// A directory with trees, which share a cache and threads. Its contents exist as long as the
 /// trees: a job that resumes from a snapshot loads its state from that.

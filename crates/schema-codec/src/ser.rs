@@ -9,13 +9,15 @@ use core::any::type_name;
 
 use serde::{Serialize, Serializer, ser};
 
-use super::error::Error;
-use super::graph::{Kind, Schema};
-use super::writer::{KNOWN, Result, Writer, needs_tags, slice, varint, zigzag};
+use crate::error::Error;
+use crate::graph::{Kind, Schema};
+use crate::writer::{
+    KNOWN, Result, SORT_KEY, Writer, exact_length, is_hash_table, needs_tags, slice, varint, zigzag,
+};
 
 /// Appends a value. After an error, `out` may contain a part of it.
 #[inline]
-pub(super) fn write<T: Serialize>(
+pub(crate) fn write<T: Serialize>(
     value: &T,
     schema: &mut Schema,
     tagged: bool,
@@ -31,7 +33,7 @@ pub(super) fn write<T: Serialize>(
 
 /// Appends the compact form without consulting the schema, which must describe the whole type.
 #[inline]
-pub(super) fn write_known<T: Serialize>(
+pub(crate) fn write_known<T: Serialize>(
     value: &T,
     schema: &mut Schema,
     out: &mut Vec<u8>,
@@ -67,6 +69,10 @@ impl<'a, 'b> Slot<'a, 'b> {
         }
         let writer = self.writer;
         let node = writer.begin(self.node, Kind::Enum, 0)?;
+        if node == SORT_KEY {
+            varint(writer.out, index.into());
+            return Ok(Self { writer, node });
+        }
         let (position, node) = writer
             .schema
             .member(node, (name, index as usize), rust_type);
@@ -93,6 +99,60 @@ impl<'a, 'b> Slot<'a, 'b> {
         }
         Ok(container)
     }
+
+    /// Writes a collection. The entries of a hash table are sorted before they add to the schema.
+    #[inline]
+    fn collect<I: IntoIterator>(
+        self,
+        kind: Kind,
+        entries: I,
+        write_key: impl Fn(&I::Item, Slot<'_, '_>) -> Result,
+        write: impl Fn(&mut Container<'a, 'b>, &I::Item) -> Result,
+    ) -> Result {
+        let entries = entries.into_iter();
+        let mut container = self.collection(kind, exact_length(&entries))?;
+        if is_hash_table::<I>() && container.writer.schema.is_canonical {
+            let entries = Vec::from_iter(entries);
+            let order = sorted(container.writer.schema, entries.len(), &|index, slot| {
+                write_key(&entries[index], slot)
+            })?;
+            for index in order {
+                write(&mut container, &entries[index])?;
+            }
+        } else {
+            for entry in entries {
+                write(&mut container, &entry)?;
+            }
+        }
+        container.finish()
+    }
+}
+
+/// The indices of `count` entries, in the order of their sort keys.
+fn sorted(
+    schema: &mut Schema,
+    count: usize,
+    write_key: &dyn Fn(usize, Slot<'_, '_>) -> Result,
+) -> Result<Vec<usize>> {
+    let (mut keys, mut bounds) = (Vec::new(), Vec::from([0]));
+    let writer = &mut Writer {
+        schema,
+        tagged: true,
+        out: &mut keys,
+    };
+    for index in 0..count {
+        write_key(
+            index,
+            Slot {
+                writer,
+                node: SORT_KEY,
+            },
+        )?;
+        bounds.push(writer.out.len());
+    }
+    let mut order = Vec::from_iter(0..count);
+    order.sort_unstable_by_key(|index| &keys[bounds[*index]..bounds[index + 1]]);
+    Ok(order)
 }
 
 macro_rules! scalars {
@@ -248,6 +308,28 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
         self.variant(name, index, None)?.fields(Kind::Struct, arity)
     }
 
+    #[inline]
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result {
+        self.collect(
+            Kind::Sequence,
+            elements,
+            |element, slot| element.serialize(slot),
+            ser::SerializeSeq::serialize_element,
+        )
+    }
+
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self,
+        entries: I,
+    ) -> Result {
+        self.collect(
+            Kind::Map,
+            entries,
+            |(key, _), slot| key.serialize(slot),
+            |container, (key, value)| ser::SerializeMap::serialize_entry(container, key, value),
+        )
+    }
+
     fn is_human_readable(&self) -> bool {
         false
     }
@@ -308,7 +390,9 @@ macro_rules! containers {
                 if self.node == KNOWN {
                     return Err(needs_tags());
                 }
-                self.writer.schema.skip(self.node, $key);
+                if self.node != SORT_KEY {
+                    self.writer.schema.skip(self.node, $key);
+                }
                 Ok(())
             })?
 

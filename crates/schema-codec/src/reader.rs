@@ -1,39 +1,79 @@
 //! The position in encoded bytes, and the decoding of scalars.
 
+use alloc::vec::Vec;
+
 use serde::de::Visitor;
 
-use super::error::Error;
-use super::graph::{Kind, Member, Node, Schema};
+use crate::error::Error;
+use crate::graph::{Kind, Member, Node, Schema};
 
-pub(super) type Result<T> = core::result::Result<T, Error>;
+pub(crate) type Result<T> = core::result::Result<T, Error>;
 
-pub(super) struct Reader<'de> {
+/// How stored fields and variants are assigned to those of the type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Matching {
+    ByName,
+    /// By name, and no comparison follows, so every possible rename is refused.
+    Unchecked,
+    /// By position where names differ, and with any kind that the visitor accepts.
+    ByPosition,
+}
+
+/// A stored field that its struct does not declare.
+#[derive(Debug)]
+pub(crate) struct IgnoredField<'de> {
+    pub(crate) name: &'de str,
+    /// The struct declares a name that was not stored.
+    pub(crate) may_be_renamed: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Reader<'de> {
+    pub(crate) schema: &'de Schema,
+    pub(crate) matching: Matching,
+    /// The last value may have been read without error but with loss.
+    pub(crate) may_lose: bool,
+    pub(crate) ignored: Vec<IgnoredField<'de>>,
+    /// The stored string at this address is replaced by one that names no variant.
+    pub(crate) garbled: Option<&'de str>,
+    /// The nesting depth of `deserialize_any`.
+    pub(crate) any_depth: usize,
     nodes: &'de [Node],
-    pub(super) rest: &'de [u8],
-    pub(super) tagged: bool,
+    pub(crate) rest: &'de [u8],
+    pub(crate) tagged: bool,
     /// The type that has read a value may differ from the one that wrote it.
-    pub(super) may_differ: bool,
+    pub(crate) may_differ: bool,
     /// A type has called `deserialize_any`, and so has chosen its variant by the data.
-    pub(super) inferred: bool,
+    pub(crate) is_buffered: bool,
     /// The last value does not show the whole type, as `None` does not, or postcard encodes it
     /// differently.
-    pub(super) is_partial: bool,
+    pub(crate) is_partial: bool,
     /// The nesting depth within a removed field.
-    pub(super) skip_depth: usize,
+    pub(crate) skip_depth: usize,
     /// The number of values without bytes that were skipped in the current removed field.
-    pub(super) skipped_empty: usize,
+    pub(crate) skipped_empty: usize,
     /// A cache of structs whose stored fields equal those of the program.
     unchanged: [Option<(&'de Node, &'static [&'static str])>; 4],
 }
 
 impl<'de> Reader<'de> {
-    pub(super) fn new(schema: &'de Schema) -> Self {
+    pub(crate) fn new(schema: &'de Schema) -> Self {
+        Self::at(schema, &[], false)
+    }
+
+    pub(crate) fn at(schema: &'de Schema, rest: &'de [u8], tagged: bool) -> Self {
         Self {
+            schema,
+            matching: Matching::ByName,
+            may_lose: false,
+            ignored: Vec::new(),
+            garbled: None,
+            any_depth: 0,
             nodes: &schema.nodes,
-            rest: &[],
-            tagged: false,
+            rest,
+            tagged,
             may_differ: false,
-            inferred: false,
+            is_buffered: false,
             is_partial: false,
             skip_depth: 0,
             skipped_empty: 0,
@@ -41,34 +81,52 @@ impl<'de> Reader<'de> {
         }
     }
 
+    /// Finds a field by the address of its name in the schema.
+    pub(crate) fn ignored_field(&self, name: &str) -> Option<&IgnoredField<'de>> {
+        self.ignored
+            .iter()
+            .find(|field| core::ptr::eq(field.name, name))
+    }
+
+    #[inline]
+    pub(crate) fn is_garbled(&self, text: &str) -> bool {
+        self.garbled
+            .is_some_and(|garbled| core::ptr::eq(garbled, text))
+    }
+
+    #[inline]
+    pub(crate) fn garble(&self, text: &'de str) -> &'de str {
+        if self.is_garbled(text) { "\0" } else { text }
+    }
+
     /// Whether the last value proves that the type has one fixed form, which the schema describes.
     /// Further values in the compact form then need no comparison with the schema.
     #[inline]
-    pub(super) fn has_matched_whole_type(&self) -> bool {
+    pub(crate) fn has_matched_whole_type(&self) -> bool {
         !(self.tagged || self.may_differ || self.is_partial)
     }
 
     /// The node of the next value, which is node `id` in the compact form.
     #[inline]
-    pub(super) fn node(&mut self, id: usize) -> Result<&'de Node> {
+    pub(crate) fn node(&mut self, id: usize) -> Result<&'de Node> {
         let id = if self.tagged { self.tag()? } else { id };
         self.nodes.get(id).ok_or_else(Error::damaged)
     }
 
     #[cold]
-    pub(super) fn tag(&mut self) -> Result<usize> {
+    pub(crate) fn tag(&mut self) -> Result<usize> {
         self.unsigned()
     }
 
     #[inline]
-    pub(super) fn variant(&mut self, node: &'de Node) -> Result<&'de Member> {
+    pub(crate) fn variant(&mut self, node: &'de Node) -> Result<&'de Member> {
         let position: usize = self.unsigned()?;
         node.members.get(position).ok_or_else(Error::damaged)
     }
 
     /// Whether the next value has exactly these fields in this order.
     #[inline]
-    pub(super) fn has_fields(&mut self, node: &'de Node, fields: &'static [&'static str]) -> bool {
+    pub(crate) fn has_fields(&mut self, node: &'de Node, fields: &'static [&'static str]) -> bool {
         let mut cached = self.unchanged.iter().flatten();
         !self.tagged
             && (cached.any(|known| core::ptr::eq(known.0, node) && core::ptr::eq(known.1, fields))
@@ -85,7 +143,7 @@ impl<'de> Reader<'de> {
     }
 
     #[inline]
-    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
         let (bytes, rest) = self.rest.split_first_chunk().ok_or_else(Error::damaged)?;
         self.rest = rest;
         Ok(*bytes)
@@ -108,19 +166,19 @@ impl<'de> Reader<'de> {
     }
 
     #[inline]
-    pub(super) fn unsigned<T: TryFrom<u64>>(&mut self) -> Result<T> {
+    pub(crate) fn unsigned<T: TryFrom<u64>>(&mut self) -> Result<T> {
         self.varint()?.try_into().map_err(|_| Error::damaged())
     }
 
     #[inline]
-    pub(super) fn signed<T: TryFrom<i64>>(&mut self) -> Result<T> {
+    pub(crate) fn signed<T: TryFrom<i64>>(&mut self) -> Result<T> {
         let zigzag = self.varint()?;
         let number = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
         number.try_into().map_err(|_| Error::damaged())
     }
 
     #[inline]
-    pub(super) fn flag(&mut self) -> Result<bool> {
+    pub(crate) fn flag(&mut self) -> Result<bool> {
         match self.array()? {
             [0] => Ok(false),
             [1] => Ok(true),
@@ -129,22 +187,22 @@ impl<'de> Reader<'de> {
     }
 
     #[inline]
-    pub(super) fn bytes(&mut self) -> Result<&'de [u8]> {
+    pub(crate) fn bytes(&mut self) -> Result<&'de [u8]> {
         let length = self.unsigned()?;
         self.rest.split_off(..length).ok_or_else(Error::damaged)
     }
 
     #[inline]
-    pub(super) fn text(&mut self) -> Result<&'de str> {
+    pub(crate) fn text(&mut self) -> Result<&'de str> {
         str::from_utf8(self.bytes()?).map_err(|_| Error::damaged())
     }
 
-    pub(super) fn character(&mut self) -> Result<char> {
+    pub(crate) fn character(&mut self) -> Result<char> {
         char::from_u32(self.unsigned()?).ok_or_else(Error::damaged)
     }
 
     /// Passes a scalar of any kind to a visitor, which checks the range of numbers.
-    pub(super) fn scalar<V: Visitor<'de>>(&mut self, kind: Kind, visitor: V) -> Result<V::Value> {
+    pub(crate) fn scalar<V: Visitor<'de>>(&mut self, kind: Kind, visitor: V) -> Result<V::Value> {
         match kind {
             Kind::U8 => visitor.visit_u64(u8::from_le_bytes(self.array()?).into()),
             Kind::I8 => visitor.visit_i64(i8::from_le_bytes(self.array()?).into()),
@@ -156,7 +214,10 @@ impl<'de> Reader<'de> {
             Kind::F64 => visitor.visit_f64(f64::from_le_bytes(self.array()?)),
             Kind::Bool => visitor.visit_bool(self.flag()?),
             Kind::Char => visitor.visit_char(self.character()?),
-            Kind::String => visitor.visit_borrowed_str(self.text()?),
+            Kind::String => {
+                let text = self.text()?;
+                visitor.visit_borrowed_str(self.garble(text))
+            }
             Kind::Bytes => visitor.visit_borrowed_bytes(self.bytes()?),
             Kind::Unit => visitor.visit_unit(),
             _ => Err(Error::damaged()),
@@ -165,6 +226,6 @@ impl<'de> Reader<'de> {
 }
 
 /// Limits loops over values without bytes, which the length of the input does not limit.
-pub(super) const EMPTY_VALUES_MAX: usize = 1 << 24;
+pub(crate) const EMPTY_VALUES_MAX: usize = 1 << 24;
 /// The number of elements for which memory is reserved before they are read.
-pub(super) const PREALLOCATED_MAX: usize = 1 << 12;
+pub(crate) const PREALLOCATED_MAX: usize = 1 << 12;

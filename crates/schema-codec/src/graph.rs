@@ -10,8 +10,8 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 /// The kinds of serde's data model. Their order is part of the stored format.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Serialize, Deserialize)]
-pub(super) enum Kind {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Kind {
     /// No value has been written yet.
     #[default]
     Unknown,
@@ -43,7 +43,7 @@ pub(super) enum Kind {
 impl Kind {
     /// Whether a stored scalar may be read as another kind. No two numbers convert in both
     /// directions, so that swapped elements of a tuple are refused.
-    pub(super) fn converts_to(self, wanted: Self) -> bool {
+    pub(crate) fn converts_to(self, wanted: Self) -> bool {
         use Kind::{Bytes, Char, F32, F64, I8, I16, I32, I64, I128, U8, U16, U32, U64, U128};
         match wanted {
             I8 | I16 | I32 | I64 | I128 => (U8..wanted).contains(&self),
@@ -56,17 +56,17 @@ impl Kind {
         }
     }
 
-    pub(super) fn name(self) -> String {
+    pub(crate) fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Node {
-    pub(super) kind: Kind,
+pub(crate) struct Node {
+    pub(crate) kind: Kind,
     /// The number of fields of a tuple or struct; otherwise 0.
-    pub(super) arity: usize,
-    pub(super) members: Vec<Member>,
+    pub(crate) arity: usize,
+    pub(crate) members: Vec<Member>,
     /// The next node for the same type, if its values differ in kind or arity.
     alternative: Option<usize>,
     /// Lets a recursive type refer to its own node.
@@ -74,37 +74,41 @@ pub(super) struct Node {
     rust_type: Option<&'static str>,
     /// The fields that some value has left out.
     #[serde(skip)]
-    skipped: Vec<&'static str>,
+    pub(crate) skipped: Vec<&'static str>,
 }
 
 /// A field, a variant, or the element, key or value of a container.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Member {
+pub(crate) struct Member {
     /// Empty except for fields of structs and for variants.
-    pub(super) name: Cow<'static, str>,
+    pub(crate) name: Cow<'static, str>,
     /// The index of a variant or of an unnamed member.
-    pub(super) index: usize,
-    pub(super) node: usize,
+    pub(crate) index: usize,
+    pub(crate) node: usize,
 }
 
 impl Member {
     #[inline]
-    pub(super) fn is(&self, name: &str, index: usize) -> bool {
+    pub(crate) fn is(&self, name: &str, index: usize) -> bool {
         let own = &*self.name;
         self.index == index && (core::ptr::eq(own, name) || own == name)
     }
 }
 
-/// The nodes, of which the first is the root.
+/// The types of the values that an [`Encoder`](crate::Encoder) has written.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Schema {
-    pub(super) nodes: Vec<Node>,
+pub struct Schema {
+    /// The first node is the root.
+    pub(crate) nodes: Vec<Node>,
     /// A field was left out for the first time. It may lack a default.
     #[serde(skip)]
-    pub(super) has_new_skip: bool,
+    pub(crate) has_new_skip: bool,
     /// Set whenever the schema grows.
     #[serde(skip)]
-    pub(super) has_grown: bool,
+    pub(crate) has_grown: bool,
+    /// Hash tables are written in sorted order, which also fixes the order of the nodes.
+    #[serde(skip)]
+    pub(crate) is_canonical: bool,
 }
 
 impl Default for Schema {
@@ -113,13 +117,14 @@ impl Default for Schema {
             nodes: Vec::from([Node::default()]),
             has_new_skip: false,
             has_grown: false,
+            is_canonical: false,
         }
     }
 }
 
 impl Schema {
     /// Whether all references lead to nodes, and all chains of alternatives end.
-    pub(super) fn is_valid(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let count = self.nodes.len();
         let is_valid = |(id, node): (usize, &Node)| {
             node.members.iter().all(|member| member.node < count)
@@ -132,7 +137,7 @@ impl Schema {
 
     /// Whether the type consists only of numbers, strings, tuples and arrays, or is a vector of
     /// those whose element has been seen. All its values then have the same schema.
-    pub(super) fn describes_builtin(&self, rust_type: &str) -> bool {
+    pub(crate) fn describes_builtin(&self, rust_type: &str) -> bool {
         let element = rust_type
             .strip_prefix("alloc::vec::Vec<")
             .filter(|_| self.nodes.len() > 1);
@@ -144,7 +149,7 @@ impl Schema {
     }
 
     /// Finds or adds the alternative of node `id` that has this kind and arity.
-    pub(super) fn alternative(&mut self, mut id: usize, kind: Kind, arity: usize) -> usize {
+    pub(crate) fn alternative(&mut self, mut id: usize, kind: Kind, arity: usize) -> usize {
         loop {
             let count = self.nodes.len();
             let node = &mut self.nodes[id];
@@ -161,8 +166,13 @@ impl Schema {
         }
     }
 
+    /// Node `first` of a valid schema, and its alternatives.
+    pub(crate) fn alternatives(&self, first: Option<usize>) -> impl Iterator<Item = &Node> {
+        core::iter::successors(first, |id| self.nodes[*id].alternative).map(|id| &self.nodes[id])
+    }
+
     /// Records that a value of node `id` leaves out a field.
-    pub(super) fn skip(&mut self, id: usize, name: &'static str) {
+    pub(crate) fn skip(&mut self, id: usize, name: &'static str) {
         let skipped = &mut self.nodes[id].skipped;
         if !skipped.contains(&name) {
             skipped.push(name);
@@ -172,13 +182,13 @@ impl Schema {
 
     /// Whether the last value differs from all earlier ones, and so must be verified.
     #[inline]
-    pub(super) fn is_unverified(&self) -> bool {
+    pub(crate) fn is_unverified(&self) -> bool {
         self.has_grown || self.has_new_skip
     }
 
     /// Finds or adds a member of node `id`; returns its position and its node.
     #[inline]
-    pub(super) fn member(
+    pub(crate) fn member(
         &mut self,
         id: usize,
         (name, index): (&'static str, usize),

@@ -1,29 +1,38 @@
 //! Reads a value by its stored schema, into the type that the program has now.
 
 use serde::Deserializer;
-use serde::de::Visitor;
 use serde::de::value::SeqDeserializer;
+use serde::de::{DeserializeOwned, Error as _, Visitor};
 
-use super::access::{Members, Variant};
-use super::error::Error;
-use super::graph::{Kind, Node};
-use super::reader::{EMPTY_VALUES_MAX, Reader, Result};
+use crate::access::{Members, Variant};
+use crate::error::Error;
+use crate::graph::{Kind, Node};
+use crate::reader::{EMPTY_VALUES_MAX, IgnoredField, Matching, Reader, Result};
+
+/// Reads the next value.
+pub(crate) fn deserialize<T: DeserializeOwned>(
+    reader: &mut Reader<'_>,
+    matching: Matching,
+) -> Result<T> {
+    (reader.matching, reader.is_partial, reader.may_lose) = (matching, false, false);
+    T::deserialize(Stored::new(reader, 0)?)
+}
 
 /// The deserializer of one value.
-pub(super) struct Stored<'a, 'de> {
+pub(crate) struct Stored<'a, 'de> {
     reader: &'a mut Reader<'de>,
     node: &'de Node,
 }
 
 impl<'a, 'de> Stored<'a, 'de> {
     #[inline]
-    pub(super) fn new(reader: &'a mut Reader<'de>, id: usize) -> Result<Self> {
+    pub(crate) fn new(reader: &'a mut Reader<'de>, id: usize) -> Result<Self> {
         let node = reader.node(id)?;
         Ok(Self { reader, node })
     }
 
     #[inline]
-    pub(super) fn require(&self, wanted: Kind) -> Result<()> {
+    pub(crate) fn require(&self, wanted: Kind) -> Result<()> {
         if self.node.kind == wanted {
             return Ok(());
         }
@@ -32,6 +41,14 @@ impl<'a, 'de> Stored<'a, 'de> {
 
     #[cold]
     fn convert<V: Visitor<'de>>(self, wanted: Kind, visitor: V) -> Result<V::Value> {
+        if self.reader.matching == Matching::ByPosition {
+            return match (self.node.kind, wanted) {
+                (Kind::Struct | Kind::Tuple | Kind::Sequence, Kind::Struct | Kind::Tuple) => {
+                    self.sequence(visitor)
+                }
+                _ => self.deserialize_any(visitor),
+            };
+        }
         if !self.node.kind.converts_to(wanted) {
             return Err(mismatch(self.node.kind, wanted));
         }
@@ -45,6 +62,24 @@ impl<'a, 'de> Stored<'a, 'de> {
         let value = visitor.visit_seq(&mut members)?;
         members.finish()?;
         Ok(value)
+    }
+
+    fn any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        match self.node.kind {
+            Kind::Option => self.deserialize_option(visitor),
+            Kind::Sequence | Kind::Tuple => self.sequence(visitor),
+            Kind::Map | Kind::Struct => self.map(visitor),
+            Kind::Enum => {
+                // serde's buffer for untagged enums expects variants in the form that JSON has.
+                let member = self.reader.variant(self.node)?;
+                let variant = Variant::new(self.reader, member)?;
+                if variant.contents.node.kind == Kind::Unit {
+                    return visitor.visit_borrowed_str(variant.name);
+                }
+                visitor.visit_map(variant.into_entry())
+            }
+            scalar => self.reader.scalar(scalar, visitor),
+        }
     }
 
     fn map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -63,19 +98,32 @@ fn mismatch(stored: Kind, wanted: Kind) -> Error {
     ))
 }
 
-/// A renamed field with a default would silently lose its value.
-fn refuse_rename(node: &Node, fields: &[&str]) -> Result<()> {
+/// Notes the stored fields that a struct does not declare. `fields` includes its aliases.
+fn note_ignored<'de>(reader: &mut Reader<'de>, node: &'de Node, fields: &[&str]) -> Result<()> {
     let stored = || node.members.iter().map(|member| &*member.name);
-    if let Some(old) = stored().find(|name| !fields.contains(name))
-        && let Some(new) = fields.iter().find(|new| stored().all(|name| name != **new))
-    {
-        let error = Error::new(format_args!(
-            "the field is gone and `{new}` is new; a renamed field needs \
-             #[serde(alias = \"{old}\")], and other fields must be removed and added in two runs"
-        ));
-        return Err(error.within(old));
+    reader.may_differ = true;
+    for name in stored().filter(|name| !fields.contains(name)) {
+        let new = fields.iter().find(|new| stored().all(|name| name != **new));
+        if let (Some(new), Matching::Unchecked) = (new, reader.matching) {
+            return Err(Error::renamed(name, new));
+        }
+        if reader.ignored_field(name).is_none() {
+            reader.ignored.push(IgnoredField {
+                name,
+                may_be_renamed: new.is_some(),
+            });
+        }
     }
+    // The default of a skipped field may be another value than the one that was skipped.
+    reader.may_lose = true;
     Ok(())
+}
+
+/// Whether a collection is known to keep all elements that it is given.
+#[inline]
+fn keeps_duplicates<T>() -> bool {
+    let name = core::any::type_name::<T>();
+    name.starts_with("alloc::vec::") || name.starts_with("alloc::collections::vec_deque::")
 }
 
 macro_rules! scalars {
@@ -116,21 +164,17 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        (self.reader.may_differ, self.reader.inferred) = (true, true);
-        match self.node.kind {
-            Kind::Option => self.deserialize_option(visitor),
-            Kind::Sequence | Kind::Tuple => self.sequence(visitor),
-            Kind::Map | Kind::Struct => self.map(visitor),
-            Kind::Enum => {
-                // serde's buffer for untagged enums expects variants in the form that JSON has.
-                let variant = Variant::new(self.reader, self.node)?;
-                if variant.contents.node.kind == Kind::Unit {
-                    return visitor.visit_borrowed_str(variant.name);
-                }
-                visitor.visit_map(variant.into_entry())
-            }
-            scalar => self.reader.scalar(scalar, visitor),
+        let Self { reader, node } = self;
+        (reader.may_differ, reader.may_lose) = (true, true);
+        reader.is_buffered |= reader.skip_depth == 0;
+        // A damaged schema can contain a cycle that consumes no bytes.
+        if reader.any_depth >= ANY_DEPTH_MAX {
+            return Err(Error::new("it is nested too deeply"));
         }
+        reader.any_depth += 1;
+        let value = Stored { reader, node }.any(visitor);
+        reader.any_depth -= 1;
+        value
     }
 
     #[inline]
@@ -162,21 +206,26 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
 
     #[inline]
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.reader.may_lose |= !keeps_duplicates::<V::Value>();
         // Handwritten implementations often write bytes and read a `Vec<u8>`.
         if self.node.kind == Kind::Bytes {
             self.reader.is_partial = true;
             let bytes = self.reader.bytes()?.iter().copied();
             return SeqDeserializer::new(bytes).deserialize_any(visitor);
         }
-        self.require(Kind::Sequence)?;
+        if self.node.kind != Kind::Sequence {
+            return self.convert(Kind::Sequence, visitor);
+        }
         self.sequence(visitor)
     }
 
     #[inline]
     fn deserialize_tuple<V: Visitor<'de>>(self, arity: usize, visitor: V) -> Result<V::Value> {
-        self.require(Kind::Tuple)?;
+        if self.node.kind != Kind::Tuple {
+            return self.convert(Kind::Tuple, visitor);
+        }
         let stored = self.node.arity;
-        if stored != arity {
+        if stored != arity && self.reader.matching != Matching::ByPosition {
             return Err(Error::new(format_args!(
                 "it was written with {stored} elements and is read with {arity}"
             )));
@@ -196,7 +245,10 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        self.require(Kind::Map)?;
+        self.reader.may_lose = true;
+        if self.node.kind != Kind::Map {
+            return self.convert(Kind::Map, visitor);
+        }
         self.map(visitor)
     }
 
@@ -207,12 +259,16 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value> {
-        self.require(Kind::Struct)?;
-        if self.reader.has_fields(self.node, fields) {
+        if self.node.kind != Kind::Struct {
+            return self.convert(Kind::Struct, visitor);
+        }
+        if self.reader.has_fields(self.node, fields)
+            || (self.reader.matching == Matching::ByPosition
+                && (!self.reader.tagged || self.node.arity == fields.len()))
+        {
             return self.sequence(visitor);
         }
-        self.reader.may_differ = true;
-        refuse_rename(self.node, fields)?;
+        note_ignored(self.reader, self.node, fields)?;
         self.map(visitor)
     }
 
@@ -220,12 +276,23 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         _: &str,
-        _: &[&str],
+        variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value> {
         self.require(Kind::Enum)?;
         self.reader.may_differ = true;
-        visitor.visit_enum(Variant::new(self.reader, self.node)?)
+        let member = self.reader.variant(self.node)?;
+        let name = &*member.name;
+        let is_declared = variants.get(member.index) == Some(&name) || variants.contains(&name);
+        // A catch-all variant would accept the garbled name, although the stored one is declared.
+        if is_declared && self.reader.is_garbled(name) {
+            return Err(Error::unknown_variant(name, variants));
+        }
+        self.reader.may_lose |= !is_declared;
+        let by_index = !is_declared && self.reader.matching == Matching::ByPosition;
+        let mut variant = Variant::new(self.reader, member)?;
+        variant.index = by_index.then_some(member.index);
+        visitor.visit_enum(variant)
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -255,3 +322,4 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
 }
 
 const SKIP_DEPTH_MAX: usize = 128;
+const ANY_DEPTH_MAX: usize = 512;

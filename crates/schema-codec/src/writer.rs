@@ -2,17 +2,34 @@
 
 use alloc::vec::Vec;
 
-use super::error::Error;
-use super::graph::{Kind, Schema};
+use crate::error::Error;
+use crate::graph::{Kind, Schema};
 
-pub(super) type Result<T = ()> = core::result::Result<T, Error>;
+pub(crate) type Result<T = ()> = core::result::Result<T, Error>;
 
-/// Stands for every node in [`write_known`](super::ser::write_known).
-pub(super) const KNOWN: usize = usize::MAX;
+/// Stands for every node in [`write_known`](crate::ser::write_known).
+pub(crate) const KNOWN: usize = usize::MAX;
+
+/// Stands for every node while a sort key is written, which must not depend on the schema.
+pub(crate) const SORT_KEY: usize = usize::MAX - 1;
+
+/// Whether the order in which `I` iterates differs between processes. serde offers only the name of
+/// the type for that; optimized builds evaluate this at compile time.
+#[inline]
+pub(crate) fn is_hash_table<I>() -> bool {
+    let name = core::any::type_name::<I>();
+    name.starts_with("&std::collections::hash") || name.starts_with("&hashbrown::")
+}
+
+#[inline]
+pub(crate) fn exact_length(iterator: &impl Iterator) -> Option<usize> {
+    let (least, most) = iterator.size_hint();
+    most.filter(|most| *most == least)
+}
 
 /// Appends a number as LEB128.
 #[inline]
-pub(super) fn varint(out: &mut Vec<u8>, number: u64) {
+pub(crate) fn varint(out: &mut Vec<u8>, number: u64) {
     if number < 0x80 {
         out.push(number.to_le_bytes()[0]);
     } else if number < 0x4000 {
@@ -41,31 +58,31 @@ fn long_varint(out: &mut Vec<u8>, mut number: u64) {
 }
 
 #[inline]
-pub(super) fn zigzag(out: &mut Vec<u8>, number: i64) {
+pub(crate) fn zigzag(out: &mut Vec<u8>, number: i64) {
     varint(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
 }
 
 #[inline]
-pub(super) fn slice(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn slice(out: &mut Vec<u8>, bytes: &[u8]) {
     varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
 /// Ends an attempt to write the compact form.
-pub(super) fn needs_tags() -> Error {
+pub(crate) fn needs_tags() -> Error {
     Error::new("")
 }
 
-pub(super) struct Writer<'a> {
-    pub(super) schema: &'a mut Schema,
-    pub(super) tagged: bool,
-    pub(super) out: &'a mut Vec<u8>,
+pub(crate) struct Writer<'a> {
+    pub(crate) schema: &'a mut Schema,
+    pub(crate) tagged: bool,
+    pub(crate) out: &'a mut Vec<u8>,
 }
 
 impl Writer<'_> {
     /// Begins a value; returns the alternative of `node` that describes it.
     #[inline]
-    pub(super) fn begin(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
+    pub(crate) fn begin(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
         if node == KNOWN {
             return Ok(KNOWN);
         }
@@ -74,6 +91,10 @@ impl Writer<'_> {
 
     #[inline(never)]
     fn begin_checked(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
+        if node == SORT_KEY {
+            self.out.push(kind as u8);
+            return Ok(SORT_KEY);
+        }
         let known = &self.schema.nodes[node];
         if known.kind == kind && known.arity == arity && !self.tagged {
             return Ok(node);
@@ -94,13 +115,18 @@ impl Writer<'_> {
 
     /// Begins a member that the compact form has at `position`; returns its node.
     #[inline(never)]
-    pub(super) fn member(
+    pub(crate) fn member(
         &mut self,
         node: usize,
         position: usize,
         name: Option<&'static str>,
         rust_type: &'static str,
     ) -> Result<usize> {
+        if node == SORT_KEY {
+            self.out.push(1);
+            slice(self.out, name.unwrap_or_default().as_bytes());
+            return Ok(SORT_KEY);
+        }
         match self.schema.nodes[node].members.get(position) {
             Some(member) if !self.tagged && name.is_none_or(|name| member.is(name, 0)) => {
                 Ok(member.node)

@@ -5,7 +5,16 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use core::fmt::Display;
 
-use crate::StateError;
+/// Why bytes are not valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FormatError {
+    /// The bytes begin with another signature.
+    #[error("unknown signature or format version")]
+    Magic,
+    /// The bytes end too early, contain a number that is too large, or have an incompatible type.
+    #[error("not well formed")]
+    Form,
+}
 
 /// Why values cannot be written or read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -13,7 +22,7 @@ use crate::StateError;
 pub enum SchemaError {
     /// The bytes are not valid.
     #[error(transparent)]
-    Damaged(#[from] StateError),
+    Damaged(#[from] FormatError),
     /// The type has changed in a way that cannot be migrated.
     #[error("`{field}` does not match the stored data: {reason}")]
     Incompatible {
@@ -38,11 +47,11 @@ pub enum SchemaError {
 /// The error that passes through serde. It is boxed to keep results in registers.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Error(Box<SchemaError>);
+pub(crate) struct Error(Box<SchemaError>);
 
 impl Error {
     #[cold]
-    pub(super) fn new(reason: impl Display) -> Self {
+    pub(crate) fn new(reason: impl Display) -> Self {
         Self(Box::new(SchemaError::Incompatible {
             field: String::new(),
             reason: reason.to_string(),
@@ -50,13 +59,27 @@ impl Error {
     }
 
     #[cold]
-    pub(super) fn damaged() -> Self {
-        Self(Box::new(StateError::Form.into()))
+    pub(crate) fn damaged() -> Self {
+        Self(Box::new(FormatError::Form.into()))
+    }
+
+    /// The field at the path `old` may have become the one at `new`.
+    pub(crate) fn renamed(old: &str, new: &str) -> Self {
+        let name = old.rsplit('.').next().unwrap_or(old);
+        let error = Self::new(format_args!(
+            "the field is gone and `{new}` is new; a renamed field needs \
+             #[serde(alias = \"{name}\")], and other fields must be removed and added in two runs"
+        ));
+        error.within(old)
+    }
+
+    pub(crate) fn is_unknown_variant(&self) -> bool {
+        matches!(&*self.0, SchemaError::Incompatible { reason, .. } if reason.starts_with(UNKNOWN))
     }
 
     /// Prepends a name to the path of the field.
     #[cold]
-    pub(super) fn within(mut self, name: &str) -> Self {
+    pub(crate) fn within(mut self, name: &str) -> Self {
         if let SchemaError::Incompatible { field, .. } = &mut *self.0
             && !name.is_empty()
         {
@@ -66,11 +89,11 @@ impl Error {
         self
     }
 
-    pub(super) fn at_root(self, root: &str) -> SchemaError {
+    pub(crate) fn at_root(self, root: &str) -> SchemaError {
         *self.within(root).0
     }
 
-    pub(super) fn unreadable(self, type_name: &'static str) -> SchemaError {
+    pub(crate) fn unreadable(self, type_name: &'static str) -> SchemaError {
         let reason = match self.at_root("value") {
             SchemaError::Incompatible { field, reason } => format!("`{field}`: {reason}"),
             other => other.to_string(),
@@ -90,7 +113,15 @@ impl serde::de::Error for Error {
         Self::new(message)
     }
 
+    fn unknown_variant(name: &str, _: &[&str]) -> Self {
+        Self::new(format_args!(
+            "{UNKNOWN} `{name}`; keep it, or rename it with #[serde(alias)]"
+        ))
+    }
+
     fn missing_field(field: &'static str) -> Self {
         Self::new("the field was not written and needs #[serde(default)]").within(field)
     }
 }
+
+const UNKNOWN: &str = "unknown variant";

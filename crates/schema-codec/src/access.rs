@@ -3,17 +3,17 @@
 use alloc::string::ToString;
 
 use serde::Deserializer;
-use serde::de::value::BorrowedStrDeserializer;
+use serde::de::value::{BorrowedStrDeserializer, UsizeDeserializer};
 use serde::de::{DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
 
-use super::de::Stored;
-use super::error::Error;
-use super::graph::{Kind, Member, Node};
-use super::reader::{Reader, Result};
+use crate::de::Stored;
+use crate::error::Error;
+use crate::graph::{Kind, Member, Node};
+use crate::reader::{EMPTY_VALUES_MAX, Reader, Result};
 
 /// The members of a sequence, map, tuple or struct. Keys and values of maps count separately.
-pub(super) struct Members<'a, 'de> {
-    reader: &'a mut Reader<'de>,
+pub(crate) struct Members<'a, 'de> {
+    pub(crate) reader: &'a mut Reader<'de>,
     node: &'de Node,
     read: usize,
     /// The number of members; in the tagged form, `usize::MAX` until the end is found.
@@ -26,13 +26,16 @@ pub(super) struct Members<'a, 'de> {
 
 impl<'a, 'de> Members<'a, 'de> {
     #[inline]
-    pub(super) fn new(reader: &'a mut Reader<'de>, node: &'de Node) -> Result<Self> {
+    pub(crate) fn new(reader: &'a mut Reader<'de>, node: &'de Node) -> Result<Self> {
         let (count, mask) = match node.kind {
             _ if reader.tagged => (usize::MAX, 0),
             Kind::Sequence => (reader.unsigned()?, 0),
             Kind::Map => (reader.unsigned::<usize>()?.saturating_mul(2), 1),
             _ => (node.arity, usize::MAX),
         };
+        if !reader.tagged && count / 2 > reader.rest.len().max(EMPTY_VALUES_MAX) {
+            return Err(Error::damaged());
+        }
         reader.is_partial |= count == 0;
         Ok(Self {
             reader,
@@ -45,7 +48,7 @@ impl<'a, 'de> Members<'a, 'de> {
     }
 
     #[inline]
-    fn next(&mut self) -> Result<Option<&'de Member>> {
+    pub(crate) fn next(&mut self) -> Result<Option<&'de Member>> {
         if self.read == self.count {
             return Ok(None);
         }
@@ -74,7 +77,7 @@ impl<'a, 'de> Members<'a, 'de> {
     }
 
     #[inline]
-    pub(super) fn finish(mut self) -> Result<()> {
+    pub(crate) fn finish(mut self) -> Result<()> {
         match self.next()? {
             None => Ok(()),
             Some(_) => Err(Error::new("more elements were written than are read")),
@@ -142,22 +145,24 @@ fn identifier<'de, S: DeserializeSeed<'de>>(name: &'de str, seed: S) -> Result<S
 }
 
 /// A stored variant, which the program's enum finds by name.
-pub(super) struct Variant<'a, 'de> {
-    pub(super) name: &'de str,
-    pub(super) contents: Stored<'a, 'de>,
+pub(crate) struct Variant<'a, 'de> {
+    pub(crate) name: &'de str,
+    /// Replaces the name in that search.
+    pub(crate) index: Option<usize>,
+    pub(crate) contents: Stored<'a, 'de>,
 }
 
 impl<'a, 'de> Variant<'a, 'de> {
     #[inline]
-    pub(super) fn new(reader: &'a mut Reader<'de>, node: &'de Node) -> Result<Self> {
-        let member = reader.variant(node)?;
+    pub(crate) fn new(reader: &'a mut Reader<'de>, member: &'de Member) -> Result<Self> {
         Ok(Self {
-            name: &member.name,
+            name: reader.garble(&member.name),
+            index: None,
             contents: Stored::new(reader, member.node)?,
         })
     }
 
-    pub(super) fn into_entry(self) -> VariantEntry<'a, 'de> {
+    pub(crate) fn into_entry(self) -> VariantEntry<'a, 'de> {
         VariantEntry(Some(self))
     }
 }
@@ -168,7 +173,11 @@ impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
 
     #[inline]
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self)> {
-        Ok((identifier(self.name, seed)?, self))
+        let variant = match self.index {
+            Some(index) => seed.deserialize(UsizeDeserializer::new(index)),
+            None => identifier(self.name, seed),
+        };
+        Ok((variant?, self))
     }
 }
 
@@ -204,7 +213,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
 }
 
 /// A variant as a map from its name to its contents.
-pub(super) struct VariantEntry<'a, 'de>(Option<Variant<'a, 'de>>);
+pub(crate) struct VariantEntry<'a, 'de>(Option<Variant<'a, 'de>>);
 
 impl<'de> MapAccess<'de> for VariantEntry<'_, 'de> {
     type Error = Error;

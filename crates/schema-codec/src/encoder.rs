@@ -1,0 +1,253 @@
+//! Writes a series of values that share a schema.
+
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+use core::any::type_name;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::compare::Tolerance;
+use crate::error::Error;
+use crate::reader::{Matching, Reader};
+use crate::round_trip::RoundTrip;
+use crate::ser::{write, write_known};
+use crate::{Decoder, Schema, SchemaError, take_positional};
+
+/// A series of encoded values. From the first one in the tagged form on, each begins with a flag
+/// for its form, so most types need no flags.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Run {
+    unflagged: u32,
+    has_flags: bool,
+}
+
+impl Run {
+    /// The number of values before the first flag. Store it for [`Decoder::read`].
+    #[must_use]
+    pub fn unflagged(self) -> u32 {
+        self.unflagged
+    }
+
+    /// Appends the result of [`Encoder::write_single`].
+    #[inline]
+    pub fn append(&mut self, single: &[u8], out: &mut Vec<u8>) {
+        match single {
+            [COMPACT, value @ ..] if !self.has_flags => {
+                self.unflagged += 1;
+                out.extend(value);
+            }
+            _ => {
+                self.has_flags = true;
+                out.extend(single);
+            }
+        }
+    }
+}
+
+type ReadBack = fn(&mut RoundTrip, &mut Reader<'_>, Tolerance) -> Result<(), Error>;
+
+/// Writes values of one type and collects their schema. The default encoder reads nothing back.
+///
+/// ```
+/// use schema_codec::{Decoder, Encoder, Run, take_positional};
+///
+/// let (mut encoder, mut run) = (Encoder::verified::<u32>(), Run::default());
+/// let (mut header, mut body) = (Vec::new(), Vec::new());
+/// encoder.write(&1_000u32, &mut run, &mut body)?;
+/// encoder.write_schema(&mut header);
+///
+/// let schema = take_positional(&mut &header[..])?;
+/// let cents: i64 = Decoder::new(&schema, "cents").read(&mut &body[..], &mut run.unflagged())?;
+/// assert_eq!(cents, 1_000);
+/// # Ok::<(), schema_codec::SchemaError>(())
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct Encoder {
+    schema: Schema,
+    read_back: Option<ReadBack>,
+    /// Dropped when the schema grows.
+    round_trip: Option<Box<RoundTrip>>,
+    /// Whether a value reads back depends on its data, not only on its schema.
+    verifies_all: bool,
+    /// Some value could only be read by position.
+    is_asymmetric: bool,
+    /// The schema contains parts of a refused value, so all later values must be verified.
+    has_failed: bool,
+    /// The type has one fixed form, which the schema describes.
+    is_known: bool,
+}
+
+impl Encoder {
+    /// An encoder that [checks](crate#checks) that `T` reads its values back.
+    #[must_use]
+    pub fn verified<T: Serialize + DeserializeOwned>() -> Self {
+        Self {
+            read_back: Some(|round_trip, reader, tolerance| {
+                round_trip.read::<T>(reader, tolerance).map(drop)
+            }),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn canonical<T: Serialize + DeserializeOwned>() -> Self {
+        let mut encoder = Self::verified::<T>();
+        encoder.schema.is_canonical = true;
+        encoder
+    }
+
+    /// Appends the next value of `run`.
+    ///
+    /// # Errors
+    ///
+    /// A value that cannot be serialized or read back; `out` may then contain a part of it.
+    #[inline]
+    pub fn write<T: Serialize>(
+        &mut self,
+        value: &T,
+        run: &mut Run,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SchemaError> {
+        if self.is_known {
+            let start = out.len();
+            if run.has_flags {
+                out.push(COMPACT);
+            }
+            if write_known(value, &mut self.schema, out).is_ok() {
+                run.unflagged += u32::from(!run.has_flags);
+                return Ok(());
+            }
+            out.truncate(start);
+        }
+        self.write_checked(value, run, out)
+    }
+
+    #[inline(never)]
+    fn write_checked<T: Serialize>(
+        &mut self,
+        value: &T,
+        run: &mut Run,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SchemaError> {
+        let start = out.len();
+        if run.has_flags {
+            out.push(COMPACT);
+        }
+        let tagged = write(value, &mut self.schema, false, out).is_err();
+        if tagged || self.verifies_all || self.schema.is_unverified() {
+            let result = self.finish_unusual(value, tagged, start, run, out);
+            self.has_failed |= result.is_err();
+            (self.schema.has_grown, self.schema.has_new_skip) = (self.has_failed, false);
+            result.map_err(|error| error.unreadable(type_name::<T>()))?;
+        }
+        run.unflagged += u32::from(!run.has_flags);
+        Ok(())
+    }
+
+    /// Rewrites the value at `start` if it needs tags, and verifies it if necessary.
+    #[cold]
+    fn finish_unusual<T: Serialize>(
+        &mut self,
+        value: &T,
+        tagged: bool,
+        start: usize,
+        run: &mut Run,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Error> {
+        if tagged {
+            out.truncate(start);
+            out.push(TAGGED);
+            run.has_flags = true;
+            write(value, &mut self.schema, true, out)?;
+        }
+        let bytes = &out[start + usize::from(run.has_flags)..];
+        if self.schema.is_unverified() {
+            self.round_trip = None;
+        }
+        match self.read_back {
+            Some(read_back) if self.schema.is_unverified() || self.verifies_all => {
+                self.verify(read_back, bytes, tagged)?;
+            }
+            None if self.schema.is_unverified() => {
+                self.is_known |= self.schema.describes_builtin(type_name::<T>());
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn verify(&mut self, read_back: ReadBack, bytes: &[u8], tagged: bool) -> Result<(), Error> {
+        let mut reader = Reader::at(&self.schema, bytes, tagged);
+        let tolerance = if self.schema.is_canonical {
+            Tolerance::Exact
+        } else {
+            Tolerance::SameType
+        };
+        read_back(
+            self.round_trip.get_or_insert_default(),
+            &mut reader,
+            tolerance,
+        )?;
+        if !reader.rest.is_empty() {
+            return Err(Error::new("only a part of it is read"));
+        }
+        self.is_asymmetric |= reader.matching == Matching::ByPosition;
+        self.verifies_all |= reader.is_buffered || !reader.ignored.is_empty();
+        self.is_known |= reader.has_matched_whole_type();
+        Ok(())
+    }
+
+    /// Writes a value for [`read_single`](Self::read_single). Equal values without hash tables
+    /// give equal bytes.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`write`](Self::write).
+    pub fn write_single<T: Serialize>(
+        &mut self,
+        value: &T,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SchemaError> {
+        self.write(
+            value,
+            &mut Run {
+                unflagged: 0,
+                has_flags: true,
+            },
+            out,
+        )
+    }
+
+    /// Reads a value that this encoder has written with [`write_single`](Self::write_single).
+    ///
+    /// # Errors
+    ///
+    /// Damaged bytes.
+    pub fn read_single<T: Serialize + DeserializeOwned>(
+        &self,
+        bytes: &[u8],
+    ) -> Result<T, SchemaError> {
+        if self.is_known
+            && let [COMPACT, value @ ..] = bytes
+        {
+            return Ok(take_positional(&mut &*value)?);
+        }
+        let mut decoder = Decoder::new(&self.schema, "value");
+        // The value was verified when it was written.
+        if !self.is_asymmetric
+            && let Ok(value) = decoder.read_unchecked(&mut &*bytes, &mut 0)
+        {
+            return Ok(value);
+        }
+        decoder.read(&mut &*bytes, &mut 0)
+    }
+
+    /// Appends the [`Schema`] of all values so far, for [`take_positional`].
+    pub fn write_schema(&self, out: &mut Vec<u8>) {
+        // Writing to a vector does not fail, and all lengths are known.
+        *out = postcard::to_extend(&self.schema, core::mem::take(out)).unwrap_or_default();
+    }
+}
+
+const COMPACT: u8 = 0;
+const TAGGED: u8 = 1;

@@ -1,0 +1,28 @@
+#![doc = include_str!("../README.md")]
+#![no_std]
+#![forbid(unsafe_code)]
+
+extern crate alloc;
+
+mod access;
+mod batch;
+mod compare;
+mod de;
+mod decoder;
+mod encoder;
+mod error;
+mod graph;
+mod positional;
+mod reader;
+mod round_trip;
+mod row;
+mod ser;
+mod value;
+mod writer;
+
+pub use batch::{from_bytes, from_bytes_unchecked, to_bytes, to_canonical_bytes};
+pub use decoder::Decoder;
+pub use encoder::{Encoder, Run};
+pub use error::{FormatError, SchemaError};
+pub use graph::Schema;
+pub use row::{RowEncoder, take_positional, take_row};

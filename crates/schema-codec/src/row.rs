@@ -1,0 +1,141 @@
+//! Self-contained values for data that only the same build reads.
+//!
+//! A row is a 0 and the positional form, or a length and a batch of one value with its schema.
+
+use alloc::vec::Vec;
+use core::any::type_name;
+use core::fmt;
+use core::marker::PhantomData;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::positional::{Branches, write};
+use crate::writer::slice;
+use crate::{FormatError, SchemaError, from_bytes, to_canonical_bytes};
+
+/// Appends values that can be moved, reordered and decoded one by one, as the same type.
+///
+/// The bytes depend only on the value. Reuse an encoder: it reads back only values that have a
+/// variant, a `Some` or a non-empty collection where no earlier value had one. Values that need a
+/// schema, such as untagged enums, carry their own, and are much slower than in a batch.
+///
+/// ```
+/// use schema_codec::{RowEncoder, take_row};
+///
+/// let (mut encoder, mut bytes) = (RowEncoder::new(), Vec::new());
+/// encoder.append(&Some(7u64), &mut bytes)?;
+/// let second = bytes.len();
+/// encoder.append(&Some(300), &mut bytes)?;
+/// assert_eq!(take_row::<Option<u64>>(&mut &bytes[second..])?, Some(300));
+/// # Ok::<(), schema_codec::SchemaError>(())
+/// ```
+pub struct RowEncoder<T> {
+    branches: Branches,
+    values: PhantomData<fn(&T)>,
+}
+
+impl<T: Serialize + DeserializeOwned> RowEncoder<T> {
+    /// Creates an encoder without allocating.
+    #[must_use]
+    pub fn new() -> Self {
+        Self {
+            branches: Branches::new(type_name::<T>()),
+            values: PhantomData,
+        }
+    }
+
+    /// Appends a row for [`take_row`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`to_canonical_bytes`]; `out` is then unchanged.
+    #[inline]
+    pub fn append(&mut self, value: &T, out: &mut Vec<u8>) -> Result<(), SchemaError> {
+        out.push(POSITIONAL);
+        if !self.append_positional(value, out) {
+            out.pop();
+            slice(out, &to_canonical_bytes(core::slice::from_ref(value))?);
+        }
+        Ok(())
+    }
+
+    /// Appends a value for [`take_positional`], in postcard's encoding. Returns `false` and leaves
+    /// `out` unchanged if the value needs a schema.
+    #[inline]
+    #[must_use]
+    pub fn append_positional(&mut self, value: &T, out: &mut Vec<u8>) -> bool {
+        let start = out.len();
+        let is_readable = write(value, &mut self.branches, out).is_ok()
+            && (self.branches.are_verified() || self.verify(&out[start..]));
+        if !is_readable {
+            self.branches.reject();
+            out.truncate(start);
+        }
+        is_readable
+    }
+
+    #[cold]
+    fn verify(&mut self, bytes: &[u8]) -> bool {
+        let (mut rest, mut again) = (bytes, Vec::new());
+        let is_equal = take_positional::<T>(&mut rest).is_ok_and(|copy| {
+            rest.is_empty()
+                && write(&copy, &mut self.branches, &mut again).is_ok()
+                && again == bytes
+        });
+        if is_equal {
+            self.branches.accept();
+        }
+        is_equal
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Default for RowEncoder<T> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<T> fmt::Debug for RowEncoder<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RowEncoder<{}>", type_name::<T>())
+    }
+}
+
+/// Reads the row at the start of `rest`, and advances past it.
+///
+/// # Errors
+///
+/// Bytes that are no row. A row of another type is not reliably detected.
+#[inline]
+pub fn take_row<T: Serialize + DeserializeOwned>(rest: &mut &[u8]) -> Result<T, SchemaError> {
+    if let [POSITIONAL, value @ ..] = *rest {
+        *rest = value;
+        return Ok(take_positional(rest)?);
+    }
+    take_with_schema(rest)
+}
+
+#[cold]
+fn take_with_schema<T: Serialize + DeserializeOwned>(rest: &mut &[u8]) -> Result<T, SchemaError> {
+    let length: usize = take_positional(rest)?;
+    let batch = rest.split_off(..length).ok_or(FormatError::Form)?;
+    let [value] = from_bytes(batch)?
+        .try_into()
+        .map_err(|_| FormatError::Form)?;
+    Ok(value)
+}
+
+/// Reads a value in postcard's encoding from the start of `rest`, and advances past it.
+///
+/// # Errors
+///
+/// Bytes that are no such value; `rest` is then unchanged.
+#[inline]
+pub fn take_positional<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, FormatError> {
+    let (value, after) = postcard::take_from_bytes(rest).map_err(|_| FormatError::Form)?;
+    *rest = after;
+    Ok(value)
+}
+
+const POSITIONAL: u8 = 0;
