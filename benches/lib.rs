@@ -106,6 +106,21 @@ pub fn time(clock: ClockId) -> f64 {
     time.expect("a time since the beginning").as_secs_f64()
 }
 
+/// User and system time of this process: fields 14 and 15 of proc(5)'s stat, in hundredths of a
+/// second on Linux.
+#[must_use]
+pub fn cpu_seconds() -> f64 {
+    let stat = std::fs::read_to_string("/proc/self/stat").expect("Linux");
+    let after_name = stat.rsplit_once(')').expect("a name").1;
+    let ticks: f64 = after_name
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .map(|field| field.parse::<f64>().expect("a number"))
+        .sum();
+    ticks / 100.0
+}
+
 /// Distributes numbers as a hash would.
 #[must_use]
 pub fn spread(number: u64) -> u64 {

@@ -8,7 +8,7 @@ use std::hash::Hash;
 use std::io::{BufRead, BufReader, BufWriter, Seek, SeekFrom, Write};
 use std::path::Path;
 
-use benches::Call;
+use benches::{Call, cpu_seconds};
 use rdd::{Context, Pairs};
 use rustc_hash::FxHashMap;
 
@@ -110,20 +110,6 @@ fn timed<R>(f: impl Fn() -> R) -> (R, f64) {
     let before = cpu_seconds();
     let result = f();
     (result, cpu_seconds() - before)
-}
-
-/// User and system time of this process: fields 14 and 15 of proc(5)'s stat, in hundredths of a
-/// second on Linux.
-fn cpu_seconds() -> f64 {
-    let stat = std::fs::read_to_string("/proc/self/stat").expect("Linux");
-    let after_name = stat.rsplit_once(')').expect("a name").1;
-    let ticks: f64 = after_name
-        .split_whitespace()
-        .skip(11)
-        .take(2)
-        .map(|field| field.parse::<f64>().expect("a number"))
-        .sum();
-    ticks / 100.0
 }
 
 fn median(mut values: Vec<f64>) -> f64 {

@@ -7,7 +7,6 @@ use crate::data::{Data, Key};
 use crate::job::{Job, JobError};
 use crate::output::Output;
 use crate::pair::owned;
-use crate::partitioner::Parts;
 use crate::rdd::Rdd;
 use crate::task::Halt;
 
@@ -360,8 +359,8 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         &self,
         f: impl Fn(V, V) -> V + Send + Sync + 'static,
     ) -> Result<HashMap<K, V>, JobError> {
-        let parts: Parts<K> = self.num_partitions().into();
-        self.reduce_by_key(parts, f).collect_as_map()
+        self.reduce_by_key(self.num_partitions(), f)
+            .collect_as_map()
     }
 }
 

@@ -14,8 +14,54 @@ pub(crate) const BATCH: usize = 1024;
 pub(crate) const BATCH_BYTES: usize = 512 << 10;
 
 /// Like [`BATCH`], but less for large elements: allocators treat more than 64 KiB specially.
+///
+/// Elements with heap data come in batches under 1 KiB. A larger allocation makes glibc merge its
+/// small free chunks, which the next batch would otherwise reuse at little cost.
 pub(crate) fn batch_of<T>() -> usize {
-    (32 * 1024 / size_of::<T>().max(1)).clamp(16, BATCH)
+    let (bytes, least) = if needs_drop::<T>() {
+        (1_000, 4)
+    } else {
+        (32 << 10, 16)
+    };
+    (bytes / size_of::<T>().max(1)).clamp(least, BATCH)
+}
+
+/// Like `Cow<[T]>`, which would put a bound on the definition of `Rdd`.
+pub(crate) enum CowBatch<'a, T> {
+    Owned(Vec<T>),
+    Borrowed(&'a [T]),
+}
+
+impl<T: Clone> CowBatch<'_, T> {
+    pub(crate) fn into_owned(self) -> Vec<T> {
+        match self {
+            Self::Owned(batch) => batch,
+            Self::Borrowed(batch) => batch.to_vec(),
+        }
+    }
+}
+
+impl<T> std::ops::Deref for CowBatch<'_, T> {
+    type Target = [T];
+
+    fn deref(&self) -> &[T] {
+        match self {
+            Self::Owned(batch) => batch,
+            Self::Borrowed(batch) => batch,
+        }
+    }
+}
+
+impl<T> From<Vec<T>> for CowBatch<'_, T> {
+    fn from(batch: Vec<T>) -> Self {
+        Self::Owned(batch)
+    }
+}
+
+impl<'a, T> From<&'a [T]> for CowBatch<'a, T> {
+    fn from(batch: &'a [T]) -> Self {
+        Self::Borrowed(batch)
+    }
 }
 
 /// Collects elements, and passes them on whenever a batch is full.
@@ -27,10 +73,19 @@ pub(crate) struct Batcher<'a, T> {
 }
 
 impl<'a, T: Data> Batcher<'a, T> {
+    /// Batches have at most `capacity` elements, and at most [`batch_of`].
     pub(crate) fn new(capacity: usize, sink: Sink<'a, T>) -> Self {
         Self {
+            capacity: capacity.min(batch_of::<T>()),
+            ..Self::large(sink)
+        }
+    }
+
+    /// For a sink with a high cost for each batch.
+    pub(crate) fn large(sink: Sink<'a, T>) -> Self {
+        Self {
             batch: Vec::new(),
-            capacity,
+            capacity: BATCH,
             bytes: 0,
             sink,
         }
@@ -107,6 +162,18 @@ pub(crate) fn filter_batch<T: Data>(batch: &mut Vec<T>, keep: impl Fn(&T) -> boo
     batch.truncate(kept);
 }
 
+/// Passes each element to `f`: moved if the batch is owned, otherwise cloned.
+#[inline]
+pub(crate) fn each_owned<T: Clone>(
+    batch: CowBatch<'_, T>,
+    f: impl FnMut(T) -> Result<(), Halt>,
+) -> Result<(), Halt> {
+    match batch {
+        CowBatch::Owned(batch) if const { needs_drop::<T>() } => batch.into_iter().try_for_each(f),
+        batch => batch.iter().cloned().try_for_each(f),
+    }
+}
+
 /// Outputs the elements of a source in batches.
 pub(crate) fn in_batches<T: Data>(
     values: impl IntoIterator<Item = T>,
@@ -132,6 +199,22 @@ pub(crate) fn in_batches<T: Data>(
     }
 }
 
+/// Reads a partition for a reader with a high cost for each batch.
+#[cfg(feature = "parquet")]
+pub(crate) fn in_large_batches<T: Data>(
+    rdd: &crate::Rdd<T>,
+    partition: usize,
+    task: &TaskContext<'_>,
+    reader: Reader<'_, T>,
+) -> Result<(), Halt> {
+    let mut sink = |batch: Vec<T>| reader(&batch);
+    let mut out = Batcher::large(&mut sink);
+    rdd.partition_cow(partition, task, &mut |batch| {
+        each_owned(batch, |value| out.push(value))
+    })?;
+    out.flush()
+}
+
 /// A sink that counts the task's records.
 pub(crate) fn counting<T>(
     task: &TaskContext<'_>,
@@ -150,7 +233,7 @@ pub(crate) fn in_slices<T: Data>(
     reader: Reader<'_, T>,
 ) -> Result<(), Halt> {
     while !values.is_empty() {
-        let length = prefix_length(&values[..values.len().min(BATCH)], BATCH_BYTES);
+        let length = prefix_length(&values[..values.len().min(batch_of::<T>())], BATCH_BYTES);
         task.count_records(length)?;
         reader(&values[..length])?;
         values = &values[length..];

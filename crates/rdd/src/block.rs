@@ -21,7 +21,7 @@ use schema_codec::{RowEncoder, SchemaError, take_positional};
 use twox_hash::XxHash3_64;
 
 use crate::data::Data;
-use crate::disk_block::DiskBlock;
+use crate::disk_block::ChunkedBlock;
 
 /// Values shared in memory, or their encoded form.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ impl Block {
     ///
     /// [`BlockError`] if the bytes are damaged, or the values are of another type.
     pub fn values<T: Data>(&self) -> Result<Arc<Vec<T>>, BlockError> {
-        if let Some(block) = self.on_disk() {
+        if let Some(block) = self.chunked() {
             return block.read_all(0).map(Arc::new);
         }
         match self {
@@ -51,7 +51,7 @@ impl Block {
         }
     }
 
-    pub(crate) fn on_disk(&self) -> Option<&DiskBlock> {
+    pub(crate) fn chunked(&self) -> Option<&ChunkedBlock> {
         match self {
             Self::Values(any) => any.downcast_ref(),
             Self::Bytes(_) => None,
@@ -148,6 +148,15 @@ fn with_header(mut bytes: Vec<u8>, magic: &[u8; 4], count: usize) -> Vec<u8> {
     let checksum = checksum(&bytes);
     bytes[20..28].copy_from_slice(&checksum.to_le_bytes());
     bytes
+}
+
+/// Completes a block of `count` positional values, which follow [`HEADER`] unused bytes.
+pub(crate) fn positional_block(bytes: Vec<u8>, count: usize) -> Vec<u8> {
+    with_header(bytes, POSITIONAL, count)
+}
+
+pub(crate) fn is_positional(bytes: &[u8]) -> bool {
+    bytes.starts_with(POSITIONAL)
 }
 
 /// Decodes a block that fills `bytes` exactly.

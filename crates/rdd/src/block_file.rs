@@ -1,13 +1,12 @@
-//! Blocks in files that other processes read. A block is a range of the file: its chunks, the
-//! encoded list of them, and the 64-bit little-endian offset of that list within the range.
+//! Blocks in files with their lists of chunks. A block is a range of the file: its chunks, the
+//! encoded list of them, and the 64-bit little-endian offset of that list within the range. An
+//! empty block is an empty range, which needs no file to be opened.
 
 use std::io::{self, Write};
 use std::ops::Range;
-use std::path::Path;
-use std::sync::Arc;
 
 use crate::block::{Block, decode, encode};
-use crate::disk_block::{Chunk, DiskBlock, read_range};
+use crate::disk_block::{Chunk, ChunkedBlock, Location, SharedPath, read_range};
 use crate::output::Output;
 
 /// Writes the outputs one after the other; returns the end of each.
@@ -27,10 +26,12 @@ pub(crate) fn write(file: &mut dyn Write, outputs: &[Output]) -> io::Result<Vec<
             offset += length;
             file.write_all(bytes)
         })?;
-        let index = encode(&chunks);
-        file.write_all(&index)?;
-        file.write_all(&offset.to_le_bytes())?;
-        end += offset + index.len() as u64 + 8;
+        if !chunks.is_empty() {
+            let index = encode(&chunks);
+            file.write_all(&index)?;
+            file.write_all(&offset.to_le_bytes())?;
+            end += offset + index.len() as u64 + 8;
+        }
         ends.push(end);
     }
     file.flush()?;
@@ -44,7 +45,17 @@ pub(crate) fn range(ends: &[u64], index: usize) -> Option<Range<u64>> {
 }
 
 /// Opens the block in `range`; `None` if the file is missing or its list of chunks is damaged.
-pub(crate) fn open(path: &Path, range: Range<u64>) -> Option<Block> {
+#[cfg(any(feature = "processes", all(unix, feature = "cluster")))]
+pub(crate) fn open(path: &std::path::Path, range: Range<u64>) -> Option<Block> {
+    open_shared(std::sync::Arc::new(path.to_owned()), range)
+}
+
+/// Like `open`, for a path that may own a temporary file.
+pub(crate) fn open_shared(shared: SharedPath, range: Range<u64>) -> Option<Block> {
+    if range.start == range.end {
+        return Some(Block::empty());
+    }
+    let path = (*shared).as_ref();
     let end = range.end.checked_sub(8)?;
     let offset = u64::from_le_bytes(read_range(path, end, 8).ok()?.try_into().ok()?);
     let start = range.start.checked_add(offset)?;
@@ -53,8 +64,5 @@ pub(crate) fn open(path: &Path, range: Range<u64>) -> Option<Block> {
     for chunk in &mut chunks {
         chunk.offset = chunk.offset.checked_add(range.start)?;
     }
-    Some(Block::from(DiskBlock {
-        path: Arc::new(path.to_owned()),
-        chunks: chunks.into(),
-    }))
+    Some(ChunkedBlock::new(Location::File(shared), chunks).into())
 }

@@ -228,9 +228,7 @@ impl Context {
             partitioner,
             move |p, task, sink| read.get()(p, task, &mut |batch| sink(batch.into_owned())),
         );
-        rdd.lend = Some(Arc::new(move |p, task, reader| {
-            lent.get()(p, task, &mut |batch| reader(&batch))
-        }));
+        rdd.lend = Some(Arc::new(move |p, task, sink| lent.get()(p, task, sink)));
         rdd
     }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::data::{Data, Key, key_hash};
 use crate::job::JobError;
 use crate::map_side::scaled;
-use crate::partitioner::{Partitioner, PartitionerId, Parts};
+use crate::partitioner::{Partitioner, PartitionerId, SharedPartitioner};
 use crate::rdd::Rdd;
 
 /// Counts of the most frequent keys, each at most `missed` too low (Misra and Gries).
@@ -21,11 +21,11 @@ struct Sketch<K> {
 }
 
 impl<K: Key> Sketch<K> {
-    fn add(&mut self, key: K, room: usize) {
+    fn add(&mut self, key: K, capacity: usize) {
         self.records += 1;
         if let Some(count) = self.counts.get_mut(&key) {
             *count += 1;
-        } else if self.counts.len() < room {
+        } else if self.counts.len() < capacity {
             self.counts.insert(key, 1);
         } else {
             self.missed += 1;
@@ -63,14 +63,16 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             clippy::cast_sign_loss,
             reason = "saturates, and asks for a great deal of memory only for tiny shares"
         )]
-        let room = (10.0 / share).ceil() as usize;
+        let capacity = (10.0 / share).ceil() as usize;
         let empty = Sketch {
             counts: FxHashMap::default(),
             missed: 0,
             records: 0,
         };
         let sketches = self.folded(empty, move |sketch, pairs| {
-            pairs.into_iter().for_each(|(key, _)| sketch.add(key, room));
+            pairs
+                .into_iter()
+                .for_each(|(key, _)| sketch.add(key, capacity));
         })?;
         let (mut counts, mut missed, mut records) = (FxHashMap::<K, u64>::default(), 0, 0);
         for sketch in sketches {
@@ -110,29 +112,27 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             .map(|(key, count)| (key, pieces(count, records, partitions)))
             .filter(|(_, pieces)| *pieces > 1)
             .collect();
-        let ways = self.context().broadcast(ways);
+        let ways = Arc::new(ways);
         let there = ways.clone();
-        let dealt = self.scan("deal", move |p| {
+        let salted = self.scan("saltKeys", move |p| {
             let ways = ways.clone();
             let mut turn = u32::try_from(p).unwrap_or(0);
-            let mut deal = move |(key, value): (K, V)| {
+            let mut salt = move |(key, value): (K, V)| {
                 let piece = ways.get(&key).map_or(0, |ways| {
                     turn = turn.wrapping_add(1);
                     turn % ways
                 });
                 ((key, piece), value)
             };
-            move |pairs| pairs.into_iter().map(&mut deal).collect()
+            move |pairs| pairs.into_iter().map(&mut salt).collect()
         });
         let copied = other.flat_map(move |(key, value)| {
             let pieces = there.get(&key).copied().unwrap_or(1);
-            (0..pieces)
-                .map(|piece| ((key.clone(), piece), value.clone()))
-                .collect::<Vec<_>>()
+            (0..pieces).map(move |piece| ((key.clone(), piece), value.clone()))
         });
-        let parts: Parts<(K, u32)> = Arc::new(Pieces { partitions }).into();
-        Ok(dealt
-            .join(&copied, parts)
+        let partitioner: SharedPartitioner<(K, u32)> = Arc::new(Pieces { partitions }).into();
+        Ok(salted
+            .join(&copied, partitioner)
             .map(|((key, _), values)| (key, values)))
     }
 }

@@ -1,34 +1,30 @@
-//! Joins: in a hash table while one side fits into memory, otherwise by grouping both on disk.
-
-use rustc_hash::FxHashMap;
+//! Joins and cogroups: operators on two datasets of pairs with the same partitioner.
 
 use crate::batch::{BATCH, Batcher};
 use crate::combine::Combiner;
 use crate::data::{Data, Key};
+use crate::hash_join::{Unmatched, hash_join};
 use crate::lineage::Dependency;
-use crate::partitioner::Parts;
-use crate::rdd::{Rdd, Sink, append};
-use crate::size::total_size;
+use crate::partitioner::SharedPartitioner;
+use crate::rdd::{Rdd, Sink};
 use crate::task::{Halt, TaskContext};
 
 /// The result of `cogroup` for a key: its values on the left and on the right.
 pub type Groups<V, W> = (Vec<V>, Vec<W>);
 /// The result of `full_outer_join` for a key; at least one value is present.
 pub type Either<V, W> = (Option<V>, Option<W>);
-/// Computes a partition from the same partition of two datasets.
-type Join<L, R, T> = fn(&Rdd<L>, &Rdd<R>, usize, &TaskContext<'_>, Sink<'_, T>) -> Result<(), Halt>;
 
 impl<K: Key, V: Data> Rdd<(K, V)> {
     /// Collects the values in both datasets for each key of either.
     pub fn cogroup<W: Data>(
         &self,
         other: &Rdd<(K, W)>,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
     ) -> Rdd<(K, Groups<V, W>)> {
         self.copartitioned(
             "cogroup",
             other,
-            &parts.into(),
+            &partitioner.into(),
             |left, right, p, task, sink| {
                 let mut groups = Combiner::new(task, 0, &merge_groups);
                 left.partition(p, task, &mut |batch| add_left(&mut groups, batch))?;
@@ -43,22 +39,31 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     pub fn join<W: Data>(
         &self,
         other: &Rdd<(K, W)>,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
     ) -> Rdd<(K, (V, W))> {
-        self.copartitioned("join", other, &parts.into(), join_partition)
+        self.join_with(
+            "join",
+            other,
+            &partitioner.into(),
+            Unmatched::NONE,
+            Option::zip,
+        )
     }
 
     /// Like [`Self::join`], plus each value of this dataset without a match, paired with `None`.
     pub fn left_outer_join<W: Data>(
         &self,
         other: &Rdd<(K, W)>,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
     ) -> Rdd<(K, (V, Option<W>))> {
-        self.cogroup(other, parts).flat_map_values(|(left, right)| {
-            left.into_iter()
-                .flat_map(|v| or_none(&right).map(|w| (v.clone(), w)).collect::<Vec<_>>())
-                .collect::<Vec<_>>()
-        })
+        let row = |v: Option<V>, w: Option<W>| Some((v?, w));
+        self.join_with(
+            "leftOuterJoin",
+            other,
+            &partitioner.into(),
+            Unmatched::LEFT,
+            row,
+        )
     }
 
     /// Like [`Self::join`], plus each value of the other dataset without a match, paired with
@@ -66,50 +71,88 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     pub fn right_outer_join<W: Data>(
         &self,
         other: &Rdd<(K, W)>,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
     ) -> Rdd<(K, (Option<V>, W))> {
-        self.cogroup(other, parts).flat_map_values(|(left, right)| {
-            right
-                .into_iter()
-                .flat_map(|w| or_none(&left).map(|v| (v, w.clone())).collect::<Vec<_>>())
-                .collect::<Vec<_>>()
-        })
+        let row = |v: Option<V>, w: Option<W>| Some((v, w?));
+        self.join_with(
+            "rightOuterJoin",
+            other,
+            &partitioner.into(),
+            Unmatched::RIGHT,
+            row,
+        )
     }
 
     /// Like [`Self::join`], plus each value of either dataset without a match.
     pub fn full_outer_join<W: Data>(
         &self,
         other: &Rdd<(K, W)>,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
     ) -> Rdd<(K, Either<V, W>)> {
-        self.cogroup(other, parts).flat_map_values(|(left, right)| {
-            or_none(&left)
-                .flat_map(|v| or_none(&right).map(|w| (v.clone(), w)).collect::<Vec<_>>())
-                .collect::<Vec<_>>()
-        })
+        let row = |v: Option<V>, w: Option<W>| Some((v, w));
+        self.join_with(
+            "fullOuterJoin",
+            other,
+            &partitioner.into(),
+            Unmatched::BOTH,
+            row,
+        )
     }
 
     /// The pairs whose key is not in the other dataset.
     pub fn subtract_by_key<W: Data>(
         &self,
         other: &Rdd<(K, W)>,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
     ) -> Self {
-        self.cogroup(other, parts)
-            .flat_map_values(|(left, right)| if right.is_empty() { left } else { Vec::new() })
+        let partitioner = partitioner.into();
+        let keys = other.map_values(|_| ()).distinct_keys(partitioner.clone());
+        let row = |v: Option<V>, w: Option<()>| v.filter(|_| w.is_none());
+        self.join_with("subtractByKey", &keys, &partitioner, Unmatched::LEFT, row)
     }
 
+    /// Joins, and outputs the result of `row` for each match and each of the `unmatched` values.
+    fn join_with<W: Data, U: Data>(
+        &self,
+        operator: &'static str,
+        other: &Rdd<(K, W)>,
+        partitioner: &SharedPartitioner<K>,
+        unmatched: Unmatched,
+        row: impl Fn(Option<V>, Option<W>) -> Option<U> + Send + Sync + 'static,
+    ) -> Rdd<(K, U)> {
+        self.copartitioned(
+            operator,
+            other,
+            partitioner,
+            move |left, right, p, task, sink| {
+                let mut out = Batcher::new(BATCH, sink);
+                hash_join(
+                    &|sink| left.partition_cow(p, task, sink),
+                    &|sink| right.partition_cow(p, task, sink),
+                    unmatched,
+                    task,
+                    |key, v, w| row(v, w).map_or(Ok(()), |row| out.push((key, row))),
+                )?;
+                out.flush()
+            },
+        )
+    }
+
+    /// Computes each partition from the same partition of both datasets.
     fn copartitioned<W: Data, T: Data>(
         &self,
         operator: &'static str,
         other: &Rdd<(K, W)>,
-        parts: &Parts<K>,
-        join: Join<(K, V), (K, W), T>,
+        partitioner: &SharedPartitioner<K>,
+        join: impl Fn(&Self, &Rdd<(K, W)>, usize, &TaskContext<'_>, Sink<'_, T>) -> Result<(), Halt>
+        + Send
+        + Sync
+        + 'static,
     ) -> Rdd<T> {
         self.same_context(other);
         let (left, right) = (
-            self.partition_by(parts.clone()),
-            other.partition_by(parts.clone()),
+            self.partition_by(partitioner.clone()),
+            other.partition_by(partitioner.clone()),
         );
         let dependencies = vec![
             Dependency::Narrow(left.lineage.clone()),
@@ -119,57 +162,10 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             operator,
             left.num_partitions(),
             dependencies,
-            Some(parts.id()),
+            Some(partitioner.id()),
             move |p, task, sink| join(&left, &right, p, task, sink),
         )
     }
-}
-
-fn join_partition<K: Key, V: Data, W: Data>(
-    left: &Rdd<(K, V)>,
-    right: &Rdd<(K, W)>,
-    p: usize,
-    task: &TaskContext<'_>,
-    sink: Sink<'_, (K, (V, W))>,
-) -> Result<(), Halt> {
-    // The hash table holds a copy of each key.
-    let limit = task.spill_policy().0 / 2;
-    let (mut build, mut bytes) = (Vec::new(), 0);
-    let mut groups = Combiner::new(task, 0, &merge_groups);
-    right.partition(p, task, &mut |batch| {
-        bytes += total_size(&batch);
-        append(&mut build, batch);
-        if bytes > limit {
-            add_right(&mut groups, std::mem::take(&mut build))?;
-        }
-        Ok(())
-    })?;
-    let mut out = Batcher::new(BATCH, sink);
-    if bytes > limit {
-        left.partition(p, task, &mut |batch| add_left(&mut groups, batch))?;
-        return groups.flush(&mut |batch| {
-            for (key, (values, others)) in batch {
-                for value in &values {
-                    for other in &others {
-                        out.push((key.clone(), (value.clone(), other.clone())))?;
-                    }
-                }
-            }
-            out.flush()
-        });
-    }
-    let mut table = JoinTable::new(&build);
-    for (at, (key, _)) in build.iter().enumerate() {
-        table.insert(key, at);
-    }
-    left.partition_ref(p, task, &mut |batch| {
-        for (key, value) in batch {
-            table.matches(key, |at| {
-                out.push((key.clone(), (value.clone(), build[at].1.clone())))
-            })?;
-        }
-        out.flush()
-    })
 }
 
 fn add_left<K: Key, V: Data, W: Data>(
@@ -196,50 +192,3 @@ fn merge_groups<V, W>(into: &mut Groups<V, W>, mut other: Groups<V, W>) {
     into.0.append(&mut other.0);
     into.1.append(&mut other.1);
 }
-
-fn or_none<V: Clone>(values: &[V]) -> impl Iterator<Item = Option<V>> + '_ {
-    let none = values.is_empty().then_some(None);
-    values.iter().cloned().map(Some).chain(none)
-}
-
-/// Positions by key: the table has the last one, a linked list the others.
-struct JoinTable<K> {
-    last: FxHashMap<K, u32>,
-    before: Vec<u32>,
-}
-
-impl<K: Key> JoinTable<K> {
-    fn new<W>(build: &[(K, W)]) -> Self {
-        assert!(
-            u32::try_from(build.len()).is_ok_and(|n| n < NONE),
-            "a partition to join has under 2^32 - 1 elements"
-        );
-        let last = FxHashMap::with_capacity_and_hasher(build.len(), rustc_hash::FxBuildHasher);
-        Self {
-            last,
-            before: vec![NONE; build.len()],
-        }
-    }
-
-    fn insert(&mut self, key: &K, at: usize) {
-        let number = u32::try_from(at).expect("checked when made");
-        if let Some(before) = self.last.insert(key.clone(), number) {
-            self.before[at] = before;
-        }
-    }
-
-    fn matches(
-        &self,
-        key: &K,
-        mut each: impl FnMut(usize) -> Result<(), Halt>,
-    ) -> Result<(), Halt> {
-        let mut at = self.last.get(key).copied().unwrap_or(NONE);
-        while at != NONE {
-            each(at as usize)?;
-            at = self.before[at as usize];
-        }
-        Ok(())
-    }
-}
-
-const NONE: u32 = u32::MAX;

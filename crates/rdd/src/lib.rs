@@ -1,17 +1,20 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod abbreviation;
 mod accumulator;
 mod action;
 mod batch;
 mod block;
-#[cfg(any(feature = "processes", all(unix, feature = "cluster")))]
+#[cfg(any(feature = "threads", feature = "processes"))]
 mod block_file;
+mod block_writer;
 mod cell;
 mod checkpoint;
 #[cfg(all(unix, feature = "cluster"))]
 mod cluster;
 mod combine;
+mod compat;
 mod context;
 mod csv;
 mod data;
@@ -21,14 +24,17 @@ mod disk_block;
 #[cfg(any(feature = "threads", feature = "processes"))]
 mod executor;
 mod file_system;
+mod hash_join;
 mod heavy;
 mod job;
 mod join;
 mod json_lines;
+mod key_sample;
 mod lineage;
 mod lineage_graph;
 mod listing;
 mod local_files;
+mod lossless;
 mod map_side;
 mod more_actions;
 mod narrow;
@@ -87,6 +93,8 @@ pub use checkpoint::{Storage, remove_checkpoint};
 pub use cluster::protocol as cluster_protocol;
 #[cfg(all(unix, feature = "cluster"))]
 pub use cluster::{Cluster, ClusterOptions};
+#[expect(deprecated, reason = "a released name")]
+pub use compat::Parts;
 pub use context::{Broadcast, Context, Runner};
 pub use csv::CsvFormat;
 pub use data::{Data, Key, RddId, ShuffleId};
@@ -102,7 +110,9 @@ pub use map_side::Pairs;
 #[cfg(feature = "object-store")]
 pub use objects::Objects;
 pub use output::Output;
-pub use partitioner::{HashPartitioner, Partitioner, PartitionerId, Parts, RangePartitioner};
+pub use partitioner::{
+    HashPartitioner, Partitioner, PartitionerId, RangePartitioner, SharedPartitioner,
+};
 #[cfg(feature = "processes")]
 pub use processes::{ProcessOptions, Processes, serve_if_worker};
 pub use rdd::Rdd;

@@ -9,11 +9,11 @@ use std::hash::Hash;
 
 use rustc_hash::FxHashMap;
 
+use crate::block_writer::BlockWriter;
 use crate::combine::Combiner;
 use crate::data::{Data, Key, key_hash};
 use crate::output::Output;
-use crate::partitioner::Parts;
-use crate::shuffle::BlockWriter;
+use crate::partitioner::SharedPartitioner;
 use crate::size::deep_size;
 use crate::task::{Halt, TaskContext};
 
@@ -24,7 +24,7 @@ pub(crate) fn pieces(partitions: usize) -> usize {
 
 /// The output of one map task: the pairs of each partition, in pieces by hash.
 pub(crate) struct Buckets<'a, K, C> {
-    parts: &'a Parts<K>,
+    partitioner: &'a SharedPartitioner<K>,
     by_hash: bool,
     pieces: usize,
     buckets: usize,
@@ -32,15 +32,15 @@ pub(crate) struct Buckets<'a, K, C> {
 }
 
 impl<'a, K: Key, C: Data> Buckets<'a, K, C> {
-    fn new(task: &TaskContext<'_>, parts: &'a Parts<K>) -> Self {
-        let partitions = parts.0.partitions();
+    fn new(task: &TaskContext<'_>, partitioner: &'a SharedPartitioner<K>) -> Self {
+        let partitions = partitioner.0.partitions();
         let pieces = pieces(partitions);
         Self {
-            by_hash: parts.by_hash().is_some(),
-            parts,
+            by_hash: partitioner.by_hash().is_some(),
+            partitioner,
             pieces,
             buckets: partitions * pieces,
-            writer: BlockWriter::in_pieces(task, partitions, pieces, Output::pieces),
+            writer: BlockWriter::for_shuffle(task, partitions, pieces, Output::pieces),
         }
     }
 
@@ -51,7 +51,10 @@ impl<'a, K: Key, C: Data> Buckets<'a, K, C> {
         let (before, ways) = if self.by_hash {
             (0, self.buckets)
         } else {
-            (self.parts.0.partition(&key) * self.pieces, self.pieces)
+            (
+                self.partitioner.0.partition(&key) * self.pieces,
+                self.pieces,
+            )
         };
         self.writer
             .push(before + scaled(key_hash(&key), ways), (key, value))
@@ -80,7 +83,7 @@ pub(crate) struct MapSide<'a, K, C> {
 impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
     pub(crate) fn new(
         task: &TaskContext<'_>,
-        parts: &'a Parts<K>,
+        partitioner: &'a SharedPartitioner<K>,
         merge: &'a dyn Fn(&mut C, C),
     ) -> Self {
         Self {
@@ -89,7 +92,7 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
             sampled: FxHashMap::default(),
             records: 0,
             keeps_table: false,
-            buckets: Buckets::new(task, parts),
+            buckets: Buckets::new(task, partitioner),
         }
     }
 
@@ -147,7 +150,8 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
     }
 
     /// Drops the table if more than half of the records had a new key: it then costs more than it
-    /// saves.
+    /// saves. That holds even if the keys repeat later, since a table beyond the processor's cache
+    /// is slower than the reader's small ones.
     pub(crate) fn check_combine_ratio(&mut self) -> Result<(), Halt> {
         let keys = self.table.as_ref().map_or(0, Combiner::keys);
         if self.keeps_table || self.records < TRIAL || keys <= self.records / 2 {
@@ -259,10 +263,10 @@ mod tests {
 
     #[test]
     fn only_heavy_keys_are_combined_if_most_keys_of_the_trial_are_new() {
-        let (env, parts) = (TestEnv::new(usize::MAX), Parts::from(4));
+        let (env, partitioner) = (TestEnv::new(usize::MAX), SharedPartitioner::from(4));
         let add = |sum: &mut usize, value| *sum += value;
         for (keys, expected) in [(TRIAL / 2, vec![4]), (TRIAL / 2 + 1, vec![2, 1, 1])] {
-            let mut side = MapSide::new(&TaskContext::new(&env, 0), &parts, &add);
+            let mut side = MapSide::new(&TaskContext::new(&env, 0), &partitioner, &add);
             let trial = (0..TRIAL - 1).map(|key| (if key < keys { key } else { 0 }, 1));
             for batch in [trial.collect(), vec![(16, 1)], [(0, 1), (16, 1)].repeat(2)] {
                 side.add_all(batch, &|first| first, &add).unwrap();

@@ -6,7 +6,7 @@ use crate::data::{Data, Key};
 use crate::job::JobError;
 use crate::lineage::Dependency;
 use crate::narrow::Random;
-use crate::partitioner::Parts;
+use crate::partitioner::SharedPartitioner;
 use crate::rdd::Rdd;
 
 impl<T: Data> Rdd<T> {
@@ -145,13 +145,13 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     pub fn fold_by_key(
         &self,
         zero: V,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
         f: impl Fn(V, V) -> V + Send + Sync + Clone + 'static,
     ) -> Self {
         let g = f.clone();
         self.aggregate_by_key(
             zero,
-            parts,
+            partitioner,
             move |sum, value| *sum = f(sum.clone(), value),
             move |sum, other| *sum = g(sum.clone(), other),
         )

@@ -13,8 +13,11 @@ use std::sync::Arc;
 
 use crate::block::{Block, HEADER, try_encode};
 use crate::data::Data;
-use crate::disk_block::{ChunkSink, DiskBlock, encode_chunks};
+use crate::disk_block::{ChunkSink, ChunkedBlock, encode_chunks};
 use crate::size::total_size;
+
+/// Estimated memory of the allocations that each stored output has.
+const HANDLE_BYTES: usize = 256;
 
 /// The output of a task: values in memory, or in a temporary file if they exceeded its budget.
 #[derive(Clone)]
@@ -28,6 +31,8 @@ trait Contents: Send + Sync {
     fn encode(&self) -> io::Result<Vec<u8>>;
     fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()>;
     fn deep_size(&self) -> usize;
+    /// Memory besides that of decoded values; `None` if there are no values.
+    fn overhead(&self) -> Option<usize>;
     /// A copy in memory; `None` if a file is damaged, or a copy would be no smaller.
     fn load(&self) -> Option<Output>;
 }
@@ -44,6 +49,10 @@ impl Output {
         }
     }
 
+    pub(crate) fn single_piece<T: Data>(mut pieces: Vec<Vec<T>>) -> Self {
+        Self::of(pieces.remove(0))
+    }
+
     /// Creates an output of values in pieces, which a reader gets as a `Vec<Vec<T>>`.
     pub(crate) fn pieces<T: Data>(pieces: Vec<Vec<T>>) -> Self {
         Self {
@@ -52,16 +61,16 @@ impl Output {
         }
     }
 
-    pub(crate) fn spilled<T: Data>(
-        block: DiskBlock,
+    pub(crate) fn chunked<T: Data>(
+        block: ChunkedBlock,
         pieces: usize,
         deep_size: usize,
         assemble: Assemble<T>,
     ) -> Self {
         Self {
             bytes_shallow: 0,
-            contents: Arc::new(Spilled {
-                block,
+            contents: Arc::new(Chunked {
+                block: Arc::new(block),
                 pieces,
                 deep_size,
                 assemble,
@@ -101,6 +110,20 @@ impl Output {
         self.contents.deep_size()
     }
 
+    /// Estimated memory that keeping this output as it is takes; 0 if it is empty.
+    pub(crate) fn memory(&self) -> usize {
+        let values = || {
+            if self.block().chunked().is_some() {
+                0
+            } else {
+                self.deep_size()
+            }
+        };
+        self.contents
+            .overhead()
+            .map_or(0, |bytes| HANDLE_BYTES + bytes + values())
+    }
+
     /// The same output in memory, if it can be read, without spare capacity in its elements.
     pub(crate) fn compacted(&self) -> Self {
         self.contents.load().unwrap_or_else(|| self.clone())
@@ -113,6 +136,12 @@ impl std::fmt::Debug for Output {
             .field("bytes_shallow", &self.bytes_shallow)
             .finish_non_exhaustive()
     }
+}
+
+/// Spare capacity beyond a few pages is not resident.
+fn vector_overhead<T>(values: &Vec<T>) -> usize {
+    let spare = (values.capacity() - values.len()) * size_of::<T>();
+    size_of::<Vec<T>>() + spare.min(16 << 10)
 }
 
 struct Values<T>(Arc<Vec<T>>);
@@ -132,6 +161,10 @@ impl<T: Data> Contents for Values<T> {
 
     fn deep_size(&self) -> usize {
         total_size(&self.0)
+    }
+
+    fn overhead(&self) -> Option<usize> {
+        (!self.0.is_empty()).then(|| vector_overhead(&self.0))
     }
 
     fn load(&self) -> Option<Output> {
@@ -161,21 +194,26 @@ impl<T: Data> Contents for Pieces<T> {
         self.0.iter().map(|piece| total_size(piece)).sum()
     }
 
+    fn overhead(&self) -> Option<usize> {
+        let has_values = self.0.iter().any(|piece| !piece.is_empty());
+        has_values.then(|| self.0.iter().map(vector_overhead).sum())
+    }
+
     fn load(&self) -> Option<Output> {
         needs_drop::<T>().then(|| Output::pieces(self.0.to_vec()))
     }
 }
 
-struct Spilled<T> {
-    block: DiskBlock,
+struct Chunked<T> {
+    block: Arc<ChunkedBlock>,
     pieces: usize,
     deep_size: usize,
     assemble: Assemble<T>,
 }
 
-impl<T: Data> Contents for Spilled<T> {
+impl<T: Data> Contents for Chunked<T> {
     fn block(&self) -> Block {
-        self.block.clone().into()
+        Block::Values(self.block.clone())
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {
@@ -195,6 +233,13 @@ impl<T: Data> Contents for Spilled<T> {
 
     fn deep_size(&self) -> usize {
         self.deep_size
+    }
+
+    fn overhead(&self) -> Option<usize> {
+        let chunks = &*self.block.chunks;
+        let in_memory = chunks.iter().filter(|_| !self.block.is_on_disk());
+        let encoded = usize::try_from(in_memory.map(|chunk| chunk.length).sum::<u64>());
+        Some(size_of_val(chunks) + encoded.expect("bytes in memory"))
     }
 
     fn load(&self) -> Option<Output> {

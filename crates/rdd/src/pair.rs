@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
+use crate::batch::each_owned;
 use crate::combine::Combiner;
 use crate::data::{Data, Key};
 use crate::lineage::{Dependency, MapWork};
 use crate::map_side::{MapSide, Pairs, pieces};
-use crate::partitioner::{Partitioner, Parts};
+use crate::partitioner::{Partitioner, SharedPartitioner};
 use crate::rdd::Rdd;
-use crate::shuffle::OpenBlock;
+use crate::shuffle::PieceReader;
 use crate::task::TaskContext;
 
 type Merge<C> = dyn Fn(&mut C, C) + Send + Sync;
@@ -17,16 +18,16 @@ type Merge<C> = dyn Fn(&mut C, C) + Send + Sync;
 impl<K: Key, V: Data> Rdd<(K, V)> {
     /// Moves each pair to its key's partition. Does nothing if the dataset already has this
     /// partitioner.
-    pub fn partition_by(&self, parts: impl Into<Parts<K>>) -> Self {
-        let parts = parts.into();
-        if self.lineage.partitioner.as_ref() == Some(&parts.0.id()) {
+    pub fn partition_by(&self, partitioner: impl Into<SharedPartitioner<K>>) -> Self {
+        let partitioner = partitioner.into();
+        if self.lineage.partitioner.as_ref() == Some(&partitioner.0.id()) {
             return self.clone();
         }
-        let (count, id) = (parts.0.partitions(), Some(parts.0.id()));
-        let by_hash = parts.by_hash();
+        let (count, id) = (partitioner.0.partitions(), Some(partitioner.0.id()));
+        let by_hash = partitioner.by_hash();
         let shuffle = self.exchange(count, move |(key, _)| match by_hash {
             Some(hash) => hash.partition(key),
-            None => parts.0.partition(key),
+            None => partitioner.0.partition(key),
         });
         let dependencies = vec![Dependency::Wide(shuffle.clone())];
         self.context.stored_rdd(
@@ -44,12 +45,12 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// The result must not depend on the order of the values.
     pub fn combine_by_key<C: Data>(
         &self,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
         create: impl Fn(V) -> C + Send + Sync + 'static,
         add: impl Fn(&mut C, V) + Send + Sync + 'static,
         merge: impl Fn(&mut C, C) + Send + Sync + 'static,
     ) -> Rdd<(K, C)> {
-        self.combine("combineByKey", &parts.into(), create, add, merge)
+        self.combine("combineByKey", &partitioner.into(), create, add, merge)
     }
 
     /// Combines the values of each key with `f`, which must be associative and commutative.
@@ -58,7 +59,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// can update in place.
     pub fn reduce_by_key(
         &self,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
         f: impl Fn(V, V) -> V + Send + Sync + 'static,
     ) -> Self {
         let f = Arc::new(f);
@@ -66,7 +67,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         let into = move |a: &mut V, b| *a = f(a.clone(), b);
         self.combine(
             "reduceByKey",
-            &parts.into(),
+            &partitioner.into(),
             |v| v,
             into,
             move |a: &mut V, b| *a = g(a.clone(), b),
@@ -78,10 +79,11 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     pub fn aggregate_by_key<C: Data>(
         &self,
         zero: C,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
         add: impl Fn(&mut C, V) + Send + Sync + 'static,
         merge: impl Fn(&mut C, C) + Send + Sync + 'static,
     ) -> Rdd<(K, C)> {
+        let zero = self.context.on_driver(|| zero);
         let add = Arc::new(add);
         let first = add.clone();
         let create = move |value| {
@@ -91,7 +93,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         };
         self.combine(
             "aggregateByKey",
-            &parts.into(),
+            &partitioner.into(),
             create,
             move |c: &mut C, v| add(c, v),
             merge,
@@ -100,8 +102,8 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
 
     /// Collects all values of each key. All values are moved between partitions; if possible use
     /// `reduce_by_key`, which moves less data.
-    pub fn group_by_key(&self, parts: impl Into<Parts<K>>) -> Rdd<(K, Vec<V>)> {
-        let moved = self.partition_by(parts);
+    pub fn group_by_key(&self, partitioner: impl Into<SharedPartitioner<K>>) -> Rdd<(K, Vec<V>)> {
+        let moved = self.partition_by(partitioner);
         moved.within(
             "groupByKey",
             |v| vec![v],
@@ -113,22 +115,22 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     fn combine<C: Data>(
         &self,
         operator: &'static str,
-        parts: &Parts<K>,
+        partitioner: &SharedPartitioner<K>,
         create: impl Fn(V) -> C + Send + Sync + 'static,
         add: impl Fn(&mut C, V) + Send + Sync + 'static,
         merge: impl Fn(&mut C, C) + Send + Sync + 'static,
     ) -> Rdd<(K, C)> {
-        if self.lineage.partitioner.as_ref() == Some(&parts.0.id()) {
+        if self.lineage.partitioner.as_ref() == Some(&partitioner.0.id()) {
             return self.within(operator, create, add, merge);
         }
         let merge: Arc<Merge<C>> = Arc::new(merge);
-        let (parent, to, map_merge) = (self.clone(), parts.clone(), merge.clone());
+        let (parent, to, map_merge) = (self.clone(), partitioner.clone(), merge.clone());
         let map = move |p: usize, task: &TaskContext<'_>| {
             let mut side = MapSide::new(task, &to, &*map_merge);
             parent.partition(p, task, &mut |batch| side.add_all(batch, &create, &add))?;
             side.finish()
         };
-        self.combined(operator, parts, Box::new(map), merge)
+        self.combined(operator, partitioner, Box::new(map), merge)
     }
 
     /// Combines within partitions, if the pairs of each key are in the same one already.
@@ -174,13 +176,13 @@ impl<T: Data> Rdd<T> {
     /// ```
     pub fn reduce_pairs_by_key<K: Key, V: Data>(
         &self,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
         pairs: impl Fn(&T, &mut Pairs<'_, '_, K, V>) + Send + Sync + 'static,
         f: impl Fn(V, V) -> V + Send + Sync + 'static,
     ) -> Rdd<(K, V)> {
-        let parts = parts.into();
+        let partitioner = partitioner.into();
         let merge: Arc<Merge<V>> = Arc::new(move |a: &mut V, b| *a = f(a.clone(), b));
-        let (parent, to, map_merge) = (self.clone(), parts.clone(), merge.clone());
+        let (parent, to, map_merge) = (self.clone(), partitioner.clone(), merge.clone());
         let map = move |p: usize, task: &TaskContext<'_>| {
             let mut side = MapSide::new(task, &to, &*map_merge);
             parent.partition_ref(p, task, &mut |batch| {
@@ -190,56 +192,32 @@ impl<T: Data> Rdd<T> {
             })?;
             side.finish()
         };
-        self.combined("reducePairsByKey", &parts, Box::new(map), merge)
+        self.combined("reducePairsByKey", &partitioner, Box::new(map), merge)
     }
 
     /// Reads the pieces of a shuffle and combines them.
     fn combined<K: Key, C: Data>(
         &self,
         operator: &'static str,
-        parts: &Parts<K>,
+        partitioner: &SharedPartitioner<K>,
         map: MapWork,
         merge: Arc<Merge<C>>,
     ) -> Rdd<(K, C)> {
-        let (count, id) = (parts.0.partitions(), Some(parts.0.id()));
+        let (count, id) = (partitioner.0.partitions(), Some(partitioner.0.id()));
         let shuffle = self.context.shuffle(self.lineage.clone(), count, map);
         let dependencies = vec![Dependency::Wide(shuffle.clone())];
         self.context
             .rdd(operator, count, dependencies, id, move |p, task, sink| {
-                let mut blocks = Vec::<OpenBlock<Vec<(K, C)>>>::new();
-                for map in 0..shuffle.maps() {
-                    let block = task.env().fetch(shuffle.id(), map, p)?;
-                    blocks.push(OpenBlock::new(&block).map_err(shuffle.lost(map, p))?);
-                }
-                let mut combiner: Option<Combiner<'_, K, C>> = None;
+                let reader = PieceReader::<(K, C)>::open(&shuffle, p, task)?;
+                let merge = &*merge;
+                let expected = reader.lengths(0).max().unwrap_or(0);
+                let mut combiner = Combiner::new(task, expected, merge);
                 for piece in 0..pieces(count) {
-                    let lengths = blocks.iter().map(|block| block.piece_length(piece));
-                    let (total, expected) =
-                        lengths.fold((0, 0), |(sum, max), length| (sum + length, length.max(max)));
-                    let combiner =
-                        combiner.get_or_insert_with(|| Combiner::new(task, expected, &*merge));
-                    let merge = &*merge;
-                    for (map, block) in blocks.iter().enumerate() {
-                        match block {
-                            // Values are copied, since another attempt may read the block again.
-                            OpenBlock::Memory(pieces) => {
-                                for (key, state) in pieces.get(piece).map_or(&[][..], Vec::as_slice)
-                                {
-                                    combiner.add(key.clone(), state.clone(), &|c| c, &merge)?;
-                                }
-                            }
-                            OpenBlock::Disk(block) => {
-                                for chunk in block.chunks_of(piece) {
-                                    for (key, state) in
-                                        block.read(chunk).map_err(shuffle.lost(map, p))?
-                                    {
-                                        combiner.add(key, state, &|c| c, &merge)?;
-                                    }
-                                }
-                            }
-                        }
-                    }
-                    task.count_records(total)?;
+                    reader.read(piece, task, &mut |batch| {
+                        each_owned(batch, |(key, state)| {
+                            combiner.add(key, state, &|c| c, &merge)
+                        })
+                    })?;
                     combiner.flush(&mut *sink)?;
                 }
                 Ok(())

@@ -36,21 +36,21 @@ pub struct PartitionerId {
 /// A shared partitioner, converted from a number of partitions (by hash) or from any
 /// [`Partitioner`].
 #[derive(Clone)]
-pub struct Parts<K>(pub(crate) Arc<dyn Partitioner<K>>);
+pub struct SharedPartitioner<K>(pub(crate) Arc<dyn Partitioner<K>>);
 
-impl<K> std::fmt::Debug for Parts<K> {
+impl<K> std::fmt::Debug for SharedPartitioner<K> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.id().fmt(f)
     }
 }
 
-impl<K> Parts<K> {
+impl<K> SharedPartitioner<K> {
     pub(crate) fn id(&self) -> PartitionerId {
         self.0.id()
     }
 }
 
-impl<K: Key> Parts<K> {
+impl<K: Key> SharedPartitioner<K> {
     /// The same partitioner without dynamic dispatch, if it partitions by hash.
     pub(crate) fn by_hash(&self) -> Option<HashPartitioner> {
         let hash = HashPartitioner {
@@ -60,13 +60,13 @@ impl<K: Key> Parts<K> {
     }
 }
 
-impl<K: Key> From<usize> for Parts<K> {
+impl<K: Key> From<usize> for SharedPartitioner<K> {
     fn from(partitions: usize) -> Self {
         Self(Arc::new(HashPartitioner::new(partitions)))
     }
 }
 
-impl<K, P: Partitioner<K> + 'static> From<Arc<P>> for Parts<K> {
+impl<K, P: Partitioner<K> + 'static> From<Arc<P>> for SharedPartitioner<K> {
     fn from(partitioner: Arc<P>) -> Self {
         Self(partitioner)
     }
@@ -112,7 +112,7 @@ impl<K: Key> Partitioner<K> for HashPartitioner {
 /// last one the rest.
 #[derive(Clone, Debug)]
 pub struct RangePartitioner<K> {
-    bounds: Vec<K>,
+    pub(crate) bounds: Vec<K>,
     descending: bool,
 }
 
@@ -147,19 +147,28 @@ impl<K: Data + Ord> RangePartitioner<K> {
     ) -> Self {
         assert!(partitions > 0, "a dataset has at least one partition");
         sample.sort_by(|(a, _), (b, _)| a.cmp(b));
+        Self::from_sorted_sample(&sample, partitions, descending)
+    }
+
+    pub(crate) fn from_sorted_sample(
+        sample: &[(K, u64)],
+        partitions: usize,
+        descending: bool,
+    ) -> Self {
         let whole: u128 = sample.iter().map(|(_, weight)| u128::from(*weight)).sum();
         let mut bounds = Vec::new();
-        let mut before = 0;
+        let (mut before, mut quantile) = (0, 1);
         for (key, weight) in sample {
-            before += u128::from(weight);
-            // Adds as many bounds as this key's weight spans; equal ones are removed later.
-            while bounds.len() + 1 < partitions
-                && before * partitions as u128 > whole * (bounds.len() + 1) as u128
-            {
-                bounds.push(key.clone());
+            before += u128::from(*weight);
+            // A key's weight may span several quantiles, and equal keys may follow.
+            while quantile < partitions && before * partitions as u128 > whole * quantile as u128 {
+                if bounds.last().is_none_or(|last| last < key) {
+                    bounds.push(key.clone());
+                }
+                quantile += 1;
             }
         }
-        Self::new(bounds, descending)
+        Self { bounds, descending }
     }
 }
 

@@ -1,16 +1,16 @@
 //! `Rdd<T>`: a lazy dataset, and how its partitions are computed.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::batch::in_slices;
+use crate::batch::CowBatch;
+use crate::block_writer::BlockWriter;
 use crate::context::Context;
 use crate::data::Data;
-use crate::disk_block::DiskBlock;
+use crate::disk_block::ChunkedBlock;
 use crate::lineage::{Dependency, Lineage};
 use crate::partitioner::PartitionerId;
-use crate::shuffle::{BlockWriter, OpenBlock};
+use crate::shuffle::OpenBlock;
 use crate::task::{Halt, StorageLevel, TaskContext};
 
 /// A partitioned dataset, described by how it is computed. Nothing is computed until an action
@@ -33,9 +33,9 @@ pub(crate) type Compute<T> =
 /// Receives batches by reference.
 pub(crate) type Reader<'a, T> = &'a mut dyn FnMut(&[T]) -> Result<(), Halt>;
 pub(crate) type ComputeRef<T> =
-    dyn Fn(usize, &TaskContext<'_>, Reader<'_, T>) -> Result<(), Halt> + Send + Sync;
+    dyn Fn(usize, &TaskContext<'_>, CowSink<'_, T>) -> Result<(), Halt> + Send + Sync;
 /// Receives stored batches by reference, and decoded ones by value.
-pub(crate) type CowSink<'a, T> = &'a mut dyn FnMut(Cow<'_, [T]>) -> Result<(), Halt>;
+pub(crate) type CowSink<'a, T> = &'a mut dyn FnMut(CowBatch<'_, T>) -> Result<(), Halt>;
 type ReadPersisted<T> = fn(&Rdd<T>, usize, &TaskContext<'_>, CowSink<'_, T>) -> Result<(), Halt>;
 
 impl<T> Clone for Rdd<T> {
@@ -145,10 +145,20 @@ impl<T: Data> Rdd<T> {
         task: &TaskContext<'_>,
         sink: Reader<'_, T>,
     ) -> Result<(), Halt> {
+        self.partition_cow(partition, task, &mut |batch| sink(&batch))
+    }
+
+    /// Like [`Self::partition_ref`], but passes on ownership where that needs no copy.
+    pub(crate) fn partition_cow(
+        &self,
+        partition: usize,
+        task: &TaskContext<'_>,
+        sink: CowSink<'_, T>,
+    ) -> Result<(), Halt> {
         match (self.persisted_reader(), &self.lend) {
             (None, Some(lend)) => lend(partition, task, sink),
-            (None, None) => (self.compute)(partition, task, &mut |batch| sink(&batch)),
-            (Some(read), _) => read(self, partition, task, &mut |batch| sink(&batch)),
+            (None, None) => (self.compute)(partition, task, &mut |batch| sink(batch.into())),
+            (Some(read), _) => read(self, partition, task, sink),
         }
     }
 
@@ -165,13 +175,8 @@ impl<T: Data> Rdd<T> {
         task: &TaskContext<'_>,
         sink: CowSink<'_, T>,
     ) -> Result<(), Halt> {
-        match self.get_or_compute(partition, task)? {
-            OpenBlock::Memory(values) => in_slices(&values, task, &mut |batch| sink(batch.into())),
-            OpenBlock::Disk(block) => block.chunks.iter().try_for_each(|chunk| {
-                task.count_records(chunk.count)?;
-                sink(Cow::Owned(block.read(chunk)?))
-            }),
-        }
+        self.get_or_compute(partition, task)?
+            .read(task, &Halt::from, sink)
     }
 
     /// Returns a partition of a persisted dataset, and computes it first if necessary.
@@ -183,7 +188,7 @@ impl<T: Data> Rdd<T> {
         let level = self.lineage.level();
         // A file is verified first: once elements are passed on, it is too late to recompute them.
         if let Some(block) = task.env().cached(self.lineage.id, partition)
-            && block.on_disk().is_none_or(DiskBlock::is_intact)
+            && block.chunked().is_none_or(ChunkedBlock::is_intact)
             && let Ok(block) = OpenBlock::new(&block)
         {
             return Ok(block);

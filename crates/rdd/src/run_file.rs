@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use tempfile::TempPath;
 
-use crate::batch::{BATCH, Batcher};
+use crate::batch::Batcher;
 use crate::block::{BlockError, decode};
 use crate::data::Data;
 use crate::disk_block::{CHUNK_BYTES, encode_chunks};
@@ -80,7 +80,7 @@ impl Runs {
             for group in std::mem::take(&mut self.files).chunks(fan_in) {
                 let mut file = self.create()?;
                 let mut append = |batch: Vec<T>| self.append(&mut file, &batch);
-                let mut out = Batcher::new(BATCH, &mut append);
+                let mut out = Batcher::large(&mut append);
                 merge_files(group, compare, &mut |value| out.push(value))?;
                 out.flush()?;
             }

@@ -12,7 +12,7 @@ use parquet::errors::ParquetError;
 use parquet::file::properties::WriterProperties;
 use serde_arrow::schema::{SchemaLike, TracingOptions};
 
-use crate::batch::BATCH;
+use crate::batch::{BATCH, in_large_batches};
 use crate::data::Data;
 use crate::file_system::Location;
 use crate::job::JobError;
@@ -89,7 +89,7 @@ impl<T: Data> Rdd<T> {
                 ArrowWriter::try_new(part, schema.clone(), Some(properties)).map_err(failed)?;
             // The writer holds a whole row group in memory.
             let limit = task.env().table_bytes().clamp(1 << 20, 128 << 20);
-            rdd.partition_ref(task.partition(), task, &mut |batch| {
+            in_large_batches(rdd, task.partition(), task, &mut |batch| {
                 for rows in batch.chunks(BATCH) {
                     let rows = RecordBatch::try_new(schema.clone(), columns(rows).map_err(failed)?);
                     let rows = rows.map_err(|error| failed(error.into()))?;

@@ -9,7 +9,7 @@ use serde::ser::{self, Serialize, Serializer};
 #[inline]
 pub(crate) fn deep_size<T: Serialize>(value: &T) -> usize {
     if const { needs_drop::<T>() } {
-        Measurement::of(value).bytes
+        Measurement::<false>::of(value).bytes
     } else {
         size_of::<T>()
     }
@@ -27,15 +27,23 @@ pub(crate) fn total_size<T: Serialize>(values: &[T]) -> usize {
     bytes
 }
 
-/// The result of visiting a value.
+/// Loads `values` and their strings into the processor's cache. No branch depends on the strings,
+/// so their cache misses overlap, unlike those of comparisons and copies.
+#[inline]
+pub(crate) fn prefetch<'a, T: Serialize + 'a>(values: impl Iterator<Item = &'a T>) {
+    let bytes = values.map(|value| Measurement::<true>::of(value).bytes);
+    std::hint::black_box(bytes.fold(0, usize::wrapping_add));
+}
+
+/// The result of visiting a value. With `LOADS`, it depends on the text of strings instead.
 #[derive(Default)]
-pub(crate) struct Measurement {
+struct Measurement<const LOADS: bool> {
     bytes: usize,
 }
 
-impl Measurement {
+impl<const LOADS: bool> Measurement<LOADS> {
     #[inline]
-    pub(crate) fn of<T: Serialize>(value: &T) -> Self {
+    fn of<T: Serialize>(value: &T) -> Self {
         let mut measurement = Self::default();
         // A failing `Serialize` is reported when the value is encoded.
         let _ = measurement.field(value);
@@ -67,6 +75,15 @@ const MAP_SLOTS_MIN: usize = 11;
 /// Assumed overhead of each slot of a map.
 const MAP_SLOT: usize = 40;
 
+/// The sum of the first and the last byte.
+#[inline]
+fn ends(text: &str) -> usize {
+    match text.as_bytes() {
+        [first, .., last] => usize::from(*first) + usize::from(*last),
+        _ => 0,
+    }
+}
+
 type Name = &'static str;
 
 macro_rules! leaves {
@@ -91,7 +108,7 @@ macro_rules! containers {
     )*};
 }
 
-impl Serializer for &mut Measurement {
+impl<const LOADS: bool> Serializer for &mut Measurement<LOADS> {
     type Ok = ();
     type Error = Error;
 
@@ -110,7 +127,7 @@ impl Serializer for &mut Measurement {
         serialize_f32(_: f32) => 4;
         serialize_f64(_: f64) => 8;
         serialize_char(_: char) => 4;
-        serialize_str(text: &str) => ALLOCATION + text.len();
+        serialize_str(text: &str) => ALLOCATION + if LOADS { ends(text) } else { text.len() };
         serialize_bytes(bytes: &[u8]) => ALLOCATION + bytes.len();
         serialize_none() => 2 * TAG;
         serialize_unit() => 0;
@@ -160,7 +177,7 @@ impl Serializer for &mut Measurement {
 
 macro_rules! members {
     ($($state:ident: $($method:ident($($key:ty)?) => $visit:ident),*;)*) => {$(
-        impl ser::$state for &mut Measurement {
+        impl<const LOADS: bool> ser::$state for &mut Measurement<LOADS> {
             type Ok = ();
             type Error = Error;
 

@@ -1,78 +1,136 @@
-//! Sorting: ranges from a sample of the keys, then an external merge sort of each range.
+//! Sorting: a sample sort. Map tasks distribute the elements to ranges of keys, and each range is
+//! sorted on its own, by an external merge sort if it exceeds the budget.
 
-use std::cmp::Reverse;
+use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::mem::needs_drop;
 use std::sync::Arc;
 
+use crate::abbreviation::Abbreviator;
 use crate::batch::{BATCH, Batcher};
 use crate::data::{Data, Key};
 use crate::job::JobError;
-use crate::lineage::Dependency;
-use crate::narrow::Random;
-use crate::partitioner::{Parts, RangePartitioner};
+use crate::key_sample::{KeyOf, KeySample, SAMPLE_PER_PARTITION};
+use crate::lineage::{Dependency, Shuffle};
+use crate::output::Output;
+use crate::partitioner::{Partitioner, PartitionerId, RangePartitioner, SharedPartitioner};
 use crate::rdd::{Rdd, Sink, append};
 use crate::run_file::{Compare, Runs};
-use crate::size::{deep_size, total_size};
+use crate::shuffle::PieceReader;
+use crate::size::total_size;
 use crate::task::{Halt, TaskContext};
 
+/// Number of ranges, over all partitions, for elements with heap data. Their allocations are read
+/// and freed in random order, which is fast only while a range fits into the processor's cache.
+const RANGES: usize = 512;
+/// Fewer elements than this are not worth a range of their own.
+const RANGE_ELEMENTS_MIN: u64 = 32;
+const SAMPLE_PER_RANGE: usize = 8;
+
 impl<T: Data> Rdd<T> {
-    /// Sorts by the key that `f` returns: the partitions are in order, and each is sorted. Runs a
-    /// job that samples the keys.
+    /// Sorts by the key that `f` returns: the partitions are in order, and each is sorted. Elements
+    /// with equal keys keep their order. Runs jobs that sample the keys, and may run the shuffle.
     ///
     /// # Errors
     ///
-    /// [`JobError`] of the sampling job.
+    /// [`JobError`] of those jobs.
     pub fn sort_by<K: Key + Ord>(
         &self,
         partitions: usize,
         descending: bool,
         f: impl Fn(&T) -> K + Send + Sync + Clone + 'static,
     ) -> Result<Self, JobError> {
-        let g = f.clone();
-        let keys = self.map(move |value| g(&value));
-        let parts = keys.range_partitioner(partitions, descending)?;
-        let (key, count) = (f.clone(), parts.0.partitions());
-        let shuffle = self.exchange(count, move |value| parts.0.partition(&key(value)));
-        let dependencies = vec![Dependency::Wide(shuffle.clone())];
-        Ok(self
-            .context
-            .rdd("sortBy", count, dependencies, None, move |p, task, sink| {
-                let sort = |values: &mut [T]| {
-                    if descending {
-                        sort_by_key(values, |value| Reverse(f(value)));
-                    } else {
-                        sort_by_key(values, &f);
-                    }
-                };
-                let compare = |a: &T, b: &T| {
-                    if descending {
-                        f(b).cmp(&f(a))
-                    } else {
-                        f(a).cmp(&f(b))
-                    }
-                };
-                let mut sorter = Sorter::new(task, &sort);
-                shuffle.read(p, task, &mut |batch| sorter.add(batch.into_owned()))?;
-                sorter.finish(&compare, sink)
-            }))
+        self.sorted::<K>(
+            "sortBy",
+            partitions,
+            descending,
+            |_| None,
+            move |value| Cow::Owned(f(value)),
+        )
     }
 
-    fn sort_partitions(
+    /// `partitioner` returns the result's partitioner.
+    fn sorted<K: Key + Ord>(
         &self,
         operator: &'static str,
-        compare: impl Fn(&T, &T) -> std::cmp::Ordering + Send + Sync + 'static,
-    ) -> Self {
-        let parent = self.clone();
-        self.narrow(
-            operator,
-            self.lineage.partitioner.clone(),
-            move |p, task, sink| {
-                let sort = |values: &mut [T]| values.sort_by(&compare);
-                let mut sorter = Sorter::new(task, &sort);
-                parent.partition(p, task, &mut |batch| sorter.add(batch))?;
-                sorter.finish(&compare, sink)
-            },
-        )
+        partitions: usize,
+        descending: bool,
+        partitioner: fn(&RangePartitioner<K>) -> Option<PartitionerId>,
+        key: impl Fn(&T) -> Cow<'_, K> + Send + Sync + Clone + 'static,
+    ) -> Result<Self, JobError> {
+        assert!(partitions > 0, "a dataset has at least one partition");
+        let descending = self.context.on_driver(|| descending);
+        let (ranges, shuffle) =
+            self.shuffle_by_range(Arc::new(key.clone()), partitions, descending, &|ranges| {
+                let (key, blocks) = (key.clone(), ranges.partitioner.partitions());
+                self.exchange_in_pieces(blocks, ranges.pieces, Output::pieces, move |value| {
+                    ranges.bucket(&key(value))
+                })
+            })?;
+        let (count, id) = (shuffle.reduces(), partitioner(&ranges.partitioner));
+        let dependencies = vec![Dependency::Wide(shuffle.clone())];
+        let compute = move |p, task: &TaskContext<'_>, sink: Sink<'_, T>| {
+            let sort = |values: &mut [T]| sort_by_key(values, &key, descending);
+            let compare = |a: &T, b: &T| directed(key(a).cmp(&key(b)), descending);
+            let reader = PieceReader::<T>::open(&shuffle, p, task)?;
+            for piece in 0..ranges.pieces {
+                let mut sorter = Sorter::new(task, reader.length(piece), &sort);
+                reader.read(piece, task, &mut |batch| sorter.add(batch.into_owned()))?;
+                sorter.finish(&compare, sink)?;
+            }
+            Ok(())
+        };
+        Ok(self.context.rdd(operator, count, dependencies, id, compute))
+    }
+
+    /// Chooses balanced ranges, and returns them with their shuffle.
+    ///
+    /// A full sample computes the input a second time. For input in random order, the start of each
+    /// partition suffices; whether it did is checked on the shuffle's blocks, which later jobs reuse.
+    fn shuffle_by_range<K: Key + Ord>(
+        &self,
+        key: KeyOf<T, K>,
+        partitions: usize,
+        descending: bool,
+        exchange: &dyn Fn(Arc<Ranges<K>>) -> Arc<Shuffle>,
+    ) -> Result<(Arc<Ranges<K>>, Arc<Shuffle>), JobError> {
+        let wanted = if needs_drop::<T>() { RANGES } else { 1 };
+        let size = (SAMPLE_PER_PARTITION * partitions).max(SAMPLE_PER_RANGE * wanted);
+        let plan = |sample: KeySample<K>| {
+            let most = usize::try_from(sample.elements() / RANGE_ELEMENTS_MIN).unwrap_or(wanted);
+            let pieces = (wanted.min(most) / partitions).max(1);
+            let ranges = Arc::new(Ranges::new(sample, partitions, pieces, descending));
+            (ranges.clone(), exchange(ranges))
+        };
+        let sample = KeySample::of_prefixes(self, key.clone(), size)?;
+        if sample.is_complete() {
+            return Ok(plan(sample));
+        }
+        if sample.seems_representative(partitions) {
+            let (ranges, shuffle) = plan(sample);
+            let lengths = self.partition_lengths(shuffle.clone(), ranges.pieces)?;
+            let mean = lengths.iter().sum::<usize>() / partitions;
+            if lengths.iter().all(|length| *length <= mean + mean / 3) {
+                return Ok((ranges, shuffle));
+            }
+        }
+        Ok(plan(KeySample::of_all(self, key, size)?))
+    }
+
+    /// Runs a shuffle of this dataset, and returns the number of elements for each partition.
+    fn partition_lengths(
+        &self,
+        shuffle: Arc<Shuffle>,
+        pieces: usize,
+    ) -> Result<Vec<usize>, JobError> {
+        let (count, dependencies) = (shuffle.reduces(), vec![Dependency::Wide(shuffle.clone())]);
+        let compute = move |p, task: &TaskContext<'_>, sink: Sink<'_, usize>| {
+            let reader = PieceReader::<T>::open(&shuffle, p, task)?;
+            sink(vec![(0..pieces).map(|piece| reader.length(piece)).sum()])
+        };
+        self.context
+            .rdd("partitionLengths", count, dependencies, None, compute)
+            .collect()
     }
 }
 
@@ -86,65 +144,12 @@ impl<K: Key + Ord> Rdd<K> {
         &self,
         partitions: usize,
         descending: bool,
-    ) -> Result<Parts<K>, JobError> {
-        let each = (SAMPLE_PER_RANGE * partitions).div_ceil(self.num_partitions());
-        let mut samples = self.samples(each)?;
-        let whole: u64 = samples.iter().map(|(count, _)| count).sum();
-        // A partition larger than average is sampled again, in proportion to its size.
-        for (p, sample) in samples.iter_mut().enumerate() {
-            let share = (SAMPLE_PER_RANGE * partitions) as u128 * u128::from(sample.0);
-            let share = usize::try_from(share.div_ceil(u128::from(whole.max(1)))).unwrap_or(each);
-            if share > 2 * each
-                && let Some(more) = self.some(p..p + 1).samples(share)?.pop()
-            {
-                *sample = more;
-            }
-        }
-        let weighted = samples.into_iter().flat_map(|(count, keys)| {
-            // Fixed-point number, since an element's weight may be fractional.
-            let weight = (count << 16) / (keys.len() as u64).max(1);
-            keys.into_iter().map(move |key| (key, weight))
-        });
-        Ok(Parts(Arc::new(RangePartitioner::from_weighted_sample(
-            weighted.collect(),
-            partitions,
-            descending,
-        ))))
-    }
-
-    /// Returns the number of elements of each partition, and a sample of about `wanted` elements.
-    fn samples(&self, wanted: usize) -> Result<Vec<(u64, Vec<K>)>, JobError> {
-        let parent = self.clone();
-        let sampled = self.narrow("sampleKeys", None, move |p, task, sink| {
-            // The program holds the samples of all partitions at once.
-            let limit = task.spill_policy().0.max(4 << 20) / parent.num_partitions();
-            let mut random = Random::new(SAMPLE_SEED, p as u64);
-            let (mut keys, mut bytes) = (Vec::new(), 0);
-            // Takes one in `step` consecutive elements, at random: spread over the partition, and
-            // independent of its order. A full sample is halved, and the step doubled.
-            let (mut count, mut next, mut step) = (0u64, 0u64, 1u64);
-            parent.partition_ref(p, task, &mut |batch| {
-                while let Some(key) = batch.get(usize::try_from(next - count).unwrap_or(usize::MAX))
-                {
-                    bytes += deep_size(key);
-                    keys.push(key.clone());
-                    if keys.len().is_multiple_of(2) && (keys.len() >= 2 * wanted || bytes > limit) {
-                        let half = keys.len() / 2;
-                        for i in 0..half {
-                            keys.swap(i, 2 * i + usize::from(random.unit() < 0.5));
-                        }
-                        keys.truncate(half);
-                        bytes = total_size(&keys);
-                        step *= 2;
-                    }
-                    next = keys.len() as u64 * step + random.next() % step;
-                }
-                count += batch.len() as u64;
-                Ok(())
-            })?;
-            sink(vec![(count, keys)])
-        });
-        sampled.collect()
+    ) -> Result<SharedPartitioner<K>, JobError> {
+        let size = SAMPLE_PER_PARTITION * partitions;
+        let sample = KeySample::of_all(self, Arc::new(|key| Cow::Borrowed(key)), size)?;
+        let ranges =
+            RangePartitioner::from_weighted_sample(sample.into_weighted(), partitions, descending);
+        Ok(Arc::new(ranges).into())
     }
 }
 
@@ -155,20 +160,15 @@ impl<K: Key + Ord, V: Data> Rdd<(K, V)> {
     ///
     /// [`JobError`] of the job that samples.
     pub fn sort_by_key(&self, partitions: usize, descending: bool) -> Result<Self, JobError> {
-        let parts = self.keys().range_partitioner(partitions, descending)?;
-        Ok(self
-            .partition_by(parts)
-            .sort_partitions("sortByKey", move |a, b| {
-                if descending {
-                    b.0.cmp(&a.0)
-                } else {
-                    a.0.cmp(&b.0)
-                }
-            }))
+        let id = |ranges: &RangePartitioner<K>| Some(ranges.id());
+        self.sorted::<K>("sortByKey", partitions, descending, id, |pair| {
+            Cow::Borrowed(&pair.0)
+        })
     }
 
     /// Keeps the pairs with keys in `low..=high`.
     pub fn filter_by_range(&self, low: K, high: K) -> Self {
+        let (low, high) = self.context.on_driver(|| (low, high));
         self.filter(move |(key, _)| low <= *key && *key <= high)
     }
 }
@@ -178,9 +178,79 @@ where
     K: Ord,
 {
     /// Moves each pair to its key's partition and sorts each partition by key, then value.
-    pub fn repartition_and_sort_within_partitions(&self, parts: impl Into<Parts<K>>) -> Self {
-        self.partition_by(parts)
-            .sort_partitions("sortWithinPartitions", Ord::cmp)
+    pub fn repartition_and_sort_within_partitions(
+        &self,
+        partitioner: impl Into<SharedPartitioner<K>>,
+    ) -> Self {
+        let moved = self.partition_by(partitioner);
+        let (parent, id) = (moved.clone(), moved.lineage.partitioner.clone());
+        moved.narrow("sortWithinPartitions", id, move |p, task, sink| {
+            let mut sorter = Sorter::new(task, 0, &<[(K, V)]>::sort);
+            parent.partition(p, task, &mut |batch| sorter.add(batch))?;
+            sorter.finish(&Ord::cmp, sink)
+        })
+    }
+}
+
+/// Ranges of keys that subdivide those of a partitioner. Each is a piece of a shuffle's block.
+struct Ranges<K> {
+    partitioner: RangePartitioner<K>,
+    /// Number of pieces of each partition.
+    pieces: usize,
+    /// The greatest key of each range but the last, ascending.
+    bounds: Vec<K>,
+    abbreviated: Option<(Abbreviator, Vec<u64>)>,
+    /// `partition * pieces + piece` of each range.
+    buckets: Vec<usize>,
+}
+
+impl<K: Key + Ord> Ranges<K> {
+    fn new(sample: KeySample<K>, partitions: usize, pieces: usize, descending: bool) -> Self {
+        let sample = sample.into_weighted();
+        let quantiles = |count| RangePartitioner::from_sorted_sample(&sample, count, descending);
+        // The finer quantiles include the coarser ones, with at most `pieces` ranges in between.
+        let (partitioner, bounds) = (quantiles(partitions), quantiles(partitions * pieces).bounds);
+        let mut buckets = vec![0];
+        for (range, bound) in bounds.iter().enumerate() {
+            let previous = partitioner.bounds.binary_search(bound);
+            buckets.push(previous.map_or(buckets[range] + 1, |partition| (partition + 1) * pieces));
+        }
+        if descending {
+            let last = partitioner.partitions() * pieces - 1;
+            buckets
+                .iter_mut()
+                .for_each(|bucket| *bucket = last - *bucket);
+        }
+        let abbreviated = Abbreviator::new(bounds.iter()).map(|abbreviator| {
+            let numbers = bounds
+                .iter()
+                .map(|key| abbreviator.abbreviate(key))
+                .collect();
+            (abbreviator, numbers)
+        });
+        Self {
+            partitioner,
+            pieces,
+            bounds,
+            abbreviated,
+            buckets,
+        }
+    }
+
+    #[inline]
+    fn bucket(&self, key: &K) -> usize {
+        let (mut start, mut end) = (0, self.bounds.len());
+        if needs_drop::<K>()
+            && let Some((abbreviator, numbers)) = &self.abbreviated
+        {
+            let number = abbreviator.abbreviate(key);
+            start = numbers.partition_point(|bound| *bound < number);
+            if numbers.get(start) != Some(&number) {
+                return self.buckets[start];
+            }
+            end = numbers.partition_point(|bound| *bound <= number);
+        }
+        self.buckets[start + self.bounds[start..end].partition_point(|bound| bound < key)]
     }
 }
 
@@ -194,10 +264,10 @@ struct Sorter<'a, T> {
 }
 
 impl<'a, T: Data> Sorter<'a, T> {
-    fn new(task: &TaskContext<'_>, sort: &'a dyn Fn(&mut [T])) -> Self {
+    fn new(task: &TaskContext<'_>, expected: usize, sort: &'a dyn Fn(&mut [T])) -> Self {
         let (limit, directory) = task.spill_policy();
         Self {
-            buffer: Vec::new(),
+            buffer: Vec::with_capacity(expected.min(limit / 2 / size_of::<T>().max(1))),
             bytes: 0,
             // The remaining third of the limit is for scratch space or cached keys.
             limit: limit / 3 * 2,
@@ -221,7 +291,11 @@ impl<'a, T: Data> Sorter<'a, T> {
     fn finish(mut self, compare: Compare<'_, T>, sink: Sink<'_, T>) -> Result<(), Halt> {
         (self.sort)(&mut self.buffer);
         if self.runs.is_empty() {
-            return sink(self.buffer);
+            return if self.buffer.is_empty() {
+                Ok(())
+            } else {
+                sink(self.buffer)
+            };
         }
         self.runs.add(&self.buffer)?;
         drop(self.buffer);
@@ -231,14 +305,63 @@ impl<'a, T: Data> Sorter<'a, T> {
     }
 }
 
-/// Keys with heap data are computed once, since each call of `key` allocates.
-fn sort_by_key<T, K: Ord>(values: &mut [T], key: impl Fn(&T) -> K) {
+fn directed(order: Ordering, descending: bool) -> Ordering {
+    if descending { order.reverse() } else { order }
+}
+
+/// A stable sort. Keys with heap data are computed once, since each call of `key` may allocate.
+fn sort_by_key<T, K: Key + Ord>(
+    values: &mut [T],
+    key: impl Fn(&T) -> Cow<'_, K>,
+    descending: bool,
+) {
     if const { needs_drop::<K>() } {
-        values.sort_by_cached_key(key);
+        let order = sorted_order(&Vec::from_iter(values.iter().map(key)), descending);
+        permute(values, order);
     } else {
-        values.sort_by_key(key);
+        // Reversing twice keeps equal elements in order, and needs no second copy of the sort.
+        if descending {
+            values.reverse();
+        }
+        values.sort_by(|a, b| key(a).cmp(&key(b)));
+        if descending {
+            values.reverse();
+        }
     }
 }
 
-const SAMPLE_PER_RANGE: usize = 100;
-const SAMPLE_SEED: u64 = 0x5eed;
+/// Returns the abbreviation and the index of each key, in stable order.
+fn sorted_order<K: Key + Ord>(keys: &[Cow<'_, K>], descending: bool) -> Vec<(u64, usize)> {
+    let mut order: Vec<(u64, usize)> = (0..keys.len()).map(|index| (0, index)).collect();
+    if let Some(abbreviator) = Abbreviator::new(keys.iter().map(|key| &**key)) {
+        let inverted = if descending { u64::MAX } else { 0 };
+        for (entry, key) in order.iter_mut().zip(keys) {
+            entry.0 = abbreviator.abbreviate(&**key) ^ inverted;
+        }
+        sort_abbreviations(&mut order);
+    }
+    for ties in order.chunk_by_mut(|a, b| a.0 == b.0) {
+        ties.sort_by(|a, b| directed(keys[a.1].cmp(&keys[b.1]), descending));
+    }
+    order
+}
+
+/// Not generic, so that it is compiled once.
+fn sort_abbreviations(order: &mut [(u64, usize)]) {
+    order.sort_by_key(|entry| entry.0);
+}
+
+/// Moves the value at `order[i].1` to `i`, cycle by cycle.
+fn permute<T>(values: &mut [T], mut order: Vec<(u64, usize)>) {
+    for start in 0..values.len() {
+        let mut to = start;
+        loop {
+            let from = std::mem::replace(&mut order[to].1, to);
+            if from == start {
+                break;
+            }
+            values.swap(to, from);
+            to = from;
+        }
+    }
+}

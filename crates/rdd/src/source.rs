@@ -95,7 +95,9 @@ impl Context {
             move |p, task, sink| read_split(&listing, (p, partitions), task, &str::to_owned, sink),
         );
         lines.lend = Some(Arc::new(move |p, task, reader| {
-            read_split_ref(&shared, (p, partitions), task, reader)
+            read_split_ref(&shared, (p, partitions), task, &mut |lines| {
+                reader(lines.into())
+            })
         }));
         lines
     }

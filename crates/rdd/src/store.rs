@@ -2,34 +2,50 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use tempfile::TempPath;
+
 use crate::block::Block;
+use crate::block_file;
 use crate::data::RddId;
-use crate::disk_block::{ChunkWriter, DiskBlock};
+use crate::disk_block::{ChunkedBlock, temporary_file};
 use crate::output::Output;
 use crate::task::StorageLevel;
 
 /// A block that is kept. Dropping it frees its memory or file.
+///
+/// A shuffle has one for each pair of a map and a reduce task, so it takes only three words unless
+/// the budget counts it.
 #[derive(Debug)]
 pub(crate) enum StoredBlock {
-    Memory {
-        output: Output,
-        _reservation: Reservation,
-    },
-    /// A block outside the budget: on disk, or a result that the program is about to receive.
+    Memory(Box<(Output, Reservation)>),
+    /// A range of a file, whose list of chunks is read on demand.
+    File(Arc<TempPath>, Range<u32>),
+    /// A block outside the budget: empty, on disk, or a result that the program is about to receive.
     Uncounted(Block),
 }
 
 impl StoredBlock {
     pub(crate) fn block(&self) -> Block {
         match self {
-            Self::Memory { output, .. } => output.block(),
+            Self::Memory(kept) => kept.0.block(),
+            Self::File(path, range) => open(path, range.start.into()..range.end.into()),
             Self::Uncounted(block) => block.clone(),
         }
     }
+}
+
+/// A damaged file gives a block that its reader finds truncated.
+fn open(path: &Arc<TempPath>, range: Range<u64>) -> Block {
+    block_file::open_shared(path.clone(), range).unwrap_or_else(|| Block::Bytes(Arc::default()))
+}
+
+fn is_on_disk(block: &Block) -> bool {
+    block.chunked().is_some_and(ChunkedBlock::is_on_disk)
 }
 
 /// A part of the budget, returned on drop.
@@ -48,7 +64,7 @@ impl Drop for Reservation {
 /// The blocks of persisted datasets, and the memory budget, which they share with shuffle blocks.
 #[derive(Debug)]
 pub(crate) struct BlockStore {
-    folder: PathBuf,
+    directory: PathBuf,
     budget: usize,
     used: Arc<AtomicUsize>,
     cached: Mutex<Cached>,
@@ -70,9 +86,9 @@ struct Entry {
 }
 
 impl BlockStore {
-    pub(crate) fn new(folder: &Path, budget: usize) -> Self {
+    pub(crate) fn new(directory: &Path, budget: usize) -> Self {
         Self {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             budget,
             used: Arc::default(),
             cached: Mutex::default(),
@@ -81,14 +97,30 @@ impl BlockStore {
 
     /// Keeps the blocks of a map task: in memory up to half of the budget, otherwise on disk.
     pub(crate) fn keep(&self, outputs: &[Output]) -> io::Result<Vec<StoredBlock>> {
-        let in_memory = |output: &Output| match output.block() {
-            block if block.on_disk().is_some() => Some(StoredBlock::Uncounted(block)),
-            _ => self.in_memory(output, output.deep_size(), self.budget / 2),
+        // Blocks that spilled need memory only for their lists of chunks, and are costly to copy.
+        let spilled = outputs.iter().any(|output| is_on_disk(&output.block()));
+        let limit = if spilled {
+            self.capacity()
+        } else {
+            self.budget / 2
         };
-        match outputs.iter().map(in_memory).collect() {
-            Some(blocks) => Ok(blocks),
-            None => self.write(outputs),
-        }
+        let reservations = outputs
+            .iter()
+            .map(|output| self.reserve(output.memory(), limit));
+        let Some(reservations) = reservations.collect::<Option<Vec<_>>>() else {
+            return self.write(outputs);
+        };
+        let blocks = outputs
+            .iter()
+            .zip(reservations)
+            .map(|(output, reservation)| {
+                if reservation.bytes == 0 {
+                    StoredBlock::Uncounted(Block::empty())
+                } else {
+                    StoredBlock::Memory(Box::new((output.clone(), reservation)))
+                }
+            });
+        Ok(blocks.collect())
     }
 
     pub(crate) fn cached(&self, rdd: RddId, partition: usize) -> Option<Block> {
@@ -113,7 +145,8 @@ impl BlockStore {
         let mut in_memory = None;
         if level != StorageLevel::DiskOnly && bytes <= self.capacity() {
             self.evict(bytes, rdd);
-            in_memory = self.in_memory(output, bytes, self.capacity());
+            let reservation = self.reserve(bytes, self.capacity());
+            in_memory = reservation.map(|reservation| self.as_values(output, reservation));
         }
         let kept = match (level, in_memory) {
             (StorageLevel::None, _) | (StorageLevel::MemoryOnly, None) => return,
@@ -180,67 +213,63 @@ impl BlockStore {
                 .entries
                 .iter()
                 .filter(|((rdd, _), entry)| {
-                    *rdd != of && matches!(entry.kept, StoredBlock::Memory { .. })
+                    *rdd != of && matches!(entry.kept, StoredBlock::Memory(_))
                 })
                 .min_by_key(|(_, entry)| entry.used_at)
                 .map(|(key, _)| *key);
             let Some(entry) = oldest.and_then(|key| cached.entries.remove(&key)) else {
                 return;
             };
-            if let (StorageLevel::MemoryAndDisk, StoredBlock::Memory { output, .. }) =
+            if let (StorageLevel::MemoryAndDisk, StoredBlock::Memory(kept)) =
                 (entry.level, &entry.kept)
-                && let (Ok(kept), Some(key)) = (self.on_disk(output), oldest)
+                && let (Ok(kept), Some(key)) = (self.on_disk(&kept.0), oldest)
             {
                 cached.entries.insert(key, Entry { kept, ..entry });
             }
         }
     }
 
-    /// Keeps an output of `bytes` in memory, unless more than `limit` would then be in use.
-    fn in_memory(&self, output: &Output, bytes: usize, limit: usize) -> Option<StoredBlock> {
+    /// Reserves `bytes`, unless more than `limit` would then be in use.
+    fn reserve(&self, bytes: usize, limit: usize) -> Option<Reservation> {
         let before = self.used.fetch_add(bytes, Ordering::Relaxed);
         let reservation = Reservation {
             bytes,
             used: self.used.clone(),
         };
+        (bytes == 0 || before + bytes <= limit).then_some(reservation)
+    }
+
+    fn as_values(&self, output: &Output, reservation: Reservation) -> StoredBlock {
         // Estimates miss spare capacity, which may double a string. Removing it costs a copy, so
         // that is done only when a significant part of the budget is in use.
-        let compact = before + bytes > self.budget / 8 || output.block().on_disk().is_some();
-        (before + bytes <= limit).then(|| StoredBlock::Memory {
-            output: if compact {
-                output.compacted()
-            } else {
-                output.clone()
-            },
-            _reservation: reservation,
-        })
+        let compact = self.used() > self.budget / 8 || is_on_disk(&output.block());
+        let output = if compact {
+            output.compacted()
+        } else {
+            output.clone()
+        };
+        StoredBlock::Memory(Box::new((output, reservation)))
     }
 
     fn on_disk(&self, output: &Output) -> io::Result<StoredBlock> {
         match output.block() {
-            block if block.on_disk().is_some() => Ok(StoredBlock::Uncounted(block)),
+            block if is_on_disk(&block) => Ok(StoredBlock::Uncounted(block)),
             _ => Ok(self.write(std::slice::from_ref(output))?.remove(0)),
         }
     }
 
     /// Writes outputs to one file.
     fn write(&self, outputs: &[Output]) -> io::Result<Vec<StoredBlock>> {
-        let mut file = ChunkWriter::temporary(&self.folder)?;
-        let mut blocks = vec![Vec::new(); outputs.len()];
-        for (output, chunks) in outputs.iter().zip(&mut blocks) {
-            output.each_chunk(&mut |piece, count, bytes| {
-                chunks.push(file.write(piece, count, bytes)?);
-                Ok(())
-            })?;
-        }
-        let path = file.finish()?;
-        let blocks = blocks.into_iter().map(|chunks| DiskBlock {
-            path: path.clone(),
-            chunks: chunks.into(),
+        let (mut file, path) = temporary_file(&self.directory)?;
+        let (ends, path) = (block_file::write(&mut file, outputs)?, Arc::new(path));
+        let blocks = (0..ends.len()).map(|index| {
+            let range = block_file::range(&ends, index).expect("an index of `ends`");
+            match (u32::try_from(range.start), u32::try_from(range.end)) {
+                (Ok(start), Ok(end)) => StoredBlock::File(path.clone(), start..end),
+                _ => StoredBlock::Uncounted(open(&path, range)),
+            }
         });
-        Ok(blocks
-            .map(|block| StoredBlock::Uncounted(block.into()))
-            .collect())
+        Ok(blocks.collect())
     }
 }
 
@@ -251,7 +280,7 @@ mod tests {
 
     /// Partition 0 of datasets 0 to 3: in memory, on disk, or absent.
     fn places(store: &BlockStore) -> String {
-        let place = |block: Block| block.on_disk().map_or('m', |_| 'd');
+        let place = |block: Block| if is_on_disk(&block) { 'd' } else { 'm' };
         (0..4)
             .map(|rdd| store.cached(RddId(rdd), 0).map_or('-', place))
             .collect()
@@ -285,16 +314,33 @@ mod tests {
     }
 
     #[test]
-    fn shuffle_blocks_take_half_of_the_budget_and_are_compacted_above_an_eighth() {
+    fn shuffle_blocks_take_half_of_the_budget_and_empty_ones_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let values = [vec![], vec![7u8], vec![]];
+        let outputs = values.clone().map(Output::of);
+        let bytes = outputs[1].memory();
+        let (store, mut kept) = (BlockStore::new(directory.path(), 4 * bytes), Vec::new());
+        for blocks in [1, 2, 2] {
+            let stored = store.keep(&outputs).unwrap();
+            for (stored, values) in stored.iter().zip(&values) {
+                assert_eq!(*stored.block().values::<u8>().unwrap(), *values);
+            }
+            assert_eq!(store.used(), blocks * bytes);
+            kept.extend(stored);
+        }
+        assert!(matches!(&kept[8], StoredBlock::File(_, range) if range.is_empty()));
+        assert!(size_of::<StoredBlock>() <= 24);
+    }
+
+    #[test]
+    fn persisted_blocks_are_compacted_above_an_eighth_of_the_budget() {
         let directory = tempfile::tempdir().unwrap();
         let store = BlockStore::new(directory.path(), 8 * 48);
-        let mut kept = Vec::new();
-        for (capacity, used) in [(99, 48), (0, 96), (0, 144), (0, 192), (0, 192)] {
+        for (partition, capacity) in [(0, 99), (1, 0)] {
             let output = Output::of(vec![String::with_capacity(99)]);
-            let stored = store.keep(&[output]).unwrap().remove(0);
-            let values = stored.block().values::<String>().unwrap();
-            assert_eq!((values[0].capacity(), store.used()), (capacity, used));
-            kept.push(stored);
+            store.cache((RddId(0), partition), MemoryOnly, &output, vec![0]);
+            let block = store.cached(RddId(0), partition).unwrap();
+            assert_eq!(block.values::<String>().unwrap()[0].capacity(), capacity);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::data::{Data, Key};
 use crate::job::JobError;
-use crate::partitioner::{Partitioner, PartitionerId, Parts};
+use crate::partitioner::{Partitioner, PartitionerId, SharedPartitioner};
 use crate::rdd::Rdd;
 
 impl<T: Data> Rdd<T> {
@@ -17,10 +17,10 @@ impl<T: Data> Rdd<T> {
     /// Groups elements by the key that `f` returns.
     pub fn group_by<K: Key>(
         &self,
-        parts: impl Into<Parts<K>>,
+        partitioner: impl Into<SharedPartitioner<K>>,
         f: impl Fn(&T) -> K + Send + Sync + 'static,
     ) -> Rdd<(K, Vec<T>)> {
-        self.key_by(f).group_by_key(parts)
+        self.key_by(f).group_by_key(partitioner)
     }
 
     /// Pairs each element with its position in the whole dataset. Runs a job that counts the
@@ -47,16 +47,14 @@ impl<T: Key> Rdd<T> {
     /// Removes duplicates.
     pub fn distinct(&self, partitions: usize) -> Self {
         self.map(|value| (value, ()))
-            .reduce_by_key(partitions, |(), ()| ())
+            .distinct_keys(partitions.into())
             .keys()
     }
 
     /// The elements that are in both datasets, each once.
     pub fn intersection(&self, other: &Self, partitions: usize) -> Self {
-        self.map(|v| (v, ()))
-            .cogroup(&other.map(|v| (v, ())), partitions)
-            .filter(|(_, (here, there))| !here.is_empty() && !there.is_empty())
-            .keys()
+        let keys = |rdd: &Self| rdd.map(|v| (v, ())).distinct_keys(partitions.into());
+        keys(self).join(&keys(other), partitions).keys()
     }
 
     /// The elements that are not in the other dataset, with their duplicates.
@@ -64,6 +62,12 @@ impl<T: Key> Rdd<T> {
         self.map(|v| (v, ()))
             .subtract_by_key(&other.map(|v| (v, ())), partitions)
             .keys()
+    }
+}
+
+impl<K: Key> Rdd<(K, ())> {
+    pub(crate) fn distinct_keys(&self, partitioner: SharedPartitioner<K>) -> Self {
+        self.reduce_by_key(partitioner, |(), ()| ())
     }
 }
 

@@ -15,6 +15,7 @@ mod pool;
 mod pyspark;
 mod scheduler;
 mod sharing;
+mod shuffles;
 mod simulator;
 mod sources;
 mod user_errors;

@@ -17,7 +17,7 @@ fn threads(bytes: usize) -> Arc<Threads> {
     Arc::new(Threads::new(options).unwrap())
 }
 
-fn with_budget(bytes: usize) -> Context {
+pub(crate) fn with_budget(bytes: usize) -> Context {
     Context::new(threads(bytes), 2)
 }
 
@@ -76,33 +76,23 @@ fn budget_counts_heap_bytes_and_damaged_files_are_recomputed() {
 #[test]
 fn peak_memory_is_within_twice_the_budget() {
     // Rows of 20 kB keep an unoptimized build fast.
-    check_peak(
-        "peak_memory_is_within_twice_the_budget",
-        16 << 20,
-        4,
-        &[(20_000, 2)],
-    );
+    check_peak(16 << 20, 4, &[(20_000, 2)]);
 }
 
 #[test]
 #[ignore = "long test"]
 fn long_peak_memory_with_ten_times_the_budget() {
-    check_peak(
-        "long_peak_memory_with_ten_times_the_budget",
-        128 << 20,
-        10,
-        &[(1_000, 2), (100_000, 64)],
-    );
+    check_peak(128 << 20, 10, &[(1_000, 2), (100_000, 64)]);
 }
 
-/// Sorts and groups `factor` times `budget` for each row length and number of partitions. The test
-/// runs again in a child process, so that other tests do not count.
-fn check_peak(test: &str, budget: usize, factor: usize, cases: &[(usize, usize)]) {
+/// Runs `jobs` with `budget` in a child process, so that other tests do not count.
+fn within_twice(budget: usize, jobs: impl FnOnce(&Context)) {
+    let test = std::thread::current().name().unwrap().to_owned();
     let status = || std::fs::read_to_string("/proc/self/status");
     test_support::require!("procfs", status());
     if std::env::var_os("RDD_TEST_CHILD").is_none() {
         let output = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "--include-ignored", &format!("memory::{test}")])
+            .args(["--exact", "--include-ignored", &test])
             .env("RDD_TEST_CHILD", "1")
             .output()
             .unwrap();
@@ -120,33 +110,92 @@ fn check_peak(test: &str, budget: usize, factor: usize, cases: &[(usize, usize)]
             .next();
         kib.unwrap().parse::<usize>().unwrap() << 10
     };
-    for &(length, partitions) in cases {
-        let count = (factor * budget / length) as u64;
-        let numbers = with_budget(budget)
-            .generate(partitions, move |p| (p as u64..count).step_by(partitions));
-        let rows: Rdd<(u64, String)> = numbers.map(move |n| {
-            let prefix = format!("{:010}", n * 1_000_003 % count);
-            // Appending doubles the capacity.
-            (n % 1_000, prefix.repeat(length / 10) + ".")
-        });
-        let sorted = rows
-            .values()
-            .sort_by(partitions, false, String::clone)
-            .unwrap();
-        let order = sorted
-            .map(|row| row[..10].parse::<u64>().unwrap())
-            .collect();
-        assert!(order.unwrap().into_iter().eq(0..count));
-        drop(sorted);
-        let sizes = rows
-            .group_by_key(partitions)
-            .map(|(_, rows)| rows.len() as u64);
-        let sizes = sizes.collect().unwrap();
-        assert_eq!((sizes.len(), sizes.iter().sum()), (1_000, count));
-    }
+    jobs(&with_budget(budget));
     // The code of the test program is not data.
     let peak = bytes("VmHWM:") - bytes("RssFile:");
     assert!(peak < 2 * budget, "peak of {} MiB", peak >> 20);
+}
+
+/// Sorts and groups `factor` times `budget` for each row length and number of partitions.
+fn check_peak(budget: usize, factor: usize, cases: &[(usize, usize)]) {
+    within_twice(budget, |context| {
+        for &(length, partitions) in cases {
+            let count = (factor * budget / length) as u64;
+            let numbers =
+                context.generate(partitions, move |p| (p as u64..count).step_by(partitions));
+            let rows: Rdd<(u64, String)> = numbers.map(move |n| {
+                let prefix = format!("{:010}", n * 1_000_003 % count);
+                // Appending doubles the capacity.
+                (n % 1_000, prefix.repeat(length / 10) + ".")
+            });
+            let sorted = rows
+                .values()
+                .sort_by(partitions, false, String::clone)
+                .unwrap();
+            let order = sorted
+                .map(|row| row[..10].parse::<u64>().unwrap())
+                .collect();
+            assert!(order.unwrap().into_iter().eq(0..count));
+            drop(sorted);
+            let sizes = rows
+                .group_by_key(partitions)
+                .map(|(_, rows)| rows.len() as u64);
+            let sizes = sizes.collect().unwrap();
+            assert_eq!((sizes.len(), sizes.iter().sum()), (1_000, count));
+        }
+    });
+}
+
+#[test]
+fn joins_with_a_hot_key_stay_within_twice_the_budget() {
+    within_twice(16 << 20, |context| {
+        // 48 MB on key 0, and a row on key 1 that has no match.
+        let large = context.generate(2, |p| {
+            (0..1_200).map(move |n| (u8::from(p + n == 0), "x".repeat(20_000)))
+        });
+        let small = context.parallelize([0, 0, 2].map(|key| (key, "x".repeat(20_000))), 1);
+        let (large, small) = (large.partition_by(2), small.partition_by(2));
+        for (a, b) in [(&large, &small), (&small, &large)] {
+            let counts = [
+                a.join(b, 2).count(),
+                a.skew_join(b, 2).unwrap().count(),
+                a.left_outer_join(b, 2).count(),
+                a.right_outer_join(b, 2).count(),
+                a.full_outer_join(b, 2).count(),
+                a.subtract_by_key(b, 2).count(),
+                a.subtract(b, 2).count(),
+                a.intersection(b, 2).count(),
+            ];
+            assert_eq!(counts, [4_798, 4_798, 4_799, 4_799, 4_800, 1, 1, 1].map(Ok));
+        }
+        // Both sides are small, but their product has 100 MB.
+        let rows = context.generate(1, |_| (0..50).map(|_| (0u8, "x".repeat(20_000))));
+        assert_eq!(rows.left_outer_join(&rows, 2).count(), Ok(2_500));
+        assert_eq!(rows.right_outer_join(&rows, 2).count(), Ok(2_500));
+        assert_eq!(rows.full_outer_join(&rows, 2).count(), Ok(2_500));
+    });
+}
+
+#[test]
+fn a_million_empty_blocks_stay_within_twice_the_budget() {
+    within_twice(32 << 20, |context| {
+        let pairs = context.generate(1_000, |p| [(p, 1u64)]);
+        assert_eq!(pairs.reduce_by_key(1_000, |a, b| a + b).count(), Ok(1_000));
+    });
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_a_million_small_blocks_stay_within_twice_the_budget() {
+    within_twice(32 << 20, |context| {
+        let pairs = context.generate(1_000, |p| {
+            (0..1_000).map(move |n| (p * 1_000 + n, n.to_string()))
+        });
+        assert_eq!(pairs.repartition(1_000).count(), Ok(1_000_000));
+        let few = context.generate(1_000, |p| [(p, p)]);
+        assert_eq!(few.full_outer_join(&few, 1_000).count(), Ok(1_000));
+        assert_eq!(few.sort_by_key(1_000, false).unwrap().count(), Ok(1_000));
+    });
 }
 
 #[test]

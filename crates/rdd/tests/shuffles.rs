@@ -1,0 +1,190 @@
+//! Joins and sorts against sequential models, and values that encoding would change.
+#![cfg(feature = "threads")]
+
+use std::cmp::Reverse;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use rdd::{Context, Data, Key, Rdd};
+use serde::{Deserialize, Serialize};
+
+use crate::memory::with_budget;
+
+fn random(mut seed: u64) -> u64 {
+    seeded_rng::splitmix64(&mut seed)
+}
+
+fn sorted<T: Ord>(values: impl IntoIterator<Item = T>) -> Vec<T> {
+    let mut values = Vec::from_iter(values);
+    values.sort();
+    values
+}
+
+#[test]
+fn joins_match_nested_loops_with_any_budget() {
+    // A tenth of each side has one key, which alone exceeds the small budget.
+    let side = |seed: u64, rows: u64| {
+        let key = |n: u64| {
+            if n.is_multiple_of(10) {
+                0
+            } else {
+                random(seed + n) % 600
+            }
+        };
+        Vec::from_iter((0..rows).map(|n| (key(n).to_string(), n)))
+    };
+    for (left, right) in [(400, 500), (500, 400), (5, 300), (300, 5), (0, 50), (50, 0)] {
+        let (left, right) = (side(0, left), side(1_000, right));
+        let mut full = Vec::new();
+        for (key, v) in &left {
+            let matches = right.iter().filter(|pair| pair.0 == *key);
+            let mut others = Vec::from_iter(matches.map(|pair| Some(pair.1)));
+            others.resize(others.len().max(1), None);
+            full.extend(others.into_iter().map(|w| (key.clone(), (Some(*v), w))));
+        }
+        let alone = right
+            .iter()
+            .filter(|(key, _)| left.iter().all(|pair| pair.0 != *key));
+        full.extend(alone.map(|(key, w)| (key.clone(), (None, Some(*w)))));
+        let check = |rdd: Rdd<_>, keep: fn(bool, bool) -> bool| {
+            let expected = full
+                .iter()
+                .filter(|(_, (v, w))| keep(v.is_some(), w.is_some()));
+            assert!(sorted(rdd.collect().unwrap()) == sorted(expected.cloned()));
+        };
+        for context in [1_000, 1 << 30].map(with_budget) {
+            let [a, b] = [&left, &right].map(|side| context.parallelize(side.clone(), 2));
+            check(a.full_outer_join(&b, 1), |_, _| true);
+            check(
+                a.join(&b, 2).map_values(|(v, w)| (Some(v), Some(w))),
+                |v, w| v && w,
+            );
+            check(
+                a.left_outer_join(&b, 1).map_values(|(v, w)| (Some(v), w)),
+                |v, _| v,
+            );
+            check(
+                a.right_outer_join(&b, 1).map_values(|(v, w)| (v, Some(w))),
+                |_, w| w,
+            );
+            check(
+                a.subtract_by_key(&b, 1).map_values(|v| (Some(v), None)),
+                |_, w| !w,
+            );
+        }
+    }
+}
+
+#[test]
+fn sorts_of_strings_are_stable_and_follow_the_order_of_the_key() {
+    fn check<K: Key + Ord>(key: fn(&(String, u64)) -> K) {
+        // Long common prefixes, zero bytes, and strings that are prefixes of others.
+        let parts = ["", "\0", "a", "ü", "https://example.org/", "\u{10ffff}"];
+        let text =
+            |n: u64| (0..4).map(move |i| parts[usize::try_from(random(4 * n + i) % 6).unwrap()]);
+        for (prefix, budget, partitions, descending) in [
+            ("", 1 << 30, 3, false),
+            ("user-", 1 << 30, 2, true),
+            ("user-", 4_000, 1, false),
+            ("", 4_000, 70, true),
+        ] {
+            let mut rows = Vec::from_iter(
+                (0..1_500).map(|n| (prefix.to_owned() + &String::from_iter(text(n)), n)),
+            );
+            rows.extend(["", "use", "zebra"].map(|text| (text.to_owned(), 0)));
+            let rdd = with_budget(budget).parallelize(rows.clone(), 3);
+            let found = rdd.sort_by(partitions, descending, key).unwrap().collect();
+            rows.sort_by(|a, b| {
+                if descending {
+                    key(b).cmp(&key(a))
+                } else {
+                    key(a).cmp(&key(b))
+                }
+            });
+            assert!(found == Ok(rows), "{prefix} {budget}");
+        }
+    }
+
+    check(|row| (row.0.clone(), Reverse(row.1 % 3)));
+    // This key serializes like a string, but has another order.
+    check(|row| Reverse(row.0.clone()));
+    check(|row| row.0.len());
+}
+
+#[test]
+fn sort_computes_random_input_once_and_balances_any_input() {
+    const ROWS: usize = 60_000;
+    let misleading = |n| {
+        if n < 20_000 {
+            random(n) >> 8
+        } else {
+            random(n)
+        }
+    };
+    for (key, passes) in [(random as fn(u64) -> u64, 1), (|n| n, 2), (misleading, 3)] {
+        let computed = Arc::new(AtomicUsize::new(0));
+        let counter = computed.clone();
+        let numbers = Context::local(1)
+            .unwrap()
+            .generate(1, |_| 0..ROWS as u64)
+            .map(move |n| {
+                counter.fetch_add(1, Ordering::Relaxed);
+                key(n)
+            });
+        let partitions = numbers
+            .sort_by(4, false, |n| *n)
+            .unwrap()
+            .glom()
+            .collect()
+            .unwrap();
+        assert!(
+            partitions
+                .iter()
+                .all(|partition| partition.len() <= ROWS / 3)
+        );
+        assert!(partitions.concat() == sorted((0..ROWS as u64).map(key)));
+        assert_eq!(computed.load(Ordering::Relaxed) / ROWS, passes);
+    }
+}
+
+#[test]
+fn shuffles_in_memory_keep_what_serde_omits() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Skipping {
+        name: String,
+        number: u32,
+        #[serde(skip)]
+        in_padding: bool,
+    }
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Sometimes {
+        #[serde(default, skip_serializing_if = "is_secret")]
+        name: String,
+    }
+
+    fn is_secret(name: &str) -> bool {
+        name == "7000"
+    }
+
+    fn check<T: Data + PartialEq + Debug>(row: fn(u32) -> T) {
+        let rows = Vec::from_iter((0..8_000).map(row));
+        let moved = with_budget(1 << 30)
+            .parallelize(rows.clone(), 1)
+            .repartition(1);
+        // The second action reads the same blocks.
+        for _ in 0..2 {
+            assert!(moved.collect().unwrap() == rows);
+        }
+    }
+
+    check(|number| Skipping {
+        name: String::new(),
+        number,
+        in_padding: number > 5,
+    });
+    check(|number| Sometimes {
+        name: number.to_string(),
+    });
+}
