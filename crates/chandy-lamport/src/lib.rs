@@ -56,7 +56,7 @@ pub use options::{Options, Protocol};
 pub use process::{Edge, Process};
 pub use process_io::{Input, Output};
 pub use recovery::{PlanError, Recovered, Restore, Unusable, plan, recover};
-pub use state::{Keyed, StateError, Written, stable_hash};
+pub use state::{Keyed, StateError, Written, stable_hash, upgrade_state_file};
 #[cfg(feature = "fjall")]
 pub use state::{KeyedTree, TreeError, TreeFiles, Trees};
 pub use storage::{MemoryStorage, Storage, StorageLock};

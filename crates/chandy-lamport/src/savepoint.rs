@@ -95,7 +95,9 @@ pub fn restore<S: Storage>(
     let Ok((mut manifest, notes)) = Manifest::from_bytes_with(&bytes) else {
         return Err(SavepointError::Damaged(source));
     };
-    let id = SnapshotId(last_number(&storage.names()?).0 + 1);
+    // The number differs even in another storage, so that a job can recognize a savepoint.
+    let next = last_number(&storage.names()?).0 + 1;
+    let id = SnapshotId(next + u64::from(next == manifest.id));
     manifest.id = id.0;
     let mut index = 0;
     for (task, part) in &mut manifest.parts {

@@ -7,6 +7,7 @@ mod file;
 mod hash;
 #[cfg(feature = "fjall")]
 mod old_values;
+mod origin;
 mod table;
 #[cfg(feature = "fjall")]
 mod tree;
@@ -20,6 +21,7 @@ mod walk;
 
 pub use file::StateError;
 pub use hash::stable_hash;
+pub use origin::upgrade_state_file;
 pub use table::Keyed;
 #[cfg(feature = "fjall")]
 pub use tree::{KeyedTree, Trees};

@@ -5,7 +5,7 @@ use std::hash::Hash;
 use std::net::IpAddr;
 
 use chandy_lamport::schema::{SchemaError, restore, to_bytes};
-use chandy_lamport::{KeyGroups, Keyed, KeyedTree, Trees};
+use chandy_lamport::{KeyGroups, Keyed, KeyedTree, Trees, upgrade_state_file};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -154,11 +154,12 @@ fn truncated_bytes_are_refused_and_damaged_ones_do_not_panic() {
 fn stored_formats_are_stable() {
     let version_3 = b"CLKS\x03\0\0\0\0\x01\0\0\0\x07\xe8\x07";
     let version_4 = b"CLKS\x04\x01\x07\0\0\0\x01\x07\0\0\0\0\0\0\0\x01\0\0\0\x02\0\0\0\x07\xe8\x07";
-    for file in [&version_3[..], version_4] {
+    let version_5 = [&b"CLKS\x05\x01\0\0\0\0\0\0\0\x01\0\0\0"[..], version_4].concat();
+    for file in [&version_3[..], version_4, &version_5] {
         let mut table = Keyed::<u64, u64>::new(groups(), 0..1);
         table.restore(file).unwrap();
         assert_eq!(table.get(&7), Some(&1_000));
-        assert_eq!(table.to_bytes(), version_4);
+        assert_eq!(table.to_bytes(), version_5);
     }
 }
 
@@ -169,4 +170,30 @@ fn every_value_of_a_state_file_is_migrated() {
     let mut new = Keyed::<u64, i64>::new(groups(), 0..1);
     new.restore(&old.to_bytes()).unwrap();
     assert_eq!([1, 2, 3].map(|key| new.get(&key)), [&1, &2, &3].map(Some));
+}
+
+#[test]
+fn changed_hash_of_keys_is_refused() {
+    types! {
+        enum Old { User(u64) }
+        enum New { User(u64), Device(u64) }
+    }
+    let groups = KeyGroups::new(4).unwrap();
+    let mut old = Keyed::new(groups, 0..2);
+    for user in 0..100 {
+        old.try_change(&Old::User(user), || (), |()| ());
+    }
+    let file = old.to_bytes();
+    let version_4 = &file[17..];
+    assert_eq!(upgrade_state_file(version_4.into(), groups, &(0..2)), file);
+    assert_eq!(Keyed::<Old, ()>::new(groups, 0..1).restore(&file), Ok(()));
+    let error = Keyed::<New, ()>::new(groups, 0..2)
+        .restore(&file)
+        .unwrap_err();
+    assert!(error.to_string().contains("its hash has changed"));
+
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
+    let mut tree = KeyedTree::<New, ()>::new(&trees, groups, 0..2).unwrap();
+    assert_eq!(tree.load(&file).unwrap_err().schema_error(), Some(&error));
 }

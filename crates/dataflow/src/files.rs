@@ -108,6 +108,14 @@ fn sync_dir_entry(path: &Path) -> io::Result<()> {
 }
 
 impl Output for FileOutput {
+    fn output_location(&self) -> Option<String> {
+        Some(self.path.display().to_string())
+    }
+
+    fn read_back(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        File::open(&self.path)?.read_exact_at(buffer, offset)
+    }
+
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let length = self.check(offset)?;
         if length > offset {

@@ -36,8 +36,8 @@ pub(crate) struct Vertex {
     pub(crate) name: String,
     pub(crate) tasks: u32,
     pub(crate) inputs: Vec<Input>,
-    /// Whether the vertex has keyed state.
-    pub(crate) keeps: bool,
+    /// If the vertex has keyed state, the parameters on which its meaning depends.
+    pub(crate) state: Option<String>,
     /// Whether the vertex writes outputs.
     pub(crate) writes: bool,
     pub(crate) make: Make,
@@ -72,6 +72,8 @@ pub struct Ports {
     outputs: Vec<Outgoing>,
     /// The contents that an output has when the job begins may be replaced.
     pub(crate) replaces: bool,
+    /// See [`Job::allow_new_outputs`].
+    pub(crate) allows_new_outputs: bool,
     /// The end of the sources does not end event time.
     pub(crate) pauses: bool,
 }
@@ -142,7 +144,7 @@ impl Job {
             // The upstream operator has a lower number.
             let from = vertex.inputs.iter().find(|input| !input.back);
             sources.push(from.map_or(own, |input| sources[input.from]));
-            let kind = (vertex.keeps, vertex.writes);
+            let kind = (vertex.state.is_some(), vertex.writes);
             let operator = Operator::next(&job.described, &vertex.name, sources[own], kind);
             job.described.push(operator);
         }
@@ -218,6 +220,20 @@ impl Job {
         self
     }
 
+    /// Lets a sink resume into an empty output at another
+    /// [location](crate::Output::output_location) than in the snapshot, as for a second deployment
+    /// from a savepoint. That output gets the records after the snapshot. The old output is not
+    /// touched: if the job was killed before its last commit, resume it once without the move.
+    ///
+    /// The outputs of added sinks and tasks need no permission.
+    #[must_use]
+    pub fn allow_new_outputs(mut self) -> Self {
+        for site in &mut self.tasks {
+            site.ports.allows_new_outputs = true;
+        }
+        self
+    }
+
     /// Declares that the sources of this run end only for now, like a log that is still written:
     /// windows, sessions and timers that event time has not reached stay open in the last snapshot,
     /// and the next run continues them. Otherwise all of them end with the sources.
@@ -257,6 +273,11 @@ impl Job {
     /// The descriptions of the operators in snapshots, in the order of their numbers.
     pub(crate) fn described(&self) -> &[Operator] {
         &self.described
+    }
+
+    /// [`Vertex::state`] of each operator.
+    pub(crate) fn parameters(&self) -> impl Iterator<Item = Option<String>> {
+        self.vertices.iter().map(|vertex| vertex.state.clone())
     }
 
     /// The name and the number of tasks of each operator, in the order of their numbers.
@@ -321,6 +342,12 @@ impl Job {
         let edge = |back| if back { Edge::Back } else { Edge::Forward };
         let inputs = self.tasks[task].inputs.iter();
         inputs.map(move |&link| edge(self.links[link].back))
+    }
+
+    /// Whether a task writes an output.
+    #[cfg(feature = "micro-batch")]
+    pub(crate) fn is_sink(&self, task: usize) -> bool {
+        self.vertices[self.tasks[task].id.operator as usize].writes
     }
 
     /// Whether a task reads a source.

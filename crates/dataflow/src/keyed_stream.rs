@@ -114,6 +114,7 @@ where
         let key = self.key.clone();
         let (time, first, add) = (Arc::new(time), Arc::new(first), Arc::new(add));
         self.exchange(name, tasks, 0)
+            .with_state(&windows.parameters())
             .then(move |place, ports, next| {
                 Box::new(Windowed {
                     key: key.clone(),
@@ -180,6 +181,7 @@ where
     {
         let key = self.key.clone();
         self.exchange(name, tasks, 0)
+            .with_state("keyed state with timers")
             .then(move |place, ports, next| {
                 let functions = (first.clone(), change.clone(), on_timer.clone());
                 Box::new(Process::new(
@@ -288,6 +290,7 @@ where
                 sessions.wait(gap, context);
             },
         )
+        .with_state(&format!("sessions with gap {gap}"))
     }
 
     /// Pairs this stream's records with those of `other` that have the same key and are later by a
@@ -349,6 +352,7 @@ where
         R: Record + std::fmt::Debug,
         H: Fn(&R) -> K + Clone + Send + Sync + 'static,
     {
+        let parameters = format!("a join within {}..={}", within.start(), within.end());
         let (key, other_key, within) = (self.key, other.key, Within::new(&within));
         let left = self.stream.map(Ok::<T, R>);
         let both = left.union(other.stream.map(Err));
@@ -356,24 +360,28 @@ where
             Ok(left) => key(left),
             Err(right) => other_key(right),
         });
-        keyed.process(
-            name,
-            tasks,
-            Waiting::new,
-            move |_, waiting: &mut Waiting<T, R>, one, context| {
-                let time = match &one {
-                    Ok(left) => time(left),
-                    Err(right) => other_time(right),
-                };
-                waiting.add(one, time, within, context);
-            },
-            move |_, waiting, _, context| waiting.end(within, context),
-        )
+        keyed
+            .process(
+                name,
+                tasks,
+                Waiting::new,
+                move |_, waiting: &mut Waiting<T, R>, one, context| {
+                    let time = match &one {
+                        Ok(left) => time(left),
+                        Err(right) => other_time(right),
+                    };
+                    waiting.add(one, time, within, context);
+                },
+                move |_, waiting, _, context| waiting.end(within, context),
+            )
+            .with_state(&parameters)
     }
 
     fn exchange(self, name: &str, tasks: u32, loops: usize) -> Stream<T> {
         let spread = Partitioning::Hash(key_partitioner(self.key));
-        self.stream.exchange(name, tasks, &spread, loops).keeping()
+        self.stream
+            .exchange(name, tasks, &spread, loops)
+            .with_state("keyed state")
     }
 }
 

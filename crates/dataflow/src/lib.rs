@@ -20,7 +20,10 @@ mod keyed_stream;
 mod lines;
 mod local;
 mod message;
+mod notes;
 mod operators;
+mod output_history;
+mod output_state;
 mod persist;
 mod program;
 mod push;
@@ -40,6 +43,7 @@ mod task;
 mod tcp;
 mod timers;
 mod timing;
+mod transactional;
 mod watermarks;
 mod window;
 

@@ -8,7 +8,7 @@ use chandy_lamport::{
     Wire,
 };
 
-use crate::operators::notes;
+use crate::notes::Notes;
 use crate::persist::{PersistError, Persister, tasks};
 use crate::task::{Task, TaskEvent};
 use crate::{Job, Message, TaskError, recovery};
@@ -145,6 +145,10 @@ impl<'a> Attempt<'a> {
             task.set_increments_max(local.increments_max);
         }
         let now = outcome.steps;
+        let notes = match &recovered.manifest {
+            Some(manifest) => recovery::fitted(job, storage, manifest)?.notes,
+            None => Notes::of(job),
+        };
         let coordinator = Coordinator::new(
             schedule,
             job.key_groups(),
@@ -153,7 +157,7 @@ impl<'a> Attempt<'a> {
             recovered.last,
             now,
         )
-        .with_notes(notes(job));
+        .with_notes(notes.to_bytes());
         Ok(Self {
             links: vec![VecDeque::new(); job.links().len()],
             persister: Persister::default(),

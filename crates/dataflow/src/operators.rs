@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use chandy_lamport::{Manifest, Part, Task as TaskId};
 use serde::{Deserialize, Serialize};
 
-use crate::message::{from_bytes, to_bytes};
+use crate::notes::Notes;
 use crate::restore_error::RestoreError;
-use crate::sink::is_untouched;
 use crate::{Job, TaskError};
 
 /// The description of an operator in the notes of a snapshot.
@@ -44,13 +43,18 @@ impl Operator {
         }
     }
 
+    pub(crate) fn sink_name(&self) -> Option<OperatorName> {
+        self.writes
+            .then(|| OperatorName(self.name.clone(), self.number))
+    }
+
     fn is(&self, other: &Self) -> bool {
         (&self.name, self.number) == (&other.name, other.number)
     }
 
     /// The operator that reads this operator's source.
     fn source_in<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
-        all.get(place(self.source))
+        all.get(index(self.source))
     }
 
     fn reads(&self, all: &[Self]) -> bool {
@@ -63,9 +67,32 @@ impl Operator {
     }
 }
 
-/// The notes of a job's snapshots.
-pub(crate) fn notes(job: &Job) -> Vec<u8> {
-    to_bytes(&job.described())
+/// The name of an operator, and its index among those with this name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct OperatorName(pub(crate) String, pub(crate) u32);
+
+/// The operator of `job` that continues the outputs of a snapshot's operator, or else the latter.
+pub(crate) fn writer_of(job: &Job, notes: &Notes, operator: u32) -> Option<OperatorName> {
+    let now = job.described();
+    let before = if notes.operators.is_empty() {
+        now
+    } else {
+        &notes.operators
+    };
+    let old = before.get(index(operator))?;
+    let writer =
+        find(now, |new| new.writes && new.is(old)).or_else(|| only_writer(now, before, old));
+    writer.map_or(old, |writer| &now[writer]).sink_name()
+}
+
+/// Refuses keyed state that would have another meaning in this job.
+pub(crate) fn check_parameters(job: &Job, notes: &Notes) -> Result<(), RestoreError> {
+    for (new, parameters) in job.described().iter().zip(job.parameters()) {
+        let old = find(&notes.operators, |old| old.is(new));
+        let stored = old.and_then(|old| notes.parameters.get(old)?.as_deref());
+        RestoreError::compare_parameters(&new.name, stored, parameters.as_deref())?;
+    }
+    Ok(())
 }
 
 /// Adapts a snapshot to this job: each part is assigned to the operator that continues with it.
@@ -73,24 +100,22 @@ pub(crate) fn notes(job: &Job) -> Vec<u8> {
 /// # Errors
 ///
 /// State that no operator continues with, or that cannot be distributed as the job requires.
-pub(crate) fn fit(job: &Job, manifest: &Manifest, notes: &[u8]) -> Result<Manifest, TaskError> {
+pub(crate) fn fit(job: &Job, manifest: &Manifest, notes: &Notes) -> Result<Manifest, TaskError> {
     let now = job.described();
-    let (fitted, same) = if notes.is_empty() {
+    let (fitted, same) = if notes.operators.is_empty() {
         check_kinds(now, manifest)?;
         (manifest.clone(), true)
+    } else if notes.operators == now {
+        (manifest.clone(), true)
     } else {
-        let before: Vec<Operator> = from_bytes(notes)?;
-        if before == now {
-            (manifest.clone(), true)
-        } else {
-            check_names(job, &before)?;
-            (rename(job, &before, manifest)?, false)
-        }
+        check_names(job, &notes.operators)?;
+        (rename(job, &notes.operators, manifest)?, false)
     };
-    check_tasks(job, &fitted)?;
-    let under_way = |(_, part): &(TaskId, Part)| !part.channels.is_empty();
+    check_parameters(job, notes)?;
+    check_sources(job, &fitted)?;
+    let in_flight = |(_, part): &(TaskId, Part)| !part.channels.is_empty();
     let same_tasks = same && fitted.parts.iter().map(|(of, _)| *of).eq(job.ids());
-    if !same_tasks && fitted.parts.iter().any(under_way) {
+    if !same_tasks && fitted.parts.iter().any(in_flight) {
         return Err(RestoreError::UnderWay.into());
     }
     Ok(fitted)
@@ -101,13 +126,13 @@ pub(crate) fn fit(job: &Job, manifest: &Manifest, notes: &[u8]) -> Result<Manife
 fn check_kinds(now: &[Operator], manifest: &Manifest) -> Result<(), RestoreError> {
     let mut missing: BTreeSet<_> = (0..now.len()).collect();
     for (task, part) in &manifest.parts {
-        let place = place(task.operator);
-        let operator = now.get(place).ok_or(RestoreError::Unnamed)?;
+        let index = index(task.operator);
+        let operator = now.get(index).ok_or(RestoreError::Unnamed)?;
         let keeps = operator.keeps || part.state.is_empty();
         if !keeps || operator.writes == part.transactions.is_empty() {
             return Err(RestoreError::Unnamed);
         }
-        missing.remove(&place);
+        missing.remove(&index);
     }
     let all = missing.is_empty();
     all.then_some(()).ok_or(RestoreError::Unnamed)
@@ -137,21 +162,16 @@ fn rename(job: &Job, before: &[Operator], manifest: &Manifest) -> Result<Manifes
     let mut parts: BTreeMap<TaskId, Part> = BTreeMap::new();
     for (task, part) in &manifest.parts {
         let old = before
-            .get(place(task.operator))
+            .get(index(task.operator))
             .ok_or(TaskError::Snapshot)?;
         let mut part = part.clone();
-        let transactions = std::mem::take(&mut part.transactions);
         let same = find(now, |new| {
             new.is(old) && new.reads(now) == old.reads(before)
         });
-        let writer =
-            find(now, |new| new.writes && new.is(old)).or_else(|| only_writer(now, before, old));
         let (keeps, left_out) = (!part.state.is_empty(), job.leaves_out(&old.name));
         let has_state =
             keeps || !part.channels.is_empty() || (old.reads(before) && !part.cursor.is_empty());
-        let lost =
-            (same.is_none() && has_state) || (writer.is_none() && !is_untouched(&transactions));
-        if lost && !left_out {
+        if same.is_none() && has_state && !left_out {
             return Err(RestoreError::Operator(old.name.clone()).into());
         }
         if keeps && same.is_some_and(|same| !now[same].keeps) {
@@ -164,14 +184,7 @@ fn rename(job: &Job, before: &[Operator], manifest: &Manifest) -> Result<Manifes
             operator: u32::try_from(operator).unwrap_or(u32::MAX),
             subtask: task.subtask,
         };
-        if let Some(writer) = writer {
-            parts.entry(at(writer)).or_default().transactions = transactions;
-        }
-        if let Some(same) = same {
-            let place = parts.entry(at(same)).or_default();
-            part.transactions = std::mem::take(&mut place.transactions);
-            *place = part;
-        }
+        parts.extend(same.map(|same| (at(same), part)));
     }
     Ok(Manifest {
         parts: parts.into_iter().collect(),
@@ -179,35 +192,21 @@ fn rename(job: &Job, before: &[Operator], manifest: &Manifest) -> Result<Manifes
     })
 }
 
-/// The position of a source and the end of an output belong to one task each.
-fn check_tasks(job: &Job, manifest: &Manifest) -> Result<(), RestoreError> {
+/// A cursor belongs to one task, so sources cannot be rescaled.
+fn check_sources(job: &Job, manifest: &Manifest) -> Result<(), RestoreError> {
     let now = job.described();
-    for ((operator, (name, tasks)), of) in (0..).zip(job.operators()).zip(now) {
-        let count = |has: &dyn Fn(&Part) -> bool| {
-            let parts = manifest.parts.iter();
-            let own = parts.filter(|(of, part)| of.operator == operator && has(part));
-            own.map(|(of, _)| of.subtask.saturating_add(1)).max()
-        };
-        let name = || name.to_owned();
-        match count(&|part| !part.cursor.is_empty()) {
-            Some(snapshot) if of.reads(now) && snapshot != tasks => {
-                return Err(RestoreError::SourceTasks {
-                    name: name(),
-                    job: tasks,
-                    snapshot,
-                });
-            }
-            _ => {}
-        }
-        match count(&|part| !is_untouched(&part.transactions)) {
-            Some(snapshot) if snapshot > tasks => {
-                return Err(RestoreError::Outputs {
-                    name: name(),
-                    job: tasks,
-                    snapshot,
-                });
-            }
-            _ => {}
+    for ((operator, (name, tasks)), described) in (0..).zip(job.operators()).zip(now) {
+        let parts = manifest.parts.iter();
+        let own = parts.filter(|(task, part)| task.operator == operator && !part.cursor.is_empty());
+        if let Some(snapshot) = own.map(|(task, _)| task.subtask.saturating_add(1)).max()
+            && described.reads(now)
+            && snapshot != tasks
+        {
+            return Err(RestoreError::SourceTasks {
+                name: name.into(),
+                job: tasks,
+                snapshot,
+            });
         }
     }
     Ok(())
@@ -218,9 +217,9 @@ fn check_tasks(job: &Job, manifest: &Manifest) -> Result<(), RestoreError> {
 fn only_writer(now: &[Operator], before: &[Operator], old: &Operator) -> Option<usize> {
     let writers = |all: &[Operator]| {
         let mut writers = Vec::new();
-        for (place, operator) in all.iter().enumerate() {
+        for (index, operator) in all.iter().enumerate() {
             if operator.writes && operator.shares_source(all, old, before) {
-                writers.push(place);
+                writers.push(index);
             }
         }
         writers
@@ -235,6 +234,6 @@ fn find(all: &[Operator], is: impl Fn(&Operator) -> bool) -> Option<usize> {
     all.iter().position(is)
 }
 
-fn place(operator: u32) -> usize {
+fn index(operator: u32) -> usize {
     usize::try_from(operator).unwrap_or(usize::MAX)
 }

@@ -1,11 +1,10 @@
 //! Snapshots as files: writes captures, and restores tasks.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use chandy_lamport::{
     Event, File, Manifest, Part, Place, Restore, Schedule, SnapshotId, Storage, Task as TaskId,
-    plan,
+    plan, upgrade_state_file,
 };
 
 use crate::body::{Restored, cursor_of};
@@ -130,13 +129,15 @@ pub fn tasks<S: Storage>(
         let tasks = begun(job, options, 0..job.tasks())?;
         return Ok(tasks.into_iter().map(|(_, task)| task).collect());
     };
-    let manifest = fitted(job, storage, manifest)?;
+    let manifest = fitted(job, storage, manifest)?.manifest;
     let restores = plan(&manifest, schedule, job.key_groups(), &job.parallelism())?;
     let read = |name: &str| storage.read(name).ok().flatten();
     let restores = restores.iter().enumerate();
-    restores
+    let mut tasks = restores
         .map(|(task, from)| restore(job, task, options, &read, from))
-        .collect()
+        .collect::<Result<Vec<_>, _>>()?;
+    tasks.iter_mut().try_for_each(Task::restore_outputs)?;
+    Ok(tasks)
 }
 
 /// These tasks of a job in their initial state, with their indices.
@@ -149,7 +150,7 @@ pub(crate) fn begun(
     here.map(begin).collect()
 }
 
-/// A task restored from a snapshot; `read` reads a file by name.
+/// A task restored from a snapshot, except for its outputs; `read` reads a file by name.
 pub(crate) fn restore(
     job: &Job,
     task: usize,
@@ -158,7 +159,7 @@ pub(crate) fn restore(
     from: &Restore<'_>,
 ) -> Result<Task, TaskError> {
     let (restored, recorded) = load(job, task, read, from)?;
-    Task::new(job, task, options.clone(), Some((&restored, recorded)))
+    Task::load(job, task, options.clone(), Some((&restored, recorded)))
 }
 
 type Recorded = Vec<(Place, Message)>;
@@ -192,7 +193,8 @@ fn load<'a>(
             restored.extra.extend(believed(watermarks, job.latest())?);
         }
         for file in &part.state {
-            let read = move || read(file).map(Cow::Owned);
+            let (groups, range) = (job.key_groups(), &part.groups);
+            let read = move || Ok(upgrade_state_file(read(file)?.into(), groups, range));
             restored.state.push(Box::new(read));
         }
     }

@@ -75,7 +75,7 @@ impl Program {
             name: name.into(),
             tasks,
             inputs: Vec::new(),
-            keeps: false,
+            state: None,
             head,
         };
         Stream::of(self.clone(), stretch)

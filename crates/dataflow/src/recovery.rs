@@ -1,5 +1,6 @@
 //! Finds the snapshot from which a job resumes.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
 
@@ -7,7 +8,9 @@ use chandy_lamport::{
     Manifest, ManifestError, Recovered, Schedule, SnapshotId, Storage, Unusable, recover,
 };
 
+use crate::notes::Notes;
 use crate::operators::fit;
+use crate::output_history::OutputHistory;
 use crate::restore_error::RestoreError;
 use crate::{Job, TaskError};
 
@@ -48,16 +51,56 @@ pub(crate) fn begin<S: Storage>(job: &Job, storage: &S) -> Job {
     }
 }
 
-/// Adapts a snapshot to this job.
+/// A snapshot, adapted to the job that resumes from it.
+pub(crate) struct Fitted {
+    pub(crate) manifest: Manifest,
+    /// For the job's next snapshots.
+    pub(crate) notes: Notes,
+    /// The result depends on the other manifests in the storage.
+    #[cfg_attr(not(feature = "threads"), expect(dead_code))]
+    pub(crate) is_rollback: bool,
+}
+
 pub(crate) fn fitted<S: Storage>(
     job: &Job,
     storage: &S,
     manifest: &Manifest,
-) -> Result<Manifest, TaskError> {
-    let read = storage.read(&Manifest::name(SnapshotId(manifest.id)));
-    let bytes = read.ok().flatten().ok_or(TaskError::Snapshot)?;
-    let (_, notes) = Manifest::from_bytes_with(&bytes).map_err(|_| TaskError::Snapshot)?;
-    fit(job, manifest, &notes)
+) -> Result<Fitted, TaskError> {
+    let unreadable = |_| failed("the storage cannot list or read its manifests");
+    let read = |id| {
+        let bytes = storage.read(&Manifest::name(id)).map_err(unreadable)?;
+        let parsed = bytes.and_then(|bytes| Manifest::from_bytes_with(&bytes).ok());
+        parsed
+            .map(|(manifest, notes)| Ok::<_, TaskError>((manifest, Notes::from_bytes(&notes)?)))
+            .transpose()
+    };
+    let own = SnapshotId(manifest.id);
+    let (_, notes) = read(own)?.ok_or(TaskError::Snapshot)?;
+    let mut fitted = fit(job, manifest, &notes)?;
+
+    let mut outputs = OutputHistory::of(job, manifest, &notes)?;
+    let names = storage.names().map_err(unreadable)?;
+    let ids = BTreeSet::from_iter(names.iter().filter_map(|name| Manifest::id_of(name)));
+    // Skipping a damaged snapshot is a rollback, too.
+    outputs.is_rollback |= ids.last() > Some(&own);
+    let is_rollback = outputs.is_rollback;
+    for id in ids.into_iter().rev().filter(|id| is_rollback && *id != own) {
+        // Without the names of its operators, a snapshot's outputs cannot be assigned.
+        if let Some((other, notes)) = read(id)?
+            && !notes.operators.is_empty()
+        {
+            outputs.abandon(OutputHistory::of(job, &other, &notes)?);
+        }
+    }
+    let notes = Notes {
+        detached: outputs.assign(job, &mut fitted)?,
+        ..Notes::of(job)
+    };
+    Ok(Fitted {
+        manifest: fitted,
+        notes,
+        is_rollback,
+    })
 }
 
 pub(crate) fn failed<E: Display>(error: E) -> TaskError {

@@ -63,7 +63,8 @@ pub enum RestoreError {
     Unnamed,
     /// The number of tasks that read a source has changed.
     #[error(
-        "source \"{name}\" was read by {snapshot} tasks, and the job has {job}: what is left to read cannot be dealt out anew"
+        "source \"{name}\" was read by {snapshot} tasks, and the job has {job}: sources \
+         cannot be rescaled. Keep {snapshot} tasks, and rescale the operators after the source"
     )]
     SourceTasks {
         /// The source's name.
@@ -73,9 +74,11 @@ pub enum RestoreError {
         /// The number of the source's tasks in the snapshot.
         snapshot: u32,
     },
-    /// There are fewer outputs than before.
+    /// A sink has fewer tasks than outputs with records, and cannot open the other outputs at their
+    /// recorded [locations](crate::Output::output_location).
     #[error(
-        "\"{name}\" goes on with {snapshot} outputs, and the job has {job} tasks for them: each output needs its own"
+        "\"{name}\" has written {snapshot} outputs, and its {job} tasks cannot identify all of \
+         them. Run it with {snapshot} tasks"
     )]
     Outputs {
         /// The operator that writes the outputs.
@@ -88,8 +91,8 @@ pub enum RestoreError {
     /// The snapshot contains records in flight between tasks that the job does not have in the same
     /// way.
     #[error(
-        "the snapshot has records that were under way, and the job has other operators or tasks. Run the program as it was until \
-         it has taken an aligned snapshot, and change it then"
+        "the snapshot has in-flight records, which cannot move to other operators, tasks or \
+         runtimes. Run the unchanged job until it has taken an aligned snapshot, then change it"
     )]
     UnderWay,
     /// The storage was written by stateless workers, or is to be used by them, and the job or the
@@ -103,7 +106,7 @@ pub enum RestoreError {
     #[error("stateless workers need a storage that lasts, such as a folder")]
     Fleeting,
     /// The type of an operator's state, keys or in-flight records, or the format of a source's
-    /// cursor, has changed in a way that cannot be [migrated](chandy_lamport::schema).
+    /// cursor, has changed in a way that cannot be [migrated](schema_codec).
     #[error(
         "`{field}` of operator \"{operator}\" does not match the snapshot: {reason}. Use a \
          compatible type, or discard the state: rename the operator and call \
@@ -117,6 +120,49 @@ pub enum RestoreError {
         /// How the stored type differs from the current one.
         reason: String,
     },
+    /// A setting has changed on which the meaning of an operator's state or cursor depends.
+    #[error(
+        "operator \"{operator}\" has {snapshot} in the snapshot, and {job} in the job. Undo the \
+         change, or discard the state: rename the operator and call Job::leave_out(\"{operator}\")"
+    )]
+    Parameters {
+        /// The name of the operator.
+        operator: String,
+        /// The parameters in the job.
+        job: String,
+        /// The parameters in the snapshot.
+        snapshot: String,
+    },
+    /// An output lacks records that were committed before the snapshot.
+    #[error(
+        "output {output} of operator \"{operator}\" lacks the records from before the snapshot: it \
+         is another output, or a rollback has replaced them. Restore an earlier savepoint or a \
+         copy of the output, or write to a new location with Job::allow_new_outputs"
+    )]
+    OutputDiverged {
+        /// The name of the operator.
+        operator: String,
+        /// The output's location, or else the index of its task.
+        output: String,
+    },
+}
+
+impl RestoreError {
+    /// Refuses parameters that are both known and differ.
+    pub(crate) fn compare_parameters(
+        operator: &str,
+        snapshot: Option<&str>,
+        job: Option<&str>,
+    ) -> Result<(), Self> {
+        match snapshot.zip(job) {
+            Some((snapshot, job)) if snapshot != job => Err(Self::Parameters {
+                operator: operator.into(),
+                job: job.into(),
+                snapshot: snapshot.into(),
+            }),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Adds the name of the operator whose data cannot be written or read.

@@ -30,6 +30,12 @@ pub trait Source: Send {
         None
     }
 
+    /// The settings on which the meaning of a cursor depends, such as the name of a table. A cursor
+    /// is refused if it was stored with other ones.
+    fn cursor_parameters(&self) -> Option<String> {
+        None
+    }
+
     /// Continues from a cursor.
     ///
     /// # Errors
@@ -48,6 +54,7 @@ pub trait Source: Send {
 /// Records generated from their number.
 #[derive(Debug)]
 pub struct Generator<F> {
+    first: u64,
     next: u64,
     step: u64,
     end: u64,
@@ -58,6 +65,7 @@ impl<T, F: FnMut(u64) -> T> Generator<F> {
     /// The records with the numbers `first`, `first + step` and so on, below `end`.
     pub fn new(first: u64, step: u64, end: u64, make: F) -> Self {
         Self {
+            first,
             next: first,
             step: step.max(1),
             end,
@@ -90,6 +98,14 @@ impl<T, F: FnMut(u64) -> T + Send> Source for Generator<F> {
 
     fn cursor_format(&self) -> Option<&str> {
         Some("generator")
+    }
+
+    fn cursor_parameters(&self) -> Option<String> {
+        Some(format!(
+            "the numbers {} modulo {}",
+            self.first % self.step,
+            self.step
+        ))
     }
 
     fn seek(&mut self, cursor: &[u8]) -> Result<(), TaskError> {
@@ -166,8 +182,10 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
     }
 
     fn capture(&mut self, id: SnapshotId) -> Result<Captured, TaskError> {
+        let parameters = self.source.cursor_parameters();
+        let cursor = with_label(PARAMETERS_MARK, parameters.as_deref(), self.source.cursor());
         let mut captured = Captured {
-            cursor: with_format(self.source.cursor(), self.source.cursor_format()),
+            cursor: with_label(FORMAT_MARK, self.source.cursor_format(), cursor),
             ..Captured::default()
         };
         self.head.capture(id, &mut captured)?;
@@ -178,7 +196,7 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
         match from.cursors[..] {
             [] => {}
             [stored] => {
-                let cursor = check_format(stored, self.source.cursor_format(), &self.operator)?;
+                let cursor = check_labels(stored, &self.source, &self.operator)?;
                 self.source.seek(cursor)?;
             }
             // One source cannot continue from two positions.
@@ -196,33 +214,46 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
     }
 }
 
-/// Prepends the name of its format to a cursor.
-fn with_format(cursor: Vec<u8>, format: Option<&str>) -> Vec<u8> {
-    match format {
-        Some(format) => [FORMAT_MARK, &to_bytes(&format), &cursor].concat(),
+/// Prepends a label to a cursor.
+fn with_label(mark: &[u8], label: Option<&str>, cursor: Vec<u8>) -> Vec<u8> {
+    match label {
+        Some(label) => [mark, &to_bytes(&label), &cursor].concat(),
         None => cursor,
     }
 }
 
-/// Returns the cursor without the name of its format.
-fn check_format<'a>(
+fn split_label<'a>(
+    mark: &[u8],
     stored: &'a [u8],
-    format: Option<&str>,
+) -> Result<(Option<&'a str>, &'a [u8]), TaskError> {
+    let Some(rest) = stored.strip_prefix(mark) else {
+        return Ok((None, stored));
+    };
+    let (label, cursor) = postcard::take_from_bytes(rest).map_err(|_| TaskError::Snapshot)?;
+    Ok((Some(label), cursor))
+}
+
+/// Returns the cursor without its labels, if these match the source.
+fn check_labels<'a>(
+    stored: &'a [u8],
+    source: &impl Source,
     operator: &str,
 ) -> Result<&'a [u8], TaskError> {
-    let Some(rest) = stored.strip_prefix(FORMAT_MARK) else {
-        return Ok(stored);
-    };
-    let (old, cursor) = postcard::take_from_bytes::<&str>(rest).map_err(|_| TaskError::Snapshot)?;
-    match format {
-        Some(new) if new != old => Err(TaskError::from(RestoreError::Schema {
+    let (format, rest) = split_label(FORMAT_MARK, stored)?;
+    if let Some((old, new)) = format.zip(source.cursor_format())
+        && old != new
+    {
+        return Err(TaskError::from(RestoreError::Schema {
             operator: operator.into(),
             field: "cursor".into(),
             reason: format!("it was written as \"{old}\" and is read as \"{new}\""),
-        })),
-        _ => Ok(cursor),
+        }));
     }
+    let (parameters, cursor) = split_label(PARAMETERS_MARK, rest)?;
+    RestoreError::compare_parameters(operator, parameters, source.cursor_parameters().as_deref())?;
+    Ok(cursor)
 }
 
-/// Distinguishes cursors with the name of their format from those without.
+// These distinguish cursors with a label from those without.
 const FORMAT_MARK: &[u8] = b"\0cursor format\x01";
+const PARAMETERS_MARK: &[u8] = b"\0cursor parameters\x01";

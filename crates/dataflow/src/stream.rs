@@ -9,8 +9,9 @@ use crate::event_time::EventTime;
 use crate::job::{Input, Ports, Shape, Vertex};
 use crate::push::{Filter, FlatMap, Fork, Map, Push};
 use crate::router::{Edge, Partitioning, Router};
-use crate::sink::{ForEach, Output, Transactional};
+use crate::sink::{ForEach, Output};
 use crate::timing::Timing;
+use crate::transactional::{Committer, Open, Transactional};
 use crate::{KeyedStream, Message, Program, Record, Time};
 
 /// Creates the operators up to here, given those after them.
@@ -32,8 +33,8 @@ pub(crate) struct OpenVertex<T> {
     pub(crate) name: String,
     pub(crate) tasks: u32,
     pub(crate) inputs: Vec<Input>,
-    /// Whether the tasks have keyed state.
-    pub(crate) keeps: bool,
+    /// See [`Vertex::state`].
+    pub(crate) state: Option<String>,
     pub(crate) head: Head<T>,
 }
 
@@ -201,14 +202,20 @@ impl<T: Record> Stream<T> {
 
     /// Ends the stream in outputs that contain each record exactly once in spite of crashes: one
     /// for each task. Records are written when the snapshot after them is complete.
+    ///
+    /// After a scale-down or a rollback, `open` is also called for subtasks that the job no longer
+    /// has, to complete or truncate their outputs.
     pub fn sink<O: Output + 'static>(
         self,
         open: impl Fn(u32) -> O + Send + Sync + 'static,
         format: impl Fn(&T, &mut Vec<u8>) + Clone + Send + Sync + 'static,
     ) {
+        let open: Open = Arc::new(move |subtask| Box::new(open(subtask)));
         self.end(true, move |place, ports| {
-            let output = open(place.subtask);
-            Box::new(Transactional::new(output, format.clone(), ports.replaces))
+            Box::new(Transactional {
+                format: format.clone(),
+                committer: Committer::new(open.clone(), place, ports),
+            })
         });
     }
 
@@ -251,7 +258,7 @@ impl<T: Record> Stream<T> {
                 name: stretch.name,
                 tasks: stretch.tasks,
                 inputs: stretch.inputs,
-                keeps: stretch.keeps,
+                state: stretch.state,
                 head: Arc::new(move |place: &Place, ports: &Ports, next| {
                     head(place, ports, operator(place, ports, next))
                 }) as Head<U>,
@@ -326,7 +333,7 @@ impl<T: Record> Stream<T> {
             name: name.into(),
             tasks,
             inputs,
-            keeps: false,
+            state: None,
             head: Arc::new(|_, ports, head| Box::new(Chain::new(ports, head))),
         };
         Self::of(program, stretch)
@@ -348,10 +355,11 @@ impl<T: Record> Stream<T> {
         self.open_vertices.iter().map(input).collect()
     }
 
-    /// The same stream, in tasks with keyed state.
-    pub(crate) fn keeping(mut self) -> Self {
+    /// The same stream, in tasks with keyed state. Snapshots store and compare `parameters`, so
+    /// their wording must never change.
+    pub(crate) fn with_state(mut self, parameters: &str) -> Self {
         for stretch in &mut self.open_vertices {
-            stretch.keeps = true;
+            stretch.state = Some(parameters.into());
         }
         self
     }
@@ -368,7 +376,7 @@ impl<T: Record> OpenVertex<T> {
             name: self.name,
             tasks: self.tasks,
             inputs: self.inputs,
-            keeps: self.keeps,
+            state: self.state,
             writes,
             make: Arc::new(move |place, ports| head(place, ports, tail(place, ports))),
         }

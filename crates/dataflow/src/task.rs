@@ -9,6 +9,7 @@ use chandy_lamport::{
 };
 
 use crate::body::{Body, Emitter, Poll, Restored, Written};
+use crate::transactional::RESTORED;
 use crate::{Job, Message, TaskError};
 
 /// A running task.
@@ -95,6 +96,23 @@ impl Task {
     ///
     /// If the job has no such task.
     pub fn new(
+        job: &Job,
+        task: usize,
+        options: Options,
+        restored: Option<(&Restored<'_>, Vec<(ChannelPlace, Message)>)>,
+    ) -> Result<Self, TaskError> {
+        let mut task = Self::load(job, task, options, restored)?;
+        task.restore_outputs()?;
+        Ok(task)
+    }
+
+    /// Commits and truncates outputs as the snapshot requires, after [`load`](Self::load).
+    pub(crate) fn restore_outputs(&mut self) -> Result<(), TaskError> {
+        self.body.completed(RESTORED)
+    }
+
+    /// Like [`new`](Self::new), but only checks the outputs.
+    pub(crate) fn load(
         job: &Job,
         task: usize,
         options: Options,

@@ -44,6 +44,10 @@ impl Windows {
         Self { size, slide }
     }
 
+    pub(crate) fn parameters(self) -> String {
+        format!("windows of size {} and slide {}", self.size, self.slide)
+    }
+
     /// The starts of the windows that contain `time`, the last first.
     pub fn of(self, time: Time) -> impl Iterator<Item = Time> {
         let last = time - time % self.slide;

@@ -15,6 +15,7 @@ mod oracle;
 mod outputs;
 mod piped;
 mod processes;
+mod redeployment;
 mod released;
 mod rescaling;
 mod restarts;

@@ -56,12 +56,12 @@ macro_rules! product {
         $(product!(@fields $all $wrapper $struct $fields);)*
     };
     (@fields $all:ident ($name:literal $wrap:expr) ($struct:ident $key:ident) [$($field:ident)*]) => {$(
-        $all.push(Type {
+        $all.extend([Type {
             names: [$name, stringify!($struct), stringify!($field)],
             // A harmless first value must not exempt the second one from the checks.
             write: |n| write(&[1, n].map(|n| $wrap($struct { $key: Some($field(n)) }))),
             read: |bytes| read(bytes, |n| $wrap($struct { $key: Some($field(n)) })),
-        });
+        }]);
     )*};
 }
 

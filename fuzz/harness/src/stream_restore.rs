@@ -44,7 +44,7 @@ impl Taken {
         let whole = all.find(|taken| {
             let parts = || taken.manifest.parts.iter().map(|(_, part)| part);
             let recorded = parts().any(|part| !part.channels.is_empty());
-            recorded && parts().any(|part| part.transactions.len() > 10)
+            recorded && parts().any(|part| part.transactions.len() > 22)
         });
         whole.expect("a snapshot with recorded messages and prepared output")
     }

@@ -8,6 +8,7 @@ use schema_codec::{Decoder, Encoder, Run, SchemaError, take_positional as take};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::origin::{Origin, check_skipped};
 use super::table::{KeyLocation, Keyed};
 
 impl<K, V> Keyed<K, V>
@@ -20,7 +21,8 @@ where
     /// [`Written::try_into_bytes`](super::Written::try_into_bytes).
     #[must_use]
     pub fn verified(mut self) -> Self {
-        self.encoders = Encoders::verified::<K, V>();
+        self.encoders.keys = Encoder::verified::<K>();
+        self.encoders.values = Encoder::verified::<V>();
         self
     }
 
@@ -41,15 +43,16 @@ where
     ///
     /// # Errors
     ///
-    /// Bytes that were not written by a snapshot, or types that cannot be
-    /// [migrated](crate::schema); some entries may have been added to the state.
+    /// Bytes that were not written by a snapshot, keys whose hash has changed, or types that
+    /// cannot be [migrated](crate::schema); some entries may have been added to the state.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), SchemaError> {
         // A snapshot lists one table after the other. Collecting a table's entries first gives its
         // size, which saves all rehashing.
         let (mut table, mut entries) = (0, Vec::new());
+        let (origin, bytes) = Origin::split(bytes)?;
         read(bytes, |key, value| {
             if !self.is_here(&key) {
-                return Ok(());
+                return check_skipped(origin.as_ref(), &key);
             }
             let previous = core::mem::replace(&mut table, KeyLocation::of(&key).table);
             if table != previous || value.is_none() {
@@ -173,8 +176,9 @@ fn read_known<K: DeserializeOwned, V: DeserializeOwned, E>(
 }
 
 /// The encoders of a file.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct Encoders {
+    origin: Origin,
     keys: Encoder,
     values: Encoder,
     /// The first error. Entries are also written during changes, which cannot return it.
@@ -182,23 +186,25 @@ pub(super) struct Encoders {
 }
 
 impl Encoders {
-    fn verified<K: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned>() -> Self {
+    pub(super) fn new(origin: Origin) -> Self {
         Self {
-            keys: Encoder::verified::<K>(),
-            values: Encoder::verified::<V>(),
+            origin,
+            keys: Encoder::default(),
+            values: Encoder::default(),
             error: None,
         }
     }
 
     pub(super) fn into_header(self) -> Result<Vec<u8>, SchemaError> {
         self.error
-            .map_or_else(|| Ok(header(&self.keys, &self.values)), Err)
+            .map_or_else(|| Ok(header(&self.origin, &self.keys, &self.values)), Err)
     }
 }
 
-/// The beginning of a file: the signature, and the schemas of keys and values.
-pub(super) fn header(keys: &Encoder, values: &Encoder) -> Vec<u8> {
-    let mut bytes = Vec::from(*MAGIC);
+/// The beginning of a file: its origin, the signature, and the schemas of keys and values.
+pub(super) fn header(origin: &Origin, keys: &Encoder, values: &Encoder) -> Vec<u8> {
+    let mut bytes = origin.to_bytes();
+    bytes.extend(MAGIC);
     keys.write_schema(&mut bytes);
     values.write_schema(&mut bytes);
     bytes

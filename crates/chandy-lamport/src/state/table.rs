@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::file::Encoders;
 use super::hash::stable_hash;
+use super::origin::Origin;
 use super::walk::{Walk, Written};
 use crate::KeyGroups;
 
@@ -64,11 +65,11 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         Self {
             groups,
             tables: (0..TABLES).map(|_| Part::default()).collect(),
+            encoders: Encoders::new(Origin::new(groups, &range)),
             range,
             epoch: 0,
             walks: VecDeque::new(),
             forget: None,
-            encoders: Encoders::default(),
         }
     }
 

@@ -22,6 +22,7 @@ use super::changed::Changed;
 use super::file::{StateError, header, read};
 use super::hash::stable_hash;
 use super::old_values::OldValueSets;
+use super::origin::{Origin, check_skipped};
 use super::tree_error::TreeError;
 use super::tree_files::TreeFiles;
 use super::view::{Search, View};
@@ -211,7 +212,8 @@ where
         self.epoch += 1;
         self.changed.end(epoch);
         let view = View::new(&self.trees, &self.tree);
-        let header = header(&self.key_encoder(), &self.values);
+        let origin = Origin::new(self.groups, &self.range);
+        let header = header(&origin, &self.key_encoder(), &self.values);
         let files = match since {
             Some(since) => {
                 let room = usize::try_from(self.trees.write_bytes).unwrap_or(usize::MAX);
@@ -243,6 +245,7 @@ where
     /// Bytes that were not written by a snapshot, or an I/O error; some of the contents may have
     /// been added to the state.
     pub fn load(&mut self, bytes: &[u8]) -> Result<(), TreeError> {
+        let (origin, bytes) = Origin::split(bytes)?;
         self.old_values.mark_partial();
         let tree = self.tree.clone();
         // Trees write their files in order. Such entries directly become a file of this tree,
@@ -253,7 +256,7 @@ where
         let mut last = None;
         read(bytes, |key: K, value: Option<V>| {
             let place = match self.tree_key_of(&key) {
-                Err(TreeError::Elsewhere(_)) => return Ok(()),
+                Err(TreeError::Elsewhere(_)) => return Ok(check_skipped(origin.as_ref(), &key)?),
                 place => place?,
             };
             match (&mut run, &value) {

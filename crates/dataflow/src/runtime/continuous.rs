@@ -15,7 +15,7 @@ use super::driver::Driver;
 use super::restore::restored;
 use super::stopper::{Ended, Stopper};
 use super::thread_pool::{Share, ThreadPool};
-use crate::operators::notes;
+use crate::notes::Notes;
 use crate::persist::begun;
 use crate::recovery;
 use crate::{Job, Task, TaskError};
@@ -104,9 +104,9 @@ impl Continuous {
     ) -> Result<Report, TaskError> {
         let _lock = storage.lock_for_job().map_err(recovery::failed)?;
         let job = &recovery::begin(job, &storage);
-        let found = self.recover(job, &storage)?;
+        let mut found = self.recover(job, &storage)?;
         let tasks = self.tasks(job, &mut storage, found.manifest(), |_| true)?;
-        found.clean(&mut storage)?;
+        found.clean(job, &mut storage, false)?;
         let rings = job.links().iter().map(|link| self.ring(link.back));
         let share = Share {
             job: Arc::new(job.clone()),
@@ -126,7 +126,11 @@ impl Continuous {
     pub(super) fn recover(&self, job: &Job, storage: &AnyStorage<'_>) -> Result<Found, TaskError> {
         let began = Instant::now();
         let recovered = recovery::find(job, storage, &self.schedule())?;
-        Ok(Found { began, recovered })
+        Ok(Found {
+            began,
+            recovered,
+            notes: Notes::of(job),
+        })
     }
 
     /// The tasks of a job that belong to this process, with their indices.
@@ -199,6 +203,7 @@ impl Default for Continuous {
 pub(super) struct Found {
     began: Instant,
     recovered: Recovered,
+    notes: Notes,
 }
 
 impl Found {
@@ -207,11 +212,25 @@ impl Found {
     }
 
     /// Deletes the remains of the job's other snapshots. Called when all tasks are restored: the
-    /// snapshot is then known to belong to the job.
-    pub(super) fn clean(&self, storage: &mut AnyStorage<'_>) -> Result<(), TaskError> {
+    /// snapshot is then known to belong to the job. After a rollback, followers may not have read
+    /// the other manifests yet, which then stay until the next start.
+    pub(super) fn clean(
+        &mut self,
+        job: &Job,
+        storage: &mut AnyStorage<'_>,
+        has_followers: bool,
+    ) -> Result<(), TaskError> {
+        let Some(manifest) = self.manifest() else {
+            return Ok(());
+        };
+        let fitted = recovery::fitted(job, storage, manifest)?;
+        self.notes = fitted.notes;
+        let keeps_manifests = has_followers && fitted.is_rollback;
         let names = storage.names().map_err(recovery::failed)?;
         for name in self.recovered.unneeded(&names) {
-            storage.delete(name).map_err(recovery::failed)?;
+            if !keeps_manifests || Manifest::id_of(name).is_none() {
+                storage.delete(name).map_err(recovery::failed)?;
+            }
         }
         Ok(())
     }
@@ -228,6 +247,6 @@ impl Found {
         let Recovered { manifest, last, .. } = self.recovered;
         let (groups, ids) = (job.key_groups(), job.ids());
         let coordinator = Coordinator::new(schedule, groups, ids, manifest, last, 0);
-        (coordinator.with_notes(notes(job)), report)
+        (coordinator.with_notes(self.notes.to_bytes()), report)
     }
 }

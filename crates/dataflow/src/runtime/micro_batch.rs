@@ -5,15 +5,18 @@
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
-use chandy_lamport::{File, Manifest, Part, Schedule, SnapshotId, Storage, plan};
+use chandy_lamport::{
+    File, Manifest, Part, Schedule, SnapshotId, Storage, plan, upgrade_state_file,
+};
 use serde::{Deserialize, Serialize};
 
 use super::stopper::{Ended, Stopper};
 use crate::body::{Emitter, Poll, Read, Restored, cursor_of};
 use crate::job::Job;
-use crate::operators::notes;
+use crate::notes::Notes;
+use crate::transactional::RESTORED;
 use crate::watermarks::for_inputs;
-use crate::{Message, TaskError, recovery};
+use crate::{Message, RestoreError, TaskError, recovery};
 
 /// Runs a job in micro-batches.
 #[derive(Clone, Debug)]
@@ -55,6 +58,8 @@ struct TaskState {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct TaskInput {
     task: usize,
+    /// The snapshot that ends the batch.
+    snapshot: u64,
     kept: TaskState,
     messages: Vec<(usize, Vec<u8>)>,
     /// The inputs have ended.
@@ -120,6 +125,7 @@ struct Run<'a, S> {
     storage: &'a mut S,
     kept: Vec<TaskState>,
     last: SnapshotId,
+    notes: Notes,
     /// The files of the last snapshot, which are deleted when the next is complete.
     names: Vec<String>,
     report: BatchReport,
@@ -134,34 +140,46 @@ where
         let schedule = Schedule::every(1);
         let recovered = recovery::find(job, storage, &schedule)?;
         let mut kept = vec![TaskState::default(); job.tasks()];
-        let mut names = Vec::new();
+        let (mut names, mut notes) = (Vec::new(), Notes::of(job));
         if let Some(manifest) = &recovered.manifest {
             names.push(Manifest::name(SnapshotId(manifest.id)));
             names.extend(manifest.files().map(|file| file.name.clone()));
-            let manifest = recovery::fitted(job, storage, manifest)?;
-            let restores = plan(&manifest, &schedule, job.key_groups(), &job.parallelism())?;
+            let stored = storage.names().map_err(failed)?;
+            names.extend(recovered.unneeded(&stored).into_iter().map(String::from));
+            let fitted = recovery::fitted(job, storage, manifest)?;
+            notes = fitted.notes;
+            let restores = plan(
+                &fitted.manifest,
+                &schedule,
+                job.key_groups(),
+                &job.parallelism(),
+            )?;
             for ((task, kept), restore) in kept.iter_mut().enumerate().zip(&restores) {
-                // The state of a task is plain data: that of one part, without messages in flight.
-                let part = match restore.state[..] {
-                    [] => None,
-                    [part] if part.channels.is_empty() => Some(part),
-                    _ => return Err(TaskError::Snapshot),
-                };
-                for file in part.iter().flat_map(|part| &part.state) {
-                    let bytes = storage.read(&file.name).map_err(failed)?;
-                    kept.state.push(bytes.ok_or(TaskError::Snapshot)?);
+                for part in &restore.state {
+                    if !part.channels.is_empty() {
+                        return Err(RestoreError::UnderWay.into());
+                    }
+                    for file in &part.state {
+                        let bytes = storage.read(&file.name).map_err(failed)?;
+                        let bytes = bytes.ok_or(TaskError::Snapshot)?.into();
+                        kept.state
+                            .push(upgrade_state_file(bytes, job.key_groups(), &part.groups).into());
+                    }
+                    if !job.is_source(task) {
+                        kept.cursor
+                            .extend(for_inputs(&part.cursor, job.forward_inputs(task))?);
+                    }
                 }
                 if job.is_source(task) {
                     kept.cursor
                         .extend(restore.cursors.first().copied().unwrap_or_default());
-                } else if let Some(part) = part {
-                    kept.cursor = for_inputs(&part.cursor, job.forward_inputs(task))?;
                 }
                 kept.transactions
                     .extend(restore.commit.iter().copied().flatten());
             }
         }
-        let run = Self {
+        let mut run = Self {
+            notes,
             options,
             job,
             storage,
@@ -192,6 +210,7 @@ where
                 let inputs = &self.job.site(task).inputs;
                 TaskInput {
                     task,
+                    snapshot: self.last.0 + 1,
                     kept: std::mem::take(&mut self.kept[task]),
                     messages: std::mem::take(&mut waiting[task]),
                     ended: inputs
@@ -264,7 +283,7 @@ where
             parts,
         };
         let name = Manifest::name(id);
-        let bytes = manifest.to_bytes_with(&notes(self.job));
+        let bytes = manifest.to_bytes_with(&self.notes.to_bytes());
         self.storage.put(&name, &bytes).map_err(failed)?;
         names.insert(0, name);
         self.commit()?;
@@ -274,14 +293,25 @@ where
         Ok(())
     }
 
-    fn commit(&self) -> Result<(), TaskError> {
+    /// Checks all outputs, and then brings them to the state of their sinks.
+    fn commit(&mut self) -> Result<(), TaskError> {
+        let mut sinks = Vec::new();
         for (task, kept) in self.kept.iter().enumerate() {
+            if !self.job.is_sink(task) {
+                continue;
+            }
             // Restoring without transactions makes an output empty.
             let restored = Restored {
                 commit: commit_of(kept),
                 ..Restored::default()
             };
-            self.job.body(task).restore(&restored)?;
+            let mut body = self.job.body(task);
+            body.restore(&restored)?;
+            sinks.push((task, body));
+        }
+        for (task, mut body) in sinks {
+            body.completed(RESTORED)?;
+            self.kept[task].transactions = body.capture(self.last)?.transactions;
         }
         Ok(())
     }
@@ -335,7 +365,7 @@ fn run_task(job: &Job, given: &TaskInput) -> Result<TaskOutput, TaskError> {
             body.ended(input, &mut out)?;
         }
     }
-    let id = SnapshotId(1);
+    let id = SnapshotId(given.snapshot);
     let mut captured = body.capture(id)?;
     let mut files = Vec::new();
     if let Some(state) = body.state() {

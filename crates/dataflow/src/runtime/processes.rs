@@ -94,14 +94,14 @@ impl Processes {
         let Rendezvous { job, stopper, .. } = *meeting;
         // The first process holds the lock for all processes.
         let _lock = storage.lock_for_job().map_err(recovery::failed)?;
-        let found = self.continuous.recover(job, &storage)?;
+        let mut found = self.continuous.recover(job, &storage)?;
         let mut lines = meeting.gather()?;
         for line in &mut lines {
             let id = found.manifest().map(|manifest| manifest.id);
             line.send(&id).map_err(lost)?;
         }
         let share = self.share(meeting, &mut storage, found.manifest())?;
-        found.clean(&mut storage)?;
+        found.clean(job, &mut storage, true)?;
         let (coordinator, report) = found.begin(self.continuous.schedule(), job);
         thread::scope(|scope| {
             let (news_in, news) = mpsc::channel();

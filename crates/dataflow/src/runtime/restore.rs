@@ -20,7 +20,7 @@ pub(super) fn restored<S: Storage + Send>(
     (storage, manifest): (&mut S, &Manifest),
     here: &[usize],
 ) -> Result<Vec<(usize, Task)>, TaskError> {
-    let manifest = fitted(job, storage, manifest)?;
+    let manifest = fitted(job, storage, manifest)?.manifest;
     let restores = plan(&manifest, schedule, job.key_groups(), &job.parallelism())?;
     let storage = Mutex::new(storage);
     let read = |name: &str| {
@@ -48,6 +48,10 @@ pub(super) fn restored<S: Storage + Send>(
             .collect()
     });
     made.sort_by_key(|(task, _)| *task);
-    let made = made.into_iter();
-    made.map(|(task, new)| Ok((task, new?))).collect()
+    let made = made.into_iter().map(|(task, new)| Ok((task, new?)));
+    let mut tasks = made.collect::<Result<Vec<_>, TaskError>>()?;
+    for (_, task) in &mut tasks {
+        task.restore_outputs()?;
+    }
+    Ok(tasks)
 }

@@ -1,18 +1,18 @@
 //! A task of stateless workers, and the channels between such tasks.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use chandy_lamport::{SnapshotId, Storage, Task as TaskId};
+use chandy_lamport::{SnapshotId, Storage, Task as TaskId, upgrade_state_file};
 
 use super::any_storage::AnyStorage;
 use super::durable::lock;
 use super::steps::{Step, name};
 use crate::body::{Body, Emitter, Poll, Read, Restored, cursor_of};
-use crate::operators::notes;
+use crate::notes::Notes;
 use crate::recovery::failed;
+use crate::transactional::RESTORED;
 use crate::watermarks::for_inputs;
 use crate::{Job, Message, TaskError, Time};
 
@@ -85,6 +85,8 @@ impl<'a> Stage<'a> {
     pub(super) fn new(job: &'a Job, task: usize, steps: &[(u64, Step)]) -> Result<Self, TaskError> {
         let (site, source) = (job.site(task), job.is_source(task));
         let mut body = job.body(task);
+        let groups = job.key_groups();
+        let range = &groups.range(site.id.subtask, job.parallelism()[&site.id.operator]);
         let mut restored = Restored::default();
         let last = steps.last().map(|(_, step)| step);
         if let Some(last) = last {
@@ -100,10 +102,12 @@ impl<'a> Stage<'a> {
             }
         }
         for file in steps.iter().flat_map(|(_, step)| &step.state) {
-            let read: Read<'_> = Box::new(move || Ok(Cow::Borrowed(&file[..])));
+            let read: Read<'_> =
+                Box::new(move || Ok(upgrade_state_file(file.into(), groups, range)));
             restored.state.push(read);
         }
         body.restore(&restored)?;
+        body.completed(RESTORED)?;
         let inputs = site.inputs.len();
         Ok(Self {
             job,
@@ -250,7 +254,7 @@ impl<'a> Stage<'a> {
             Ok((first, messages.collect::<Result<_, _>>()?))
         });
         let step = Step {
-            base: base.is_none().then(|| notes(self.job)),
+            base: base.is_none().then(|| Notes::of(self.job).to_bytes()),
             taken: self.taken.clone(),
             cursor: captured.position(self.job.is_source(self.task)),
             transactions: captured.transactions,

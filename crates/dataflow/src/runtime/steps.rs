@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::any_storage::AnyStorage;
 use crate::message::{from_bytes, to_bytes};
-use crate::operators::notes;
+use crate::notes::Notes;
+use crate::operators::check_parameters;
 use crate::recovery::failed;
 use crate::restore_error::RestoreError;
 use crate::{Job, TaskError};
@@ -107,10 +108,8 @@ pub(super) fn find(
             }
             let base = step.base.clone();
             steps.push((*number, step));
-            if let Some(operators) = base {
-                if operators != notes(job) {
-                    return Err(RestoreError::Steps.into());
-                }
+            if let Some(notes) = base {
+                check_unchanged(job, &Notes::from_bytes(&notes)?)?;
                 unneeded.extend(numbers[..place].iter().map(|older| name(id, *older)));
                 break;
             }
@@ -125,6 +124,16 @@ pub(super) fn find(
         storage.delete(&name).map_err(failed)?;
     }
     Ok(found)
+}
+
+/// Steps contain in-flight records, so the graph must be the same.
+fn check_unchanged(job: &Job, stored: &Notes) -> Result<(), RestoreError> {
+    let current = Notes::of(job);
+    let is_rescaled = !stored.parallelism.is_empty() && stored.parallelism != current.parallelism;
+    if is_rescaled || stored.operators != current.operators {
+        return Err(RestoreError::Steps);
+    }
+    check_parameters(job, stored)
 }
 
 fn checksum(bytes: &[u8]) -> u64 {

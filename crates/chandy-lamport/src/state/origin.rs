@@ -1,0 +1,80 @@
+//! The key groups of the task that wrote a state file.
+//!
+//! A task reads only the files whose groups overlap its own, and skips foreign keys. If the hash of
+//! a key has changed, its new owner may never see it. So a skipped key must still belong to the
+//! groups of its file.
+
+use alloc::borrow::Cow;
+use alloc::vec::Vec;
+use core::hash::Hash;
+use core::ops::Range;
+
+use schema_codec::{SchemaError, take_positional};
+
+use crate::{KeyGroups, StateError, stable_hash};
+
+#[derive(Clone, Debug)]
+pub(super) struct Origin {
+    groups: KeyGroups,
+    range: Range<u32>,
+}
+
+impl Origin {
+    pub(super) fn new(groups: KeyGroups, range: &Range<u32>) -> Self {
+        Self {
+            groups,
+            range: range.clone(),
+        }
+    }
+
+    /// The prefix that turns a file of version 3 or 4 into version 5.
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
+        let numbers = [self.groups.count(), self.range.start, self.range.end];
+        [MAGIC, numbers.map(u32::to_le_bytes).as_flattened()].concat()
+    }
+
+    /// Splits the prefix off a file, if it has one.
+    pub(super) fn split(file: &[u8]) -> Result<(Option<Self>, &[u8]), StateError> {
+        let Some(mut rest) = file.strip_prefix(MAGIC) else {
+            return Ok((None, file));
+        };
+        let [count, start, end] = take_positional::<[_; 3]>(&mut rest)?.map(u32::from_le_bytes);
+        let groups = KeyGroups::new(count).ok_or(StateError::Form)?;
+        Ok((Some(Self::new(groups, &(start..end))), rest))
+    }
+}
+
+/// Refuses to skip a key that no other task is certain to restore.
+pub(super) fn check_skipped(origin: Option<&Origin>, key: &impl Hash) -> Result<(), SchemaError> {
+    if origin.is_none_or(|origin| {
+        origin
+            .range
+            .contains(&origin.groups.of_hash(stable_hash(key)))
+    }) {
+        return Ok(());
+    }
+    Err(SchemaError::Incompatible {
+        field: "key".into(),
+        reason: "its hash has changed, as when an enum gains its second variant; implement `Hash` \
+                 as before, or restore all key groups into one task once"
+            .into(),
+    })
+}
+
+/// Adds the key groups of its [`Part`](crate::Part) to a state file that does not record them
+/// (`CLKS` 3 and 4), so that restoring it detects a changed hash of its keys.
+#[must_use]
+pub fn upgrade_state_file<'a>(
+    file: Cow<'a, [u8]>,
+    groups: KeyGroups,
+    range: &Range<u32>,
+) -> Cow<'a, [u8]> {
+    if file.starts_with(MAGIC) {
+        return file;
+    }
+    let mut file = file.into_owned();
+    file.splice(..0, Origin::new(groups, range).to_bytes());
+    file.into()
+}
+
+const MAGIC: &[u8] = b"CLKS\x05";

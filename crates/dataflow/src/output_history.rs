@@ -1,0 +1,153 @@
+//! Assigns outputs to the tasks of a redeployed job.
+//!
+//! Invariant: a manifest lists every output that holds records of the job, in a sink's state or in
+//! its notes. After a rollback, the manifests of the abandoned runs stay in the storage until the
+//! outputs are restored. An output that only they list holds records that will be produced again,
+//! so it is emptied as soon as the job has its operator.
+
+use std::collections::BTreeMap;
+
+use chandy_lamport::{Manifest, Task as TaskId};
+use serde::{Deserialize, Serialize};
+
+use crate::notes::Notes;
+use crate::operators::{OperatorName, writer_of};
+use crate::output_state::{OutputState, SinkState};
+use crate::{Job, RestoreError, TaskError};
+
+/// An output that holds records of the job.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct UsedOutput {
+    operator: OperatorName,
+    subtask: u32,
+    location: Option<String>,
+    /// All its records are from runs that were rolled back.
+    is_abandoned: bool,
+}
+
+/// The outputs of a snapshot, by their operator's name in the current job and their subtask.
+pub(crate) struct OutputHistory {
+    states: BTreeMap<(OperatorName, u32), OutputState>,
+    used: BTreeMap<(OperatorName, u32), UsedOutput>,
+    /// Other runs may have written to the outputs since the snapshot.
+    pub(crate) is_rollback: bool,
+}
+
+impl OutputHistory {
+    pub(crate) fn of(job: &Job, manifest: &Manifest, notes: &Notes) -> Result<Self, TaskError> {
+        let (mut states, mut used, mut is_rollback) =
+            (BTreeMap::new(), notes.detached.clone(), true);
+        for (task, part) in manifest
+            .parts
+            .iter()
+            .filter(|(_, part)| !part.transactions.is_empty())
+        {
+            let sink = SinkState::from_bytes(&part.transactions, task.subtask)?;
+            is_rollback = sink.snapshot != Some(manifest.id);
+            let operator = writer_of(job, notes, task.operator).ok_or(TaskError::Snapshot)?;
+            for state in sink.outputs {
+                if !state.is_empty() {
+                    used.push(UsedOutput {
+                        operator: operator.clone(),
+                        subtask: state.subtask,
+                        location: state.location.clone(),
+                        is_abandoned: false,
+                    });
+                }
+                states.insert((operator.clone(), state.subtask), state);
+            }
+        }
+        let by_task = |output: UsedOutput| ((output.operator.clone(), output.subtask), output);
+        Ok(Self {
+            states,
+            used: used.into_iter().map(by_task).collect(),
+            is_rollback,
+        })
+    }
+
+    /// Adds the outputs of a snapshot that the rollback abandons.
+    pub(crate) fn abandon(&mut self, other: Self) {
+        for (task, mut output) in other.used {
+            output.is_abandoned = true;
+            self.used.entry(task).or_insert(output);
+        }
+    }
+
+    /// Replaces the sinks' states in `manifest`, whose operators are those of `job`. Returns the
+    /// outputs that no task continues.
+    pub(crate) fn assign(
+        mut self,
+        job: &Job,
+        manifest: &mut Manifest,
+    ) -> Result<Vec<UsedOutput>, RestoreError> {
+        let mut sinks: BTreeMap<TaskId, Vec<OutputState>> = BTreeMap::new();
+        for ((operator, tasks), described) in job.parallelism().into_iter().zip(job.described()) {
+            let Some(name) = described.sink_name() else {
+                continue;
+            };
+            for state in self.take(&name, tasks)? {
+                let subtask = state.subtask % tasks;
+                sinks
+                    .entry(TaskId { operator, subtask })
+                    .or_default()
+                    .push(state);
+            }
+        }
+        for ((OperatorName(name, _), _), state) in self.states {
+            if !state.is_empty() && !job.leaves_out(&name) {
+                return Err(RestoreError::Operator(name));
+            }
+        }
+        let mut parts = BTreeMap::from_iter(manifest.parts.drain(..));
+        parts
+            .values_mut()
+            .for_each(|part| part.transactions.clear());
+        let snapshot = (!self.is_rollback).then_some(manifest.id);
+        for (task, outputs) in sinks {
+            parts.entry(task).or_default().transactions =
+                SinkState { snapshot, outputs }.to_bytes();
+        }
+        manifest.parts.extend(parts);
+        Ok(self.used.into_values().collect())
+    }
+
+    /// Removes the outputs that an operator with this many tasks must restore.
+    fn take(
+        &mut self,
+        operator: &OperatorName,
+        tasks: u32,
+    ) -> Result<Vec<OutputState>, RestoreError> {
+        let mut keys = Vec::from_iter(self.states.keys().chain(self.used.keys()).cloned());
+        keys.retain(|(name, _)| name == operator);
+        keys.sort_unstable();
+        keys.dedup();
+        let mut states = Vec::new();
+        // The highest first, so that an error gives the number of tasks that is needed.
+        for key in keys.iter().rev() {
+            let (subtask, is_active) = (key.1, key.1 < tasks);
+            let stored = self
+                .states
+                .remove(key)
+                .filter(|state| is_active || !state.is_empty());
+            let is_stored = stored.is_some();
+            let abandoned = self.used.get(key).filter(|output| output.is_abandoned);
+            let emptied =
+                abandoned.map(|output| OutputState::empty(subtask, output.location.clone()));
+            let Some(state) = stored.or(emptied) else {
+                continue;
+            };
+            self.used.remove(key);
+            // Only a location proves that the program opens the same output as before.
+            if state.location.is_some() || (is_active && is_stored) {
+                states.push(state);
+            } else if !is_active {
+                return Err(RestoreError::Outputs {
+                    name: operator.0.clone(),
+                    job: tasks,
+                    snapshot: subtask.saturating_add(1),
+                });
+            }
+        }
+        Ok(states)
+    }
+}

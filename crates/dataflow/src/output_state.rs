@@ -1,0 +1,145 @@
+//! The record of a sink's outputs in a snapshot.
+
+use std::io::{self, ErrorKind};
+
+use crc32fast::Hasher;
+use serde::{Deserialize, Serialize};
+
+use crate::message::{from_bytes, to_bytes};
+use crate::{Output, TaskError};
+
+/// The part of one sink task.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct SinkState {
+    /// The snapshot that captured this; restoring a savepoint renumbers only its manifest. `None`
+    /// tells the task that other runs may have rewritten the outputs since.
+    pub(crate) snapshot: Option<u64>,
+    /// The task's own output, and those of tasks that a rescale has removed.
+    pub(crate) outputs: Vec<OutputState>,
+}
+
+impl SinkState {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        [MAGIC, &to_bytes(self)].concat()
+    }
+
+    pub(crate) fn from_bytes(bytes: &[u8], subtask: u32) -> Result<Self, TaskError> {
+        if bytes.is_empty() {
+            return Ok(Self::default());
+        }
+        if let Some(rest) = bytes.strip_prefix(MAGIC) {
+            return from_bytes(rest);
+        }
+        // Version 1: the end of the output, and the prepared transactions with their offsets.
+        let (end, prepared): (u64, Vec<(u64, Vec<u8>)>) = from_bytes(bytes)?;
+        let committed = prepared.first().map_or(end, |(offset, _)| *offset);
+        let output = OutputState {
+            committed,
+            checksum_start: committed,
+            prepared: prepared.into_iter().map(|(_, bytes)| bytes).collect(),
+            ..OutputState::empty(subtask, None)
+        };
+        Ok(Self {
+            snapshot: None,
+            outputs: vec![output],
+        })
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct OutputState {
+    pub(crate) subtask: u32,
+    pub(crate) location: Option<String>,
+    /// The number of bytes that are known to be written.
+    pub(crate) committed: u64,
+    /// Bytes before this offset were written by a release without checksums.
+    checksum_start: u64,
+    /// CRC-32 of the other committed bytes. Unlike XXH3, it can be continued from its value.
+    checksum: u32,
+    /// The transactions after the committed bytes. Any of them may be written already.
+    pub(crate) prepared: Vec<Vec<u8>>,
+}
+
+/// How the contents of an output relate to its state in a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Contents {
+    /// No difference was found, or the output cannot be read.
+    Consistent,
+    PreparedDiffer,
+    CommittedDiffer,
+}
+
+impl OutputState {
+    pub(crate) fn empty(subtask: u32, location: Option<String>) -> Self {
+        Self {
+            subtask,
+            location,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.committed == 0 && self.prepared.is_empty()
+    }
+
+    /// Counts `bytes` as committed.
+    pub(crate) fn advance(&mut self, bytes: &[u8]) {
+        let mut hasher = Hasher::new_with_initial(self.checksum);
+        hasher.update(bytes);
+        self.checksum = hasher.finalize();
+        self.committed = self.committed.saturating_add(bytes.len() as u64);
+    }
+
+    pub(crate) fn commit(
+        &mut self,
+        output: &mut dyn Output,
+        bytes: &[u8],
+    ) -> Result<(), TaskError> {
+        let written = output.write_at(self.committed, bytes);
+        written.map_err(TaskError::io("writing the output"))?;
+        self.advance(bytes);
+        Ok(())
+    }
+
+    /// Reads the whole output.
+    pub(crate) fn compare(&self, output: &mut dyn Output) -> io::Result<Contents> {
+        let mut prepared = Hasher::new();
+        self.prepared
+            .iter()
+            .for_each(|bytes| prepared.update(bytes));
+        let length: u64 = self.prepared.iter().map(|bytes| bytes.len() as u64).sum();
+        let end = self.committed.saturating_add(length);
+        Ok(
+            if differs(output, self.checksum_start, self.committed, self.checksum)? {
+                Contents::CommittedDiffer
+            } else if differs(output, self.committed, end, prepared.finalize())? {
+                Contents::PreparedDiffer
+            } else {
+                Contents::Consistent
+            },
+        )
+    }
+}
+
+fn differs(output: &mut dyn Output, start: u64, end: u64, checksum: u32) -> io::Result<bool> {
+    let (mut hasher, mut buffer) = (Hasher::new(), Vec::new());
+    for offset in (start..end).step_by(READ_BYTES) {
+        let left = usize::try_from(end - offset).unwrap_or(usize::MAX);
+        buffer.resize(left.min(READ_BYTES), 0);
+        match output.read_back(offset, &mut buffer) {
+            Ok(()) => hasher.update(&buffer),
+            Err(error) => {
+                return match error.kind() {
+                    ErrorKind::Unsupported => Ok(false),
+                    ErrorKind::UnexpectedEof | ErrorKind::NotFound => Ok(true),
+                    _ => Err(error),
+                };
+            }
+        }
+    }
+    Ok(hasher.finalize() != checksum)
+}
+
+/// An overlong varint, with which version 1 never begins, and the version.
+const MAGIC: &[u8] = b"\x80\0\x02";
+const READ_BYTES: usize = 1 << 20;

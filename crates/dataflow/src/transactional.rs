@@ -1,0 +1,254 @@
+//! The two-phase commit of a sink.
+//!
+//! The output since the last snapshot becomes part of the next one, and is written once that is
+//! complete. Repeating this after a crash writes the same bytes at the same offset.
+
+use std::collections::VecDeque;
+use std::mem::take;
+use std::sync::Arc;
+
+use chandy_lamport::SnapshotId;
+
+use crate::body::{Captured, Emitter, Place, Restored};
+use crate::output_state::{Contents, OutputState, SinkState};
+use crate::push::Push;
+use crate::{Output, Ports, Record, RestoreError, TaskError, Time};
+
+/// Restoring a sink only checks its outputs. They change when this snapshot is reported complete,
+/// so that a task which refuses the snapshot leaves the outputs of the others intact.
+pub(crate) const RESTORED: SnapshotId = SnapshotId(0);
+
+/// Opens the output of a subtask.
+pub(crate) type Open = Arc<dyn Fn(u32) -> Box<dyn Output> + Send + Sync>;
+
+pub(crate) struct Transactional<F> {
+    pub(crate) format: F,
+    pub(crate) committer: Committer,
+}
+
+/// The part of a sink that does not depend on the type of its records.
+pub(crate) struct Committer {
+    open: Open,
+    ports: Ports,
+    tasks: u32,
+    output: Box<dyn Output>,
+    state: OutputState,
+    /// Formatted records since the last snapshot.
+    buffer: Vec<u8>,
+    prepared: VecDeque<(SnapshotId, Vec<u8>)>,
+    /// Outputs of tasks that a rescale has removed. They keep their records, and get no more.
+    retired: Vec<OutputState>,
+    resets: Vec<Reset>,
+}
+
+/// An output that is checked, and waits for [`RESTORED`].
+struct Reset {
+    state: OutputState,
+    /// `None` for the task's own output.
+    retired: Option<Box<dyn Output>>,
+    /// An abandoned run has written other bytes where the prepared ones belong.
+    overwrites: bool,
+}
+
+impl Committer {
+    pub(crate) fn new(open: Open, place: &Place, ports: &Ports) -> Self {
+        let output = open(place.subtask);
+        Self {
+            state: OutputState::empty(place.subtask, output.output_location()),
+            open,
+            ports: ports.clone(),
+            tasks: place.tasks,
+            output,
+            buffer: Vec::new(),
+            prepared: VecDeque::new(),
+            retired: Vec::new(),
+            resets: Vec::new(),
+        }
+    }
+
+    fn prepare(&mut self, id: SnapshotId) {
+        if !self.buffer.is_empty() {
+            self.prepared.push_back((id, take(&mut self.buffer)));
+        }
+    }
+
+    fn capture(&mut self, id: SnapshotId) -> Vec<u8> {
+        self.prepare(id);
+        let mut own = self.state.clone();
+        own.prepared
+            .extend(self.prepared.iter().map(|(_, bytes)| bytes.clone()));
+        let outputs = self.retired.iter().cloned().chain([own]).collect();
+        SinkState {
+            snapshot: Some(id.0),
+            outputs,
+        }
+        .to_bytes()
+    }
+
+    fn commit(&mut self, upto: SnapshotId) -> Result<(), TaskError> {
+        for reset in take(&mut self.resets) {
+            self.reset(reset)?;
+        }
+        while let Some((_, bytes)) = self.prepared.front().filter(|(id, _)| *id <= upto) {
+            self.state.commit(&mut *self.output, bytes)?;
+            self.prepared.pop_front();
+        }
+        Ok(())
+    }
+
+    fn restore(&mut self, from: &Restored<'_>) -> Result<(), TaskError> {
+        let mut has_own = false;
+        for bytes in &from.commit {
+            let sink = SinkState::from_bytes(bytes, self.state.subtask)?;
+            let is_rollback = sink.snapshot.is_none();
+            for mut state in sink.outputs {
+                let is_own = state.subtask == self.state.subtask;
+                has_own |= is_own;
+                if from.detached
+                    || (!is_own && !is_rollback && state.prepared.is_empty() && !state.is_empty())
+                {
+                    take(&mut state.prepared)
+                        .iter()
+                        .for_each(|bytes| state.advance(bytes));
+                    self.adopt(state);
+                } else if is_own {
+                    self.check_own(state, is_rollback)?;
+                } else {
+                    self.check_retired(state, is_rollback)?;
+                }
+            }
+        }
+        if has_own || from.detached {
+            Ok(())
+        } else {
+            self.begin()
+        }
+    }
+
+    /// Starts an output that the snapshot does not know.
+    fn begin(&mut self) -> Result<(), TaskError> {
+        if self.ports.replaces {
+            return self.check(self.state.clone(), None, false);
+        }
+        self.output.begin().map_err(TaskError::io(RESUMING))
+    }
+
+    fn check_own(&mut self, state: OutputState, is_rollback: bool) -> Result<(), TaskError> {
+        let has_moved = self.state.location.is_some() && state.location != self.state.location;
+        // Without a recorded location, an empty output may just have missed its first commit.
+        if has_moved && (state.location.is_some() || state.committed > 0) {
+            if state.is_empty() {
+                return self.begin();
+            }
+            if self.ports.allows_new_outputs && self.output.begin().is_ok() {
+                return Ok(());
+            }
+        }
+        self.check(state, None, is_rollback || has_moved)
+    }
+
+    fn check_retired(&mut self, state: OutputState, is_rollback: bool) -> Result<(), TaskError> {
+        let output = (self.open)(state.subtask);
+        // A program with one task may return the same file for every subtask.
+        if state.location.is_some() && output.output_location() == state.location {
+            return self.check(state, Some(output), is_rollback);
+        }
+        Err(TaskError::from(RestoreError::Outputs {
+            name: self.ports.operator.clone(),
+            job: self.tasks,
+            snapshot: state.subtask.saturating_add(1),
+        }))
+    }
+
+    /// Schedules the reset of an output, after comparing its contents if `compares` is set.
+    fn check(
+        &mut self,
+        state: OutputState,
+        mut retired: Option<Box<dyn Output>>,
+        compares: bool,
+    ) -> Result<(), TaskError> {
+        let output = retired.as_mut().unwrap_or(&mut self.output);
+        let location = output.output_location();
+        let contents = compares.then(|| state.compare(&mut **output)).transpose();
+        let contents = contents.map_err(TaskError::io(RESUMING))?;
+        if contents == Some(Contents::CommittedDiffer) {
+            return Err(TaskError::from(RestoreError::OutputDiverged {
+                operator: self.ports.operator.clone(),
+                output: location.unwrap_or_else(|| state.subtask.to_string()),
+            }));
+        }
+        // At another location, the bytes may belong to someone else.
+        let overwrites = contents == Some(Contents::PreparedDiffer) && location == state.location;
+        self.resets.push(Reset {
+            state,
+            retired,
+            overwrites,
+        });
+        Ok(())
+    }
+
+    /// Gives an output exactly the contents that the snapshot has for it.
+    fn reset(&mut self, reset: Reset) -> Result<(), TaskError> {
+        let Reset {
+            mut state,
+            mut retired,
+            overwrites,
+        } = reset;
+        let output = retired.as_mut().unwrap_or(&mut self.output);
+        if overwrites {
+            output
+                .truncate(state.committed)
+                .map_err(TaskError::io(RESUMING))?;
+        }
+        for bytes in take(&mut state.prepared) {
+            state.commit(&mut **output, &bytes)?;
+        }
+        output
+            .truncate(state.committed)
+            .map_err(TaskError::io(RESUMING))?;
+        state.location = output.output_location();
+        self.adopt(state);
+        Ok(())
+    }
+
+    fn adopt(&mut self, state: OutputState) {
+        if state.subtask == self.state.subtask {
+            self.state = state;
+        } else if !state.is_empty() {
+            self.retired.push(state);
+        }
+    }
+}
+
+impl<T: Record, F: FnMut(&T, &mut Vec<u8>) + Send> Push<T> for Transactional<F> {
+    fn batch(&mut self, records: Vec<T>, _out: &mut Emitter) -> Result<(), TaskError> {
+        for record in &records {
+            (self.format)(record, &mut self.committer.buffer);
+        }
+        Ok(())
+    }
+
+    fn watermark(&mut self, _time: Time, _out: &mut Emitter) -> Result<(), TaskError> {
+        Ok(())
+    }
+
+    fn capture(&mut self, id: SnapshotId, into: &mut Captured) -> Result<(), TaskError> {
+        into.transactions = self.committer.capture(id);
+        Ok(())
+    }
+
+    fn restore(&mut self, from: &Restored<'_>) -> Result<(), TaskError> {
+        self.committer.restore(from)
+    }
+
+    fn completed(&mut self, id: SnapshotId) -> Result<(), TaskError> {
+        self.committer.commit(id)
+    }
+
+    fn finish(&mut self) -> Result<(), TaskError> {
+        self.committer.prepare(SnapshotId(u64::MAX));
+        self.committer.commit(SnapshotId(u64::MAX))
+    }
+}
+
+const RESUMING: &str = "resuming the output";

@@ -1,0 +1,411 @@
+//! Savepoints, rescaling, added outputs, rollbacks and changed parameters.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use chandy_lamport::{Directory, KeyGroups, savepoint};
+use dataflow::{
+    Continuous, Durable, FileOutput, Generator, Job, MicroBatch, Program, RestoreError, Stopper,
+    Stream, TaskError, Windows,
+};
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+
+use crate::oracle::scattered;
+use crate::outputs::sorted;
+
+const KEYS: u64 = 7;
+
+/// A version of the program.
+#[derive(Clone, Copy, Debug)]
+struct Release {
+    /// The input consists of the numbers below this one.
+    end: u64,
+    tasks: u32,
+    /// Part of each line, so that histories differ in contents but not in length.
+    label: char,
+    has_audit: bool,
+    output: &'static str,
+}
+
+fn release(end: u64, tasks: u32) -> Release {
+    Release {
+        end,
+        tasks,
+        label: 'a',
+        has_audit: false,
+        output: "main",
+    }
+}
+
+fn numbers(program: &Program, end: u64) -> Stream<u64> {
+    program.source("numbers", 1, 4, move |_| Generator::new(0, 1, end, |n| n))
+}
+
+fn build(streams: impl FnOnce(&Program)) -> Job {
+    let program = Program::new(KeyGroups::new(16).unwrap());
+    streams(&program);
+    program.job().pause_at_end()
+}
+
+fn refusal(error: &TaskError) -> RestoreError {
+    let TaskError::Io { source, .. } = error else {
+        panic!("{error:?}")
+    };
+    let cause = source.get_ref().and_then(|cause| cause.downcast_ref());
+    cause.cloned().unwrap_or_else(|| panic!("{error:?}"))
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Runtime {
+    Continuous,
+    MicroBatch,
+    Durable,
+}
+
+struct Deployment(TempDir, Runtime);
+
+type Files = BTreeMap<String, String>;
+
+impl Deployment {
+    fn new(runtime: Runtime) -> Self {
+        Self(tempfile::tempdir().unwrap(), runtime)
+    }
+
+    fn storage(&self) -> Directory {
+        Directory::open(&self.0.path().join("snapshots")).unwrap()
+    }
+
+    fn save(&self, name: &str) {
+        savepoint::create(&mut self.storage(), name).unwrap();
+    }
+
+    fn restore(&self, name: &str) {
+        savepoint::restore(&mut self.storage(), name).unwrap();
+    }
+
+    fn write(&self, lines: Stream<String>, name: &'static str, index: fn(u32) -> u32) {
+        let root = self.0.path().to_owned();
+        lines.sink(
+            move |task| FileOutput::new(&root.join(format!("{name}-{}", index(task)))),
+            |line, bytes| bytes.extend(line.bytes().chain(*b"\n")),
+        );
+    }
+
+    fn counts(program: &Program, release: Release) -> Stream<String> {
+        let keyed = numbers(program, release.end).key_by(|n| n % KEYS);
+        keyed.stateful(
+            "count",
+            release.tasks,
+            || 0u64,
+            move |_, count, n, out| {
+                *count += 1;
+                out.push(format!("{n} {count} {}", release.label));
+            },
+        )
+    }
+
+    fn job(&self, release: Release) -> Job {
+        build(|program| {
+            let mut lines = Self::counts(program, release);
+            if release.has_audit {
+                let audit;
+                (lines, audit) = lines.fork("audit");
+                self.write(audit, "audit", |task| task);
+            }
+            self.write(lines, release.output, |task| task);
+        })
+    }
+
+    fn run(&self, job: &Job) -> Result<(), RestoreError> {
+        let (mut storage, stopper) = (self.storage(), &Stopper::default());
+        let result = match self.1 {
+            Runtime::Continuous => Continuous::new().run(job, storage, stopper).map(drop),
+            Runtime::Durable => Durable::new(1).run(job, storage, stopper).map(drop),
+            Runtime::MicroBatch => {
+                let context = rdd::Context::local(1).unwrap();
+                let batches = MicroBatch {
+                    context,
+                    interval: Duration::ZERO,
+                    reads_max: 3,
+                };
+                batches.run(job, &mut storage, stopper).map(drop)
+            }
+        };
+        result.map_err(|error| refusal(&error))
+    }
+
+    fn deploy(&self, release: Release) -> Result<(), RestoreError> {
+        self.run(&self.job(release))
+    }
+
+    /// The outputs that are not empty.
+    fn files(&self) -> Files {
+        let entries = fs::read_dir(self.0.path()).unwrap().map(Result::unwrap);
+        let files = entries.filter(|entry| entry.path().is_file());
+        files
+            .map(|file| {
+                (
+                    file.file_name().into_string().unwrap(),
+                    fs::read_to_string(file.path()).unwrap(),
+                )
+            })
+            .filter(|(_, text)| !text.is_empty())
+            .collect()
+    }
+
+    fn lines(&self, output: &str) -> Vec<String> {
+        let mut files = self.files();
+        files.retain(|name, _| name.starts_with(output));
+        sorted(
+            files
+                .values()
+                .flat_map(|text| text.lines().map(String::from)),
+        )
+    }
+}
+
+fn expected(numbers: std::ops::Range<u64>, label: char) -> Vec<String> {
+    sorted(numbers.map(|n| format!("{n} {} {label}", n / KEYS + 1)))
+}
+
+/// A sequential program, for which a savepoint is a copy.
+#[derive(Clone, Default)]
+struct Model {
+    end: u64,
+    main: Vec<String>,
+    audit: Option<Vec<String>>,
+    /// The job's files when it was in this state.
+    files: Files,
+}
+
+/// Returns the numbers of accepted and of refused savepoints.
+fn check_sequence(seed: u64) -> [u32; 2] {
+    let mut draws = 0..;
+    let mut below = |limit: u32| {
+        u32::try_from(scattered(seed, draws.next().unwrap()) % u64::from(limit)).unwrap()
+    };
+    let mut deployment = Deployment::new(Runtime::Continuous);
+    let mut savepoints: Vec<Model> = Vec::new();
+    let (mut model, mut outcomes) = (Model::default(), [0; 2]);
+    for step in 0..12 {
+        let restores = step > 0 && below(5) < 2;
+        if restores {
+            let index = below(step) as usize % savepoints.len();
+            deployment.restore(&index.to_string());
+            model = savepoints[index].clone();
+        }
+        deployment.1 = [Runtime::Continuous, Runtime::MicroBatch][below(2) as usize];
+        let next = Release {
+            label: ['a', 'b'][below(2) as usize],
+            has_audit: model.audit.is_some() || below(4) == 0,
+            ..release(model.end + 9 * u64::from(below(4)), 1 + below(4))
+        };
+        let context = format!("seed {seed}, step {step}, {:?}, {next:?}", deployment.1);
+        let before = deployment.files();
+        if let Err(error) = deployment.deploy(next) {
+            // The only reason for a refusal is that a rollback has destroyed committed records.
+            let is_intact = |(name, text): (_, &String)| {
+                before
+                    .get(name)
+                    .is_some_and(|now: &String| now.starts_with(text))
+            };
+            assert!(
+                restores && !model.files.iter().all(is_intact),
+                "{context}: {error}"
+            );
+            assert!(
+                matches!(error, RestoreError::OutputDiverged { .. }),
+                "{context}: {error}"
+            );
+            assert_eq!(deployment.files(), before, "{context}");
+            outcomes[1] += 1;
+            deployment.restore(&(savepoints.len() - 1).to_string());
+            model = savepoints.last().unwrap().clone();
+            continue;
+        }
+        outcomes[0] += u32::from(restores);
+
+        let new = expected(model.end..next.end, next.label);
+        let audit = next
+            .has_audit
+            .then(|| ("audit", model.audit.get_or_insert_default()));
+        for (name, lines) in audit.into_iter().chain([("main", &mut model.main)]) {
+            lines.extend_from_slice(&new);
+            lines.sort();
+            assert_eq!(deployment.lines(name), *lines, "{context}: {name}");
+        }
+        (model.end, model.files) = (next.end, deployment.files());
+        model
+            .files
+            .retain(|name, _| next.has_audit || name.starts_with("main"));
+        deployment.save(&savepoints.len().to_string());
+        savepoints.push(model.clone());
+    }
+    outcomes
+}
+
+#[test]
+fn seeded_redeployments_match_a_sequential_model() {
+    let outcomes = Vec::from_iter((0..test_support::sized(12, 300)).map(check_sequence));
+    let [accepted, refused] =
+        [0, 1].map(|kind| outcomes.iter().map(|counts| counts[kind]).sum::<u32>());
+    assert!(
+        accepted > refused && refused > 0,
+        "{accepted} and {refused}"
+    );
+}
+
+#[test]
+fn rollback_empties_the_outputs_of_added_tasks() {
+    let deployment = Deployment::new(Runtime::Continuous);
+    deployment.deploy(release(20, 1)).unwrap();
+    deployment.save("good");
+    deployment.deploy(release(40, 4)).unwrap();
+    deployment.restore("good");
+    // This program would truncate its only file in place of those of the other tasks.
+    let one_file = build(|program| {
+        deployment.write(Deployment::counts(program, release(50, 1)), "main", |_| 0);
+    });
+    assert!(matches!(
+        deployment.run(&one_file),
+        Err(RestoreError::Outputs { .. })
+    ));
+    assert_eq!(deployment.lines("main"), expected(0..40, 'a'));
+    deployment.deploy(release(50, 2)).unwrap();
+    assert_eq!(deployment.lines("main"), expected(0..50, 'a'));
+}
+
+#[test]
+fn roll_forward_needs_the_same_records_or_a_new_output() {
+    let deployment = Deployment::new(Runtime::Continuous);
+    for (name, end) in [("a", 10), ("b", 20), ("c", 30)] {
+        deployment.deploy(release(end, 1)).unwrap();
+        deployment.save(name);
+    }
+    for label in ['a', 'b'] {
+        deployment.restore("a");
+        deployment
+            .deploy(Release {
+                label,
+                ..release(30, 1)
+            })
+            .unwrap();
+        deployment.restore("c");
+        assert_eq!(deployment.deploy(release(40, 1)).is_ok(), label == 'a');
+    }
+    let moved = |end| {
+        deployment.job(Release {
+            output: "new",
+            ..release(end, 2)
+        })
+    };
+    assert!(matches!(
+        deployment.run(&moved(40)),
+        Err(RestoreError::OutputDiverged { .. })
+    ));
+    for end in [40, 50] {
+        deployment.run(&moved(end).allow_new_outputs()).unwrap();
+        assert_eq!(deployment.lines("new"), expected(30..end, 'a'));
+    }
+}
+
+#[test]
+fn changed_parameters_are_refused() {
+    fn window(program: &Program, windows: Windows) {
+        let keyed = numbers(program, 5).key_by(|n| *n);
+        keyed
+            .window("changed", 1, windows, |n| *n, || (), |(), _| ())
+            .for_each(|_| drop);
+    }
+    let programs: [fn(&Program, u64); 5] = [
+        |program, size| window(program, Windows::sliding(size, 10)),
+        |program, slide| window(program, Windows::sliding(100, slide)),
+        |program, gap| {
+            let keyed = numbers(program, 5).key_by(|n| *n);
+            keyed
+                .sessions(
+                    "changed",
+                    1,
+                    (|n: &u64| *n, gap),
+                    || (),
+                    |(), _| (),
+                    |(), ()| (),
+                )
+                .for_each(|_| drop);
+        },
+        |program, bound| {
+            let ((left, right), own) = (numbers(program, 5).fork("right"), |n: &u64| *n);
+            left.key_by(own)
+                .join(
+                    "changed",
+                    1,
+                    right.key_by(own),
+                    0..=bound.cast_signed(),
+                    (own, own),
+                )
+                .for_each(|_| drop);
+        },
+        |program, step| {
+            program
+                .source("changed", 1, 4, move |_| Generator::new(0, step, 5, |n| n))
+                .for_each(|_| drop);
+        },
+    ];
+    for streams in programs {
+        for runtime in [Runtime::Continuous, Runtime::Durable] {
+            let deployment = Deployment::new(runtime);
+            let run = |parameter| deployment.run(&build(|program| streams(program, parameter)));
+            run(100).unwrap();
+            assert!(
+                matches!(run(10), Err(RestoreError::Parameters { operator, .. }) if operator == "changed")
+            );
+            run(100).unwrap();
+        }
+    }
+}
+
+#[test]
+fn changed_hash_is_refused_until_one_task_has_all_keys() {
+    #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    enum Key {
+        User(u64),
+        Device(u64),
+    }
+    #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+    enum OldKey {
+        User(u64),
+    }
+    fn run<K>(
+        deployment: &Deployment,
+        key: fn(u64) -> K,
+        end: u64,
+        tasks: u32,
+    ) -> Result<(), RestoreError>
+    where
+        K: dataflow::Record + std::hash::Hash + Eq + std::fmt::Debug,
+    {
+        deployment.run(&build(|program| {
+            let keyed = numbers(program, end).key_by(move |n| key(n % KEYS));
+            let lines = keyed.stateful(
+                "count",
+                tasks,
+                || 0u64,
+                |_, count, n, out| {
+                    *count += 1;
+                    out.push(format!("{n} {count} a"));
+                },
+            );
+            deployment.write(lines, "main", |task| task);
+        }))
+    }
+    let deployment = &Deployment::new(Runtime::Continuous);
+    run(deployment, OldKey::User, 20, 4).unwrap();
+    assert!(
+        matches!(run(deployment, Key::User, 40, 4), Err(RestoreError::Schema { field, .. }) if field == "key")
+    );
+    run(deployment, Key::User, 30, 1).unwrap();
+    run(deployment, Key::User, 40, 4).unwrap();
+    assert_eq!(deployment.lines("main"), expected(0..40, 'a'));
+}
