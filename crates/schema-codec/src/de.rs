@@ -126,6 +126,18 @@ fn keeps_duplicates<T>() -> bool {
     name.starts_with("alloc::vec::") || name.starts_with("alloc::collections::vec_deque::")
 }
 
+/// Whether a map is known to distinguish all keys that were stored as different.
+#[inline]
+fn keeps_distinct_keys<T>() -> bool {
+    let name = core::any::type_name::<T>();
+    let parameters = name
+        .strip_prefix("std::collections::hash::map::HashMap<")
+        .or_else(|| name.strip_prefix("alloc::collections::btree::map::BTreeMap<"));
+    let key = parameters.and_then(|parameters| parameters.split(',').next());
+    // Only primitive types have names without a path.
+    key.is_some_and(|key| key == "alloc::string::String" || key.chars().all(char::is_alphanumeric))
+}
+
 macro_rules! scalars {
     ($($method:ident $kind:ident $visit:ident $read:ident $($from:path)?;)*) => {$(
         #[inline]
@@ -245,7 +257,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        self.reader.may_lose = true;
+        self.reader.may_lose |= !keeps_distinct_keys::<V::Value>();
         if self.node.kind != Kind::Map {
             return self.convert(Kind::Map, visitor);
         }

@@ -230,8 +230,8 @@ fn variant_may_be_aliased_but_not_replaced() {
         #[serde(untagged)] enum Untagged { Whole { number: u64, cents: u64 }, Part(Reduced) }
     }
     assert_eq!(
-        migrate(BTreeMap::from([(1, Status::Open)])),
-        Ok(BTreeMap::from([(1, CatchAll::Active)]))
+        migrate(BTreeMap::from([(Some(1), Status::Open)])),
+        Ok(BTreeMap::from([(Some(1), CatchAll::Active)]))
     );
     assert!(migrate::<CatchAll>(NewStatus::Void).is_err());
     let open = || Tagged::Open { count: 1, cents: 2 };
