@@ -84,7 +84,7 @@ impl<V: Value> Table<V> {
 
 impl<V: Value> Subject for Table<V> {
     fn fetch(&self, keys: [u64; AHEAD]) {
-        self.state.fetch(keys.into_iter());
+        self.state.prefetch(keys.into_iter());
     }
 
     fn change(&mut self, key: u64) {
@@ -140,7 +140,7 @@ impl<V: Value> Subject for Tree<V> {
         let since = self.last.filter(|_| !whole);
         let (epoch, files) = self.state.snapshot(since);
         if let Some(last) = self.last.replace(epoch) {
-            self.state.forget(last);
+            self.state.discard_changes(last);
         }
         self.store.put(files.map(|file| file.expect("a disk")));
     }

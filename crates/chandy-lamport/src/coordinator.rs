@@ -95,6 +95,22 @@ pub enum Action {
 }
 
 /// The coordinator of a job.
+///
+/// ```
+/// use chandy_lamport::{Action, Coordinator, Event, KeyGroups, Part, Schedule, SnapshotId, Task};
+///
+/// let (task, id) = (Task { operator: 0, subtask: 0 }, SnapshotId(1));
+/// let (schedule, groups) = (Schedule::every(100), KeyGroups::new(128).unwrap());
+/// let mut coordinator = Coordinator::new(schedule, groups, [task], [], SnapshotId(0), 0);
+/// coordinator.step(100, Event::Tick);
+/// assert!(coordinator.actions().eq([Action::Initiate(id)]));
+///
+/// coordinator.step(101, Event::Acknowledged { task, id, part: Part::default() });
+/// assert!(matches!(coordinator.actions().next(), Some(Action::Write { .. })));
+/// // Sinks may commit only after the manifest is durable.
+/// coordinator.step(102, Event::Written(id));
+/// assert!(coordinator.actions().eq([Action::Completed(id)]));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Coordinator {
     schedule: Schedule,
@@ -174,10 +190,10 @@ impl Coordinator {
             Event::Tick => self.tick(now),
             Event::Trigger => self.begin(now),
             Event::Acknowledged { task, id, part } => self.acknowledged(now, task, id, part),
-            Event::Declined(id) => self.give_up(now, id),
+            Event::Declined(id) => self.abort_snapshot(now, id),
             Event::NotWritten(id) => {
-                self.give_up(now, id);
-                self.forget_late(id);
+                self.abort_snapshot(now, id);
+                self.discard_late(id);
             }
             Event::Written(id) => self.written(now, id),
         }
@@ -199,7 +215,7 @@ impl Coordinator {
     }
 
     /// The snapshots in progress.
-    pub fn under_way(&self) -> impl Iterator<Item = SnapshotId> + '_ {
+    pub fn in_progress(&self) -> impl Iterator<Item = SnapshotId> + '_ {
         self.in_progress.keys().copied()
     }
 
@@ -223,7 +239,7 @@ impl Coordinator {
             .map(|(&id, _)| id)
             .collect();
         for id in ids {
-            self.give_up(now, id);
+            self.abort_snapshot(now, id);
         }
         if now >= self.next_begin && now >= self.not_before {
             self.next_begin = now.saturating_add(self.schedule.interval);
@@ -259,7 +275,7 @@ impl Coordinator {
         }
         if gone {
             self.pending_actions.push_back(Action::Rebase(task));
-            self.give_up(now, id);
+            self.abort_snapshot(now, id);
             return;
         }
         for file in part.files() {
@@ -309,7 +325,7 @@ impl Coordinator {
 
     fn written(&mut self, now: Time, id: SnapshotId) {
         let Some(manifest) = self.in_progress.get_mut(&id).and_then(|g| g.writing.take()) else {
-            self.forget_late(id);
+            self.discard_late(id);
             return;
         };
         self.in_progress.remove(&id);
@@ -345,7 +361,7 @@ impl Coordinator {
         }
     }
 
-    fn give_up(&mut self, now: Time, id: SnapshotId) {
+    fn abort_snapshot(&mut self, now: Time, id: SnapshotId) {
         if self.in_progress.contains_key(&id) {
             self.failures = self.failures.saturating_add(1);
             self.not_before = now.saturating_add(self.schedule.pause);
@@ -369,7 +385,7 @@ impl Coordinator {
 
     /// No task was notified that the snapshot is complete. Its manifest must not exist without its
     /// files.
-    fn forget_late(&mut self, id: SnapshotId) {
+    fn discard_late(&mut self, id: SnapshotId) {
         if let Some(files) = self.late.remove(&id) {
             self.pending_actions
                 .push_back(Action::Delete(Manifest::name(id)));

@@ -4,7 +4,7 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::mutation::broken;
 use crate::process::Edge;
-use crate::{Channel, Marker, Output, Place, Process, Protocol, SnapshotId, Time, Wire};
+use crate::{Channel, ChannelEnd, Envelope, Marker, Output, Process, Protocol, SnapshotId, Time};
 
 /// Number of finished snapshots that are stored individually. All older ones are finished, too.
 const FINISHED_MAX: usize = 64;
@@ -120,7 +120,7 @@ impl<M: Clone> Process<M> {
                 _ if overtakes => Marker::Overtaking,
                 _ => Marker::InTurn,
             };
-            let wire = Wire::Marker { id, marker };
+            let wire = Envelope::Marker { id, marker };
             if overtakes {
                 self.pass_output_queue(id, to);
                 let queue = &mut self.outputs[to].queue;
@@ -146,7 +146,7 @@ impl<M: Clone> Process<M> {
             if !cut.overtakes && (between || before || after) {
                 self.pending_actions.push_back(Output::Record {
                     id,
-                    place: Place::In(from),
+                    place: ChannelEnd::In(from),
                     message: message.clone(),
                 });
             }
@@ -212,15 +212,15 @@ impl<M: Clone> Process<M> {
 }
 
 /// Whether this is the marker of the snapshot.
-pub(crate) fn is_marker_of<M>(wire: &Wire<M>, wanted: SnapshotId) -> bool {
-    matches!(wire, Wire::Marker { id, .. } if *id == wanted)
+pub(crate) fn is_marker_of<M>(wire: &Envelope<M>, wanted: SnapshotId) -> bool {
+    matches!(wire, Envelope::Marker { id, .. } if *id == wanted)
 }
 
-fn markers_in_front<M>(queue: &VecDeque<Wire<M>>) -> usize {
-    let overtaking = |wire: &&Wire<M>| {
+fn markers_in_front<M>(queue: &VecDeque<Envelope<M>>) -> usize {
+    let overtaking = |wire: &&Envelope<M>| {
         matches!(
             wire,
-            Wire::Marker {
+            Envelope::Marker {
                 marker: Marker::Overtaking,
                 ..
             }

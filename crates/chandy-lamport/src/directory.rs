@@ -26,13 +26,13 @@ impl Directory {
     ///
     /// An error of the file system.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let missing = path.ancestors().take_while(|folder| !folder.exists());
+        let missing = path.ancestors().take_while(|directory| !directory.exists());
         let missing = missing.count();
         fs::create_dir_all(path)?;
         // Snapshots are only durable if the names of their parent directories are.
-        for folder in path.ancestors().skip(1).take(missing) {
-            let is_here = folder.as_os_str().is_empty();
-            File::open(if is_here { Path::new(".") } else { folder })?.sync_all()?;
+        for directory in path.ancestors().skip(1).take(missing) {
+            let is_here = directory.as_os_str().is_empty();
+            File::open(if is_here { Path::new(".") } else { directory })?.sync_all()?;
         }
         Ok(Self(path.into()))
     }

@@ -43,5 +43,5 @@ pub enum ShapeError {
     BackEdge(Channel),
     /// A recorded message belongs to a channel that does not exist.
     #[error("a message was recorded for a channel that does not exist: {0:?}")]
-    Channel(crate::Place),
+    Channel(crate::ChannelEnd),
 }

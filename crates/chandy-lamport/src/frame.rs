@@ -1,4 +1,4 @@
-//! Wire messages as bytes, for channels that are connections.
+//! Envelope messages as bytes, for channels that are connections.
 //!
 //! A frame is the length of its body (4 bytes), XXH3 of the body (8 bytes), and the body: a tag, a
 //! number, and the bytes of an application's message. All numbers are little-endian.
@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use twox_hash::XxHash3_64;
 
-use crate::{Marker, SnapshotId, Wire};
+use crate::{Envelope, Marker, SnapshotId};
 
 /// Invalid bytes. The connection from which they came cannot be used any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,22 +24,22 @@ pub enum FrameError {
 }
 
 /// The message in a frame, and the length of the frame in bytes.
-pub type Decoded = (Wire<Vec<u8>>, usize);
+pub type Decoded = (Envelope<Vec<u8>>, usize);
 
 /// Appends a frame.
 ///
 /// # Panics
 ///
 /// If the message has more than 4 GiB.
-pub fn encode(wire: &Wire<&[u8]>, bytes: &mut Vec<u8>) {
+pub fn encode(wire: &Envelope<&[u8]>, bytes: &mut Vec<u8>) {
     let (tag, number, message): (u8, u64, &[u8]) = match *wire {
-        Wire::Data { colour, message } => (DATA, colour.0, message),
-        Wire::Marker { id, marker } => match marker {
+        Envelope::Data { colour, message } => (DATA, colour.0, message),
+        Envelope::Marker { id, marker } => match marker {
             Marker::InTurn => (IN_TURN, id.0, &[]),
             Marker::Overtaking => (OVERTAKING, id.0, &[]),
             Marker::Count(sent) => return count(id, sent, bytes),
         },
-        Wire::End => (END, 0, &[]),
+        Envelope::End => (END, 0, &[]),
     };
     put(tag, number, message, bytes);
 }
@@ -85,18 +85,18 @@ fn put(tag: u8, number: u64, message: &[u8], bytes: &mut Vec<u8>) {
     bytes[start + 4..start + HEADER].copy_from_slice(&checksum.to_le_bytes());
 }
 
-fn parse(body: &[u8]) -> Result<Wire<Vec<u8>>, FrameError> {
+fn parse(body: &[u8]) -> Result<Envelope<Vec<u8>>, FrameError> {
     let (&tag, rest) = body.split_first().ok_or(FrameError::Form)?;
     let (number, message) = rest.split_first_chunk().ok_or(FrameError::Form)?;
     let id = SnapshotId(u64::from_le_bytes(*number));
     let marker = match (tag, message.len()) {
         (DATA, _) => {
-            return Ok(Wire::Data {
+            return Ok(Envelope::Data {
                 colour: id,
                 message: message.to_vec(),
             });
         }
-        (END, 0) if id.0 == 0 => return Ok(Wire::End),
+        (END, 0) if id.0 == 0 => return Ok(Envelope::End),
         (IN_TURN, 0) => Marker::InTurn,
         (OVERTAKING, 0) => Marker::Overtaking,
         (COUNT, 8) => {
@@ -105,7 +105,7 @@ fn parse(body: &[u8]) -> Result<Wire<Vec<u8>>, FrameError> {
         }
         _ => return Err(FrameError::Form),
     };
-    Ok(Wire::Marker { id, marker })
+    Ok(Envelope::Marker { id, marker })
 }
 
 const HEADER: usize = 4 + 8;
@@ -121,10 +121,10 @@ mod tests {
 
     use super::*;
 
-    fn wires() -> Vec<Wire<&'static [u8]>> {
+    fn wires() -> Vec<Envelope<&'static [u8]>> {
         let id = SnapshotId(7);
-        let marker = |marker| Wire::Marker { id, marker };
-        let data = |message: &'static [u8]| Wire::Data {
+        let marker = |marker| Envelope::Marker { id, marker };
+        let data = |message: &'static [u8]| Envelope::Data {
             colour: id,
             message,
         };
@@ -134,7 +134,7 @@ mod tests {
             marker(Marker::InTurn),
             marker(Marker::Overtaking),
             marker(Marker::Count(u64::MAX)),
-            Wire::End,
+            Envelope::End,
         ]
     }
 
@@ -174,14 +174,14 @@ mod tests {
         assert_eq!(decode(&[100, 0, 0, 0], 100), Ok(None));
     }
 
-    fn borrowed(wire: &Wire<Vec<u8>>) -> Wire<&[u8]> {
+    fn borrowed(wire: &Envelope<Vec<u8>>) -> Envelope<&[u8]> {
         match wire {
-            Wire::Data { colour, message } => Wire::Data {
+            Envelope::Data { colour, message } => Envelope::Data {
                 colour: *colour,
                 message,
             },
-            &Wire::Marker { id, marker } => Wire::Marker { id, marker },
-            Wire::End => Wire::End,
+            &Envelope::Marker { id, marker } => Envelope::Marker { id, marker },
+            Envelope::End => Envelope::End,
         }
     }
 }

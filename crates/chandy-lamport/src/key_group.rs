@@ -6,6 +6,15 @@ use twox_hash::XxHash3_64;
 
 /// The number of key groups of a job. It never changes, while the number of tasks that share them
 /// can.
+///
+/// ```
+/// use chandy_lamport::{KeyGroups, stable_hash};
+///
+/// let groups = KeyGroups::new(128).unwrap();
+/// let group = groups.of_hash(stable_hash("alice"));
+/// assert_eq!(groups.range(1, 4), 32..64);
+/// assert!(groups.range(groups.owner(group, 4), 4).contains(&group));
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct KeyGroups(u32);
 

@@ -3,7 +3,7 @@
 //! section 4).
 
 use crate::mutation::broken;
-use crate::{Channel, Output, Place, Process, SnapshotId, StepError};
+use crate::{Channel, ChannelEnd, Output, Process, SnapshotId, StepError};
 
 impl<M: Clone> Process<M> {
     /// A message from after its sender's cut must not be received before the receiver's own cut.
@@ -23,7 +23,7 @@ impl<M: Clone> Process<M> {
             if !broken!(self.options, ForgetChannels) {
                 self.pending_actions.push_back(Output::Record {
                     id,
-                    place: Place::In(from),
+                    place: ChannelEnd::In(from),
                     message: message.clone(),
                 });
             }

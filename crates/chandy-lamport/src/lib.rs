@@ -1,4 +1,5 @@
 #![doc = include_str!("../README.md")]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![no_std]
 #![forbid(unsafe_code)]
 
@@ -40,6 +41,8 @@ mod storage;
 mod unaligned;
 mod wire;
 
+#[doc(hidden)]
+pub use compat::{Place, Wire};
 pub use coordinator::{Action, Coordinator, Event, Schedule};
 #[cfg(feature = "directory")]
 pub use directory::Directory;
@@ -60,4 +63,4 @@ pub use state::{Keyed, StateError, Written, stable_hash, upgrade_state_file};
 #[cfg(feature = "fjall")]
 pub use state::{KeyedTree, TreeError, TreeFiles, Trees};
 pub use storage::{MemoryStorage, Storage, StorageLock};
-pub use wire::{Channel, Marker, Place, SnapshotId, Time, Wire};
+pub use wire::{Channel, ChannelEnd, Envelope, Marker, SnapshotId, Time};

@@ -6,8 +6,8 @@ use alloc::vec::Vec;
 use crate::cut::{Cut, Finished};
 use crate::mutation::broken;
 use crate::{
-    Channel, Input, Marker, Options, Output, Place, Protocol, ShapeError, SnapshotId, StepError,
-    Time, Wire,
+    Channel, ChannelEnd, Envelope, Input, Marker, Options, Output, Protocol, ShapeError,
+    SnapshotId, StepError, Time,
 };
 
 /// The kind of an input in its graph. Without the back edges, the graph has no cycle.
@@ -25,6 +25,21 @@ pub enum Edge {
 /// driver moves messages in and out, runs the application, and executes the actions in
 /// [`outputs`](Self::outputs) before the next input. Messages that the application sends in
 /// response to a message are passed as [`Input::Send`] before any other input.
+///
+/// ```
+/// use chandy_lamport::{Edge, Envelope, Input, Marker, Options, Output, Process, Protocol};
+///
+/// let id = chandy_lamport::SnapshotId(1);
+/// let mut process = Process::<u64>::new(Options::new(Protocol::Aligned), [Edge::Forward; 2], 0)?;
+/// for from in 0..2 {
+///     let wire = Envelope::Marker { id, marker: Marker::InTurn };
+///     process.step(0, Input::Arrive { from, wire })?;
+///     process.step(0, Input::Next(from))?;
+///     // The state is taken when the barrier has arrived on every input.
+///     assert_eq!(process.outputs().any(|output| output == Output::TakeState(id)), from == 1);
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Process<M> {
     pub(crate) options: Options,
@@ -43,7 +58,7 @@ pub struct Process<M> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Incoming<M> {
     pub(crate) edge: Edge,
-    pub(crate) queue: VecDeque<Wire<M>>,
+    pub(crate) queue: VecDeque<Envelope<M>>,
     /// The snapshot whose barrier blocks this input.
     pub(crate) behind: Option<SnapshotId>,
     /// The end of the channel has arrived, at least in the queue.
@@ -58,7 +73,7 @@ pub(crate) struct Incoming<M> {
 /// An output and its queue.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Outgoing<M> {
-    pub(crate) queue: VecDeque<Wire<M>>,
+    pub(crate) queue: VecDeque<Envelope<M>>,
     pub(crate) sent: u64,
     pub(crate) finished: bool,
 }
@@ -105,7 +120,7 @@ impl<M: Clone> Process<M> {
         options: Options,
         inputs: impl IntoIterator<Item = Edge>,
         outputs: usize,
-        recorded: impl IntoIterator<Item = (Place, M)>,
+        recorded: impl IntoIterator<Item = (ChannelEnd, M)>,
     ) -> Result<Self, ShapeError> {
         let mut process = Self::new(options, inputs, outputs)?;
         for (place, message) in recorded {
@@ -116,18 +131,18 @@ impl<M: Clone> Process<M> {
         Ok(process)
     }
 
-    fn refill(&mut self, place: Place, message: M) -> Option<()> {
-        let wire = Wire::Data {
+    fn refill(&mut self, place: ChannelEnd, message: M) -> Option<()> {
+        let wire = Envelope::Data {
             colour: SnapshotId::default(),
             message,
         };
         match place {
-            Place::In(from) => {
+            ChannelEnd::In(from) => {
                 let input = self.inputs.get_mut(from)?;
                 input.restored += 1;
                 input.queue.push_back(wire);
             }
-            Place::Out(to) => {
+            ChannelEnd::Out(to) => {
                 let output = self.outputs.get_mut(to)?;
                 output.sent += 1;
                 output.queue.push_back(wire);
@@ -197,7 +212,7 @@ impl<M: Clone> Process<M> {
             .any(|input| input.edge == Edge::Forward && !input.ended)
     }
 
-    fn arrive(&mut self, from: Channel, wire: Wire<M>) -> Result<(), StepError> {
+    fn arrive(&mut self, from: Channel, wire: Envelope<M>) -> Result<(), StepError> {
         let protocol = self.options.protocol;
         let input = self
             .inputs
@@ -207,8 +222,10 @@ impl<M: Clone> Process<M> {
             return Err(StepError::Ended(from));
         }
         match wire {
-            Wire::Marker { id, .. } if id == SnapshotId::default() => return Err(StepError::Zero),
-            Wire::Marker { id, marker } => match marker {
+            Envelope::Marker { id, .. } if id == SnapshotId::default() => {
+                return Err(StepError::Zero);
+            }
+            Envelope::Marker { id, marker } => match marker {
                 Marker::Overtaking if protocol.supports_overtaking() => self.overtaken(from, id),
                 Marker::Count(sent) if protocol == Protocol::LaiYang => {
                     return self.counted(from, id, sent);
@@ -225,13 +242,15 @@ impl<M: Clone> Process<M> {
                 }
                 _ => return Err(StepError::Protocol(from)),
             },
-            Wire::End if protocol == Protocol::LaiYang => return Err(StepError::Protocol(from)),
-            Wire::End => {
+            Envelope::End if protocol == Protocol::LaiYang => {
+                return Err(StepError::Protocol(from));
+            }
+            Envelope::End => {
                 input.closing = true;
                 input.queue.push_back(wire);
                 self.end_arrived(from);
             }
-            Wire::Data { ref message, .. } => {
+            Envelope::Data { ref message, .. } => {
                 input.check_room(from, self.options.queue_max)?;
                 if !self.cuts.is_empty() {
                     self.record_arrival(from, message);
@@ -249,12 +268,12 @@ impl<M: Clone> Process<M> {
         }
         while self.is_ready(from) {
             match self.inputs[from].queue.pop_front() {
-                Some(Wire::Marker { id, .. }) => self.barrier(from, id),
-                Some(Wire::Data { colour, message }) => {
+                Some(Envelope::Marker { id, .. }) => self.barrier(from, id),
+                Some(Envelope::Data { colour, message }) => {
                     self.deliver(from, colour, message);
                     break;
                 }
-                Some(Wire::End) => {
+                Some(Envelope::End) => {
                     self.end(from);
                     break;
                 }
@@ -295,10 +314,10 @@ impl<M: Clone> Process<M> {
         };
         let output = self.open_output(to)?;
         output.sent += 1;
-        let wire = Wire::Data { colour, message };
+        let wire = Envelope::Data { colour, message };
         let late = matches!(
             output.queue.back(),
-            Some(Wire::Marker {
+            Some(Envelope::Marker {
                 marker: Marker::InTurn,
                 ..
             })
@@ -315,7 +334,7 @@ impl<M: Clone> Process<M> {
     fn finish(&mut self, to: Channel) -> Result<(), StepError> {
         let output = self.open_output(to)?;
         output.finished = true;
-        output.queue.push_back(Wire::End);
+        output.queue.push_back(Envelope::End);
         Ok(())
     }
 
@@ -333,7 +352,7 @@ impl<M: Clone> Process<M> {
             return Ok(());
         };
         let marker = match wire {
-            Wire::Marker { id, .. } => Some(id),
+            Envelope::Marker { id, .. } => Some(id),
             _ => None,
         };
         self.pending_actions
@@ -402,7 +421,7 @@ impl<M> Process<M> {
     }
 
     /// The snapshots in progress here.
-    pub fn under_way(&self) -> impl Iterator<Item = SnapshotId> + '_ {
+    pub fn in_progress(&self) -> impl Iterator<Item = SnapshotId> + '_ {
         self.cuts.keys().copied()
     }
 

@@ -1,6 +1,6 @@
 //! The inputs and outputs of a process, which are the same for every protocol.
 
-use crate::{Channel, Place, SnapshotId, Wire};
+use crate::{Channel, ChannelEnd, Envelope, SnapshotId};
 
 /// An input of a process.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -12,7 +12,7 @@ pub enum Input<M> {
         /// The input channel that received the message.
         from: Channel,
         /// The received data, marker or end of channel.
-        wire: Wire<M>,
+        wire: Envelope<M>,
     },
     /// The application is ready for the next message of this input. Nothing is delivered if the
     /// input is empty or blocked.
@@ -51,7 +51,7 @@ pub enum Output<M> {
         /// The output channel to send on.
         to: Channel,
         /// The data, marker or end of channel to send.
-        wire: Wire<M>,
+        wire: Envelope<M>,
     },
     /// Take the application's state now.
     TakeState(SnapshotId),
@@ -60,7 +60,7 @@ pub enum Output<M> {
         /// The snapshot that records the message.
         id: SnapshotId,
         /// The input or output at which the message was recorded.
-        place: Place,
+        place: ChannelEnd,
         /// The in-flight message.
         message: M,
     },

@@ -2,6 +2,17 @@
 //!
 //! A savepoint consists of the manifest `savepoint-NAME.manifest`, which is written last, and its
 //! files in order, `savepoint-NAME.0.data` and so on. They can be copied to another storage.
+//!
+//! ```
+//! use chandy_lamport::{Manifest, MemoryStorage, SnapshotId, Storage, savepoint};
+//!
+//! let mut storage = MemoryStorage::default();
+//! let manifest = Manifest { id: 1, key_groups: 128, parts: Vec::new() };
+//! storage.put(&Manifest::name(SnapshotId(1)), &manifest.to_bytes())?;
+//! savepoint::create(&mut storage, "before-upgrade")?;
+//! assert_eq!(savepoint::restore(&mut storage, "before-upgrade")?, SnapshotId(2));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 use alloc::format;
 use alloc::string::String;

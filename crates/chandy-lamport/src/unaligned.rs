@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use crate::cut::is_marker_of;
 use crate::mutation::broken;
-use crate::{Channel, Marker, Output, Place, Process, Protocol, SnapshotId, Wire};
+use crate::{Channel, ChannelEnd, Envelope, Marker, Output, Process, Protocol, SnapshotId};
 
 impl Protocol {
     pub(crate) fn supports_overtaking(self) -> bool {
@@ -62,7 +62,7 @@ impl<M: Clone> Process<M> {
                 self.record_output(id, to, place);
                 let queue = &mut self.outputs[to].queue;
                 queue.remove(place);
-                queue.push_front(Wire::Marker {
+                queue.push_front(Envelope::Marker {
                     id,
                     marker: Marker::Overtaking,
                 });
@@ -80,7 +80,7 @@ impl<M: Clone> Process<M> {
             return;
         }
         let queue = self.outputs[to].queue.iter().take(count);
-        let recorded = queue.filter_map(|wire| record(id, Place::Out(to), wire));
+        let recorded = queue.filter_map(|wire| record(id, ChannelEnd::Out(to), wire));
         self.pending_actions.extend(recorded);
     }
 
@@ -89,13 +89,13 @@ impl<M: Clone> Process<M> {
         let queue = &mut self.inputs[from].queue;
         let place = queue.iter().position(|wire| is_marker_of(wire, id));
         let count = place.unwrap_or(queue.len());
-        let ends = matches!(queue.back(), Some(Wire::End));
+        let ends = matches!(queue.back(), Some(Envelope::End));
         let timed = matches!(self.options.protocol, Protocol::AlignedWithTimeout { .. });
         let forget = broken!(self.options, ForgetInputQueues)
             || (timed && broken!(self.options, ForgetQueuesAtTimeout));
         if !forget {
             let before = queue.iter().take(count);
-            let recorded = before.filter_map(|wire| record(id, Place::In(from), wire));
+            let recorded = before.filter_map(|wire| record(id, ChannelEnd::In(from), wire));
             self.pending_actions.extend(recorded);
         }
         if let Some(place) = place {
@@ -117,7 +117,7 @@ impl<M: Clone> Process<M> {
             if cut.overtakes && cut.waiting.contains(&from) {
                 self.pending_actions.push_back(Output::Record {
                     id,
-                    place: Place::In(from),
+                    place: ChannelEnd::In(from),
                     message: message.clone(),
                 });
             }
@@ -146,9 +146,9 @@ impl<M: Clone> Process<M> {
     }
 }
 
-fn record<M: Clone>(id: SnapshotId, place: Place, wire: &Wire<M>) -> Option<Output<M>> {
+fn record<M: Clone>(id: SnapshotId, place: ChannelEnd, wire: &Envelope<M>) -> Option<Output<M>> {
     match wire {
-        Wire::Data { message, .. } => Some(Output::Record {
+        Envelope::Data { message, .. } => Some(Output::Record {
             id,
             place,
             message: message.clone(),

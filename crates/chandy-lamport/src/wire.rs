@@ -14,7 +14,7 @@ pub type Channel = usize;
 
 /// A message from one process to the next.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Wire<M> {
+pub enum Envelope<M> {
     /// A message of the application.
     Data {
         /// The sender's last snapshot, for Lai and Yang's algorithm; 0 with every other protocol.
@@ -47,7 +47,7 @@ pub enum Marker {
 /// The end of a channel at which a message was recorded. At a restore, a channel's messages
 /// recorded at its receiver precede those recorded at its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Place {
+pub enum ChannelEnd {
     /// The message was in transit to this input, or in its queue.
     In(Channel),
     /// The message was in the queue of this output.

@@ -67,7 +67,7 @@ fn schedule_sets_interval_concurrency_timeout_and_pause() {
         assert_eq!(step(&mut job, now, Event::Tick), action.as_slice());
         assert_eq!(job.failures(), failures);
     }
-    assert!(job.under_way().eq([Id(3)]));
+    assert!(job.in_progress().eq([Id(3)]));
     let [Action::Write { bytes, .. }] = &acknowledge(&mut job, 3, &[3])[..] else {
         panic!("the manifest is not written");
     };

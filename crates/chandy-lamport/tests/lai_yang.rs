@@ -1,7 +1,7 @@
 //! Snapshots that overtake each other where channels reorder.
 
 use chandy_lamport::{
-    Edge, Input, Marker, Options, Output, Process, Protocol, SnapshotId, StepError, Wire,
+    Edge, Envelope, Input, Marker, Options, Output, Process, Protocol, SnapshotId, StepError,
 };
 
 fn outputs(process: &mut Process<u8>) -> Vec<Output<u8>> {
@@ -9,7 +9,7 @@ fn outputs(process: &mut Process<u8>) -> Vec<Output<u8>> {
 }
 
 fn receive(process: &mut Process<u8>, colour: u64, message: u8) -> Result<(), StepError> {
-    let wire = Wire::Data {
+    let wire = Envelope::Data {
         colour: SnapshotId(colour),
         message,
     };
@@ -35,7 +35,7 @@ fn snapshot_is_declined_after_message_from_later_epoch() {
         assert_eq!(outputs(&mut process), [taken, deliver]);
         let late = if by_marker {
             let (id, marker) = (SnapshotId(1), Marker::Count(0));
-            let wire = Wire::Marker { id, marker };
+            let wire = Envelope::Marker { id, marker };
             Input::Arrive { from: 0, wire }
         } else {
             Input::Initiate(SnapshotId(1))
@@ -50,7 +50,7 @@ fn in_flight_message_is_recorded_and_completes_snapshot() {
     let options = Options::new(Protocol::LaiYang);
     let mut process = Process::new(options, [Edge::Back], 0).unwrap();
     let (id, marker) = (SnapshotId(1), Marker::Count(1));
-    let wire = Wire::Marker { id, marker };
+    let wire = Envelope::Marker { id, marker };
     process.step(0, Input::Arrive { from: 0, wire }).unwrap();
     assert_eq!(outputs(&mut process), [Output::TakeState(id)]);
     receive(&mut process, 0, 5).unwrap();

@@ -49,8 +49,8 @@ fn count(tree: &mut KeyedTree<u32, (u32, String)>, keys: impl Iterator<Item = u3
 
 #[test]
 fn writes_during_pending_snapshots_use_bounded_memory() {
-    let folder = tempfile::tempdir().unwrap();
-    let trees = Trees::open(folder.path(), CACHE).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), CACHE).unwrap();
     let groups = KeyGroups::new(16).unwrap();
     let mut tree = KeyedTree::new(&trees, groups, 0..16).unwrap();
     let before = 0..KEYS / 8;

@@ -5,8 +5,8 @@ use chandy_lamport::Protocol::{
     Aligned, AlignedCyclic, ChandyLamport, LaiYang, StopTheWorld, Unaligned,
 };
 use chandy_lamport::{
-    Edge, Input, Marker, Options, Output, Place, Process, Protocol, ShapeError, SnapshotId as Id,
-    StepError, Wire,
+    ChannelEnd, Edge, Envelope, Input, Marker, Options, Output, Process, Protocol, ShapeError,
+    SnapshotId as Id, StepError,
 };
 
 const TIMED: Protocol = Protocol::AlignedWithTimeout { timeout: 5 };
@@ -32,14 +32,14 @@ fn run(process: &mut Process<u8>, inputs: &[Input<u8>]) -> Vec<Output<u8>> {
 fn marker(from: usize, id: u64, marker: Marker) -> Input<u8> {
     Input::Arrive {
         from,
-        wire: Wire::Marker { id: Id(id), marker },
+        wire: Envelope::Marker { id: Id(id), marker },
     }
 }
 
 fn data(from: usize) -> Input<u8> {
     Input::Arrive {
         from,
-        wire: Wire::Data {
+        wire: Envelope::Data {
             colour: Id(0),
             message: 7,
         },
@@ -49,11 +49,11 @@ fn data(from: usize) -> Input<u8> {
 fn end(from: usize) -> Input<u8> {
     Input::Arrive {
         from,
-        wire: Wire::End,
+        wire: Envelope::End,
     }
 }
 
-fn record(id: u64, place: Place) -> Output<u8> {
+fn record(id: u64, place: ChannelEnd) -> Output<u8> {
     Output::Record {
         id: Id(id),
         place,
@@ -132,7 +132,7 @@ fn barrier_blocks_its_input_until_the_other_ends() {
     assert_eq!(run(&mut process, &inputs), []);
     assert_eq!([0, 1].map(|from| process.is_blocked(from)), [true, false]);
     assert_eq!((process.queued_input(0), process.queued_output(0)), (2, 0));
-    assert!(process.under_way().eq([Id(1)]));
+    assert!(process.in_progress().eq([Id(1)]));
     assert_eq!(
         run(&mut process, &[end(1), Input::Next(1)]),
         [TakeState(Id(1)), Complete(Id(1)), Output::Ended(1)]
@@ -188,11 +188,11 @@ fn timeout_runs_from_arrival_of_barrier_until_it_is_sent() {
     for (inputs, expected) in [
         (
             [data(0), barrier(0), data(1), Input::Next(1), Input::Tick],
-            [TakeState(Id(1)), record(1, Place::In(0))],
+            [TakeState(Id(1)), record(1, ChannelEnd::In(0))],
         ),
         (
             [SEND, barrier(0), barrier(1), Input::Next(0), Input::Next(1)],
-            [record(1, Place::Out(0)), Complete(Id(1))],
+            [record(1, ChannelEnd::Out(0)), Complete(Id(1))],
         ),
     ] {
         let mut process = new(TIMED);
@@ -211,7 +211,7 @@ fn markers_overtake_messages_but_not_each_other() {
     for id in [1, 2] {
         assert_eq!(
             run(&mut process, &[Input::Initiate(Id(id))]),
-            [TakeState(Id(id)), record(id, Place::Out(0))]
+            [TakeState(Id(id)), record(id, ChannelEnd::Out(0))]
         );
     }
     assert_eq!(
@@ -219,7 +219,7 @@ fn markers_overtake_messages_but_not_each_other() {
         [Complete(Id(1)), Complete(Id(2))]
     );
     for id in [Id(1), Id(2)] {
-        let wire = Wire::Marker {
+        let wire = Envelope::Marker {
             id,
             marker: Marker::Overtaking,
         };
@@ -263,7 +263,7 @@ fn message_is_not_cloned_between_snapshots() {
     }
     for protocol in [ChandyLamport, Aligned, Unaligned] {
         let mut process = Process::new(Options::new(protocol), [Edge::Forward], 0).unwrap();
-        let wire = Wire::Data {
+        let wire = Envelope::Data {
             colour: Id(0),
             message: Message,
         };

@@ -249,7 +249,7 @@ fn removals_are_forgotten_only_after_pending_snapshots() {
         state.remove(&key);
         state.snapshot(None);
     }
-    state.forget_removed(1);
+    state.discard_tombstones(1);
     for expected in [&[1, 2][..], &[2], &[], &[0, 1]] {
         let file = state
             .write(usize::MAX)

@@ -25,8 +25,8 @@ mod objects {
                 Arc::new(InMemory::new()),
                 "jobs/first".into(),
             ));
-            let folder = tempfile::tempdir().unwrap();
-            let store = LocalFileSystem::new_with_prefix(folder.path()).expect("a folder");
+            let directory = tempfile::tempdir().unwrap();
+            let store = LocalFileSystem::new_with_prefix(directory.path()).expect("a directory");
             check(&mut Objects::new(
                 Arc::new(store.with_fsync(true)),
                 "job".into(),
@@ -156,27 +156,27 @@ fn directory_satisfies_storage_contract() {
         files_of_others_stay,
         what_is_damaged_is_passed_over,
     ] {
-        let folder = tempfile::tempdir().unwrap();
-        let theirs = folder.path().join("lost+found/deep");
+        let directory = tempfile::tempdir().unwrap();
+        let theirs = directory.path().join("lost+found/deep");
         fs::create_dir_all(&theirs).unwrap();
-        check(&mut Directory::open(folder.path()).unwrap());
+        check(&mut Directory::open(directory.path()).unwrap());
         assert!(theirs.exists());
     }
 }
 
 #[test]
 fn missing_directory_is_an_error() {
-    let folder = tempfile::tempdir().unwrap();
-    let storage = Directory::open(&folder.path().join("gone")).unwrap();
-    fs::remove_dir(folder.path().join("gone")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let storage = Directory::open(&directory.path().join("gone")).unwrap();
+    fs::remove_dir(directory.path().join("gone")).unwrap();
     assert!(recover(&storage, &Schedule::every(1)).is_err());
 }
 
 #[test]
 fn unusable_file_is_not_reported_as_missing() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut storage = Directory::open(folder.path()).unwrap();
-    fs::create_dir(folder.path().join("a")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let mut storage = Directory::open(directory.path()).unwrap();
+    fs::create_dir(directory.path().join("a")).unwrap();
     assert!(storage.is_lasting());
     storage.read("a").unwrap_err();
     storage.delete("a").unwrap_err();

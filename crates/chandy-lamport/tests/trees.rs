@@ -78,8 +78,8 @@ fn check(trees: &Trees, changes: Vec<Change>) -> Result<(), TestCaseError> {
 
 #[test]
 fn snapshots_capture_point_in_time_state() {
-    let folder = tempfile::tempdir().unwrap();
-    let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
     let config = ProptestConfig::with_cases(12);
     let run = TestRunner::new(config).run(&vec(change(), 0..400), |all| check(&trees, all));
     run.unwrap();
@@ -87,8 +87,8 @@ fn snapshots_capture_point_in_time_state() {
 
 #[test]
 fn increment_is_small_and_readable_without_its_tree() {
-    let folder = tempfile::tempdir().unwrap();
-    let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
     for key in 0..20_000u64 {
         tree.change(&key, || 0u64, |count| *count += 1).unwrap();
@@ -108,8 +108,8 @@ fn increment_is_small_and_readable_without_its_tree() {
 /// Only some of the old values are saved; the rest must be searched for in the tree.
 #[test]
 fn increment_is_isolated_from_later_changes() {
-    let folder = tempfile::tempdir().unwrap();
-    let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
     let mut model = BTreeMap::new();
     let mut write = |tree: &mut KeyedTree<u32, String>, round: u32, every: u32| {
@@ -149,8 +149,8 @@ fn increment_is_isolated_from_later_changes() {
 /// Long files are loaded differently from short ones, as long as they are in order.
 #[test]
 fn large_files_of_trees_and_of_tables_load_into_trees() {
-    let folder = tempfile::tempdir().unwrap();
-    let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
     let mut table = Keyed::new(groups(), 0..16);
     let text = |key: u32, round: u32| format!("{key}, {round}, {:300}", "");
@@ -192,20 +192,20 @@ fn large_files_of_trees_and_of_tables_load_into_trees() {
 
 #[test]
 fn directory_is_locked_while_open() {
-    let folder = tempfile::tempdir().unwrap();
-    let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
     assert!(matches!(
-        Trees::open(folder.path(), 1 << 20),
+        Trees::open(directory.path(), 1 << 20),
         Err(TreeError::Folder(_))
     ));
     drop(trees);
-    Trees::open(folder.path(), 1 << 20).unwrap();
+    Trees::open(directory.path(), 1 << 20).unwrap();
 }
 
 #[test]
 fn snapshot_files_keep_directory_alive() {
-    let folder = tempfile::tempdir().unwrap();
-    let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
     // Write more than the memtable holds.
     for key in 0..8_000u32 {
@@ -214,9 +214,9 @@ fn snapshot_files_keep_directory_alive() {
     }
     let (_, files) = tree.snapshot(None);
     drop((tree, trees));
-    assert!(Trees::open(folder.path(), 1 << 20).is_err());
+    assert!(Trees::open(directory.path(), 1 << 20).is_err());
     let files = bytes(files);
-    let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
     files.iter().for_each(|file| tree.load(file).unwrap());
     let values = tree.iter().map(|entry: Result<(u32, String), _>| {
@@ -228,18 +228,18 @@ fn snapshot_files_keep_directory_alive() {
 
 #[test]
 fn foreign_files_in_directory_are_kept() {
-    let folder = tempfile::tempdir().unwrap();
-    let theirs = ["trees/photo", "lock", "data"].map(|name| folder.path().join(name));
-    fs::create_dir(folder.path().join("trees")).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let theirs = ["trees/photo", "lock", "data"].map(|name| directory.path().join(name));
+    fs::create_dir(directory.path().join("trees")).unwrap();
     for path in &theirs {
         fs::write(path, "theirs").unwrap();
     }
     // Simulate files left by a process that was killed.
-    let left = folder.path().join("chandy-lamport-trees");
+    let left = directory.path().join("chandy-lamport-trees");
     fs::create_dir(&left).unwrap();
     fs::write(left.join("0.jnl"), "half").unwrap();
     for _ in 0..2 {
-        let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+        let trees = Trees::open(directory.path(), 1 << 20).unwrap();
         let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
         tree.change(&1u16, || 0u32, |value| *value += 1).unwrap();
         assert_eq!(contents(&tree), Model::from([(1, 1)]));
@@ -252,8 +252,8 @@ fn foreign_files_in_directory_are_kept() {
 
 #[test]
 fn a_key_that_is_too_long_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
     let long = "k".repeat(70_000);
     assert!(matches!(
@@ -266,20 +266,20 @@ fn a_key_that_is_too_long_is_refused() {
 #[test]
 fn changed_keys_take_a_quarter_of_the_cache_and_at_least_2_mib() {
     for (cache_bytes, fitting) in [(1 << 20, 34), (12 << 20, 52)] {
-        let folder = tempfile::tempdir().unwrap();
-        let trees = Trees::open(folder.path(), cache_bytes).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let trees = Trees::open(directory.path(), cache_bytes).unwrap();
         let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
         let (first, _) = tree.snapshot(None);
         let key = |number: u8| number.to_string() + &"k".repeat(60_000);
         for number in 0..=fitting {
-            assert!(tree.remembers(first));
+            assert!(tree.has_changes_since(first));
             // A key is listed once for each snapshot.
             for _ in 0..2 {
                 tree.change(&key(number), || number, |sum| *sum += 1)
                     .unwrap();
             }
         }
-        assert!(!tree.remembers(first));
+        assert!(!tree.has_changes_since(first));
         assert_eq!(
             [7, 99].map(|number| tree.get(&key(number)).unwrap()),
             [Some(9), None]
@@ -293,9 +293,9 @@ fn changed_keys_take_a_quarter_of_the_cache_and_at_least_2_mib() {
             "1 trees, groups 0..16 on disk"
         );
         let (third, _) = tree.snapshot(Some(second));
-        tree.forget(third);
+        tree.discard_changes(third);
         assert_eq!(
-            [second, third].map(|epoch| tree.remembers(epoch)),
+            [second, third].map(|epoch| tree.has_changes_since(epoch)),
             [false, true]
         );
     }
@@ -303,8 +303,8 @@ fn changed_keys_take_a_quarter_of_the_cache_and_at_least_2_mib() {
 
 #[test]
 fn load_leaves_a_pending_increment_unchanged_and_reports_other_types() {
-    let folder = tempfile::tempdir().unwrap();
-    let trees = Trees::open(folder.path(), 1 << 20).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::<u16, u32>::new(&trees, groups(), 0..16).unwrap();
     let mut table = Keyed::<u16, u32>::new(groups(), 0..16);
     let (base, _) = tree.snapshot(None);

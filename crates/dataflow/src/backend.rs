@@ -153,7 +153,7 @@ where
     /// Releases earlier snapshots, as no later one builds on them.
     pub(crate) fn forget(&mut self, upto: u32) {
         match self {
-            Self::Memory(table, _) => table.forget_removed(upto),
+            Self::Memory(table, _) => table.discard_tombstones(upto),
             #[cfg(feature = "fjall")]
             Self::Disk(disk) => disk.forget(upto),
         }

@@ -77,7 +77,7 @@ where
 
     pub(crate) fn snapshot(&mut self, since: Option<u32>) -> Result<(u32, bool), TaskError> {
         let tree = self.tree()?;
-        let since = since.filter(|since| tree.remembers(*since));
+        let since = since.filter(|since| tree.has_changes_since(*since));
         let (epoch, files) = tree.snapshot(since);
         self.taken.push_back((epoch, files));
         Ok((epoch, since.is_some()))
@@ -98,7 +98,7 @@ where
 
     pub(crate) fn forget(&mut self, upto: u32) {
         if let Some(tree) = &mut self.tree {
-            tree.forget(upto);
+            tree.discard_changes(upto);
         }
     }
 

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 
 use chandy_lamport::{
-    Action, Coordinator, Event, MemoryStorage, Options, Protocol, Schedule, SnapshotId, Storage,
-    Wire,
+    Action, Coordinator, Envelope, Event, MemoryStorage, Options, Protocol, Schedule, SnapshotId,
+    Storage,
 };
 
 use crate::notes::Notes;
@@ -118,7 +118,7 @@ struct Attempt<'a> {
     job: &'a Job,
     storage: &'a mut MemoryStorage,
     tasks: Vec<Task>,
-    links: Vec<VecDeque<Wire<Message>>>,
+    links: Vec<VecDeque<Envelope<Message>>>,
     coordinator: Coordinator,
     persister: Persister,
     random: u64,
@@ -325,7 +325,7 @@ impl<'a> Attempt<'a> {
     /// Nothing makes progress any more: cycles can be closed. A last snapshot then commits the
     /// rest.
     fn all_ended(&mut self) -> Result<bool, TaskError> {
-        if self.coordinator.under_way().next().is_some() {
+        if self.coordinator.in_progress().next().is_some() {
             return Ok(false);
         }
         let finished = self.tasks.iter().all(Task::is_finished);

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use chandy_lamport::{
-    Event, File, Manifest, Part, Place, Restore, Schedule, SnapshotId, Storage, Task as TaskId,
-    plan, upgrade_state_file,
+    ChannelEnd, Event, File, Manifest, Part, Restore, Schedule, SnapshotId, Storage,
+    Task as TaskId, plan, upgrade_state_file,
 };
 
 use crate::body::{Restored, cursor_of};
@@ -162,7 +162,7 @@ pub(crate) fn restore(
     Task::load(job, task, options.clone(), Some((&restored, recorded)))
 }
 
-type Recorded = Vec<(Place, Message)>;
+type Recorded = Vec<(ChannelEnd, Message)>;
 
 fn load<'a>(
     job: &Job,
@@ -208,12 +208,12 @@ fn load<'a>(
     Ok((restored, recorded))
 }
 
-fn channels_to_bytes(channels: &[(Place, Message)]) -> Result<Vec<u8>, TaskError> {
+fn channels_to_bytes(channels: &[(ChannelEnd, Message)]) -> Result<Vec<u8>, TaskError> {
     let mut encoded = Vec::new();
     for (place, message) in channels {
         encoded.push(match place {
-            Place::In(channel) => (true, *channel, message.encode()?),
-            Place::Out(channel) => (false, *channel, message.encode()?),
+            ChannelEnd::In(channel) => (true, *channel, message.encode()?),
+            ChannelEnd::Out(channel) => (false, *channel, message.encode()?),
         });
     }
     Ok(to_bytes(&encoded))
@@ -231,9 +231,9 @@ fn channels_from_bytes(job: &Job, task: usize, bytes: &[u8]) -> Result<Recorded,
         let link = *links.get(channel).ok_or(TaskError::Snapshot)?;
         let message = job.decode(&job.links()[link], &bytes)?;
         let place = if incoming {
-            Place::In(channel)
+            ChannelEnd::In(channel)
         } else {
-            Place::Out(channel)
+            ChannelEnd::Out(channel)
         };
         Ok((place, message))
     };

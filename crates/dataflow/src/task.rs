@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use chandy_lamport::{
-    Channel, Input, Options, Output, Place as ChannelPlace, Process, SnapshotId, Task as TaskId,
-    Time, Wire,
+    Channel, ChannelEnd, Envelope, Input, Options, Output, Process, SnapshotId, Task as TaskId,
+    Time,
 };
 
 use crate::body::{Body, Emitter, Poll, Restored, Written};
@@ -73,7 +73,7 @@ pub struct Capture {
     /// The task's keyed state, if any.
     pub state: Option<Written>,
     /// The in-flight messages recorded in the task's channels.
-    pub channels: Vec<(ChannelPlace, Message)>,
+    pub channels: Vec<(ChannelEnd, Message)>,
 }
 
 /// An incomplete capture.
@@ -99,7 +99,7 @@ impl Task {
         job: &Job,
         task: usize,
         options: Options,
-        restored: Option<(&Restored<'_>, Vec<(ChannelPlace, Message)>)>,
+        restored: Option<(&Restored<'_>, Vec<(ChannelEnd, Message)>)>,
     ) -> Result<Self, TaskError> {
         let mut task = Self::load(job, task, options, restored)?;
         task.restore_outputs()?;
@@ -116,7 +116,7 @@ impl Task {
         job: &Job,
         task: usize,
         options: Options,
-        restored: Option<(&Restored<'_>, Vec<(ChannelPlace, Message)>)>,
+        restored: Option<(&Restored<'_>, Vec<(ChannelEnd, Message)>)>,
     ) -> Result<Self, TaskError> {
         let site = job.site(task);
         let mut body = job.body(task);
@@ -167,7 +167,7 @@ impl Task {
         &mut self,
         now: Time,
         from: Channel,
-        wire: Wire<Message>,
+        wire: Envelope<Message>,
     ) -> Result<(), TaskError> {
         self.dispatch(now, Input::Arrive { from, wire })
     }
@@ -191,7 +191,11 @@ impl Task {
     /// # Errors
     ///
     /// A sink that fails at a snapshot.
-    pub fn transmit(&mut self, now: Time, to: Channel) -> Result<Option<Wire<Message>>, TaskError> {
+    pub fn transmit(
+        &mut self,
+        now: Time,
+        to: Channel,
+    ) -> Result<Option<Envelope<Message>>, TaskError> {
         self.process.step(now, Input::Transmit(to))?;
         let mut sent = None;
         let outputs: Vec<_> = self.process.outputs().collect();

@@ -358,9 +358,8 @@ fn changed_parameters_are_refused() {
             let deployment = Deployment::new(runtime);
             let run = |parameter| deployment.run(&build(|program| streams(program, parameter)));
             run(100).unwrap();
-            assert!(
-                matches!(run(10), Err(RestoreError::Parameters { operator, .. }) if operator == "changed")
-            );
+            assert!(matches!(run(10),
+                    Err(RestoreError::Parameters { operator, .. }) if operator == "changed"));
             run(100).unwrap();
         }
     }
@@ -402,9 +401,8 @@ fn changed_hash_is_refused_until_one_task_has_all_keys() {
     }
     let deployment = &Deployment::new(Runtime::Continuous);
     run(deployment, OldKey::User, 20, 4).unwrap();
-    assert!(
-        matches!(run(deployment, Key::User, 40, 4), Err(RestoreError::Schema { field, .. }) if field == "key")
-    );
+    assert!(matches!(run(deployment, Key::User, 40, 4),
+            Err(RestoreError::Schema { field, .. }) if field == "key"));
     run(deployment, Key::User, 30, 1).unwrap();
     run(deployment, Key::User, 40, 4).unwrap();
     assert_eq!(deployment.lines("main"), expected(0..40, 'a'));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use anyhow::{Result, ensure};
 use chandy_lamport::sim::{Graph, Random};
-use chandy_lamport::{Input, Options, Output, Process, Protocol, SnapshotId, Wire};
+use chandy_lamport::{Envelope, Input, Options, Output, Process, Protocol, SnapshotId};
 
 /// A payment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub(crate) struct Bank {
     reorder: bool,
     branches: Vec<Process<Payment>>,
     balances: Vec<u64>,
-    network: Vec<VecDeque<Wire<Payment>>>,
+    network: Vec<VecDeque<Envelope<Payment>>>,
     payments: usize,
     payments_left: u32,
     between_snapshots: u32,

@@ -1,7 +1,7 @@
-//! Wire messages of a connection, hostile and damaged.
+//! Envelope messages of a connection, hostile and damaged.
 
 use arbitrary::{Result, Unstructured};
-use chandy_lamport::Wire;
+use chandy_lamport::Envelope;
 use chandy_lamport::frame::{FrameError, decode, encode};
 
 use crate::Reached;
@@ -22,8 +22,8 @@ pub fn snapshot_frames(data: &[u8]) -> Reached {
     let message = &data[..data.len().min(BODY_MAX - 9)];
     let colour = chandy_lamport::SnapshotId(u64::try_from(message.len()).unwrap_or(0));
     let mut frame = Vec::new();
-    encode(&Wire::Data { colour, message }, &mut frame);
-    let Ok(Some((Wire::Data { message: read, .. }, length))) = decode(&frame, BODY_MAX) else {
+    encode(&Envelope::Data { colour, message }, &mut frame);
+    let Ok(Some((Envelope::Data { message: read, .. }, length))) = decode(&frame, BODY_MAX) else {
         panic!("a good frame is read");
     };
     assert_eq!((read.as_slice(), length), (message, frame.len()));
@@ -43,23 +43,23 @@ pub fn snapshot_frames(data: &[u8]) -> Reached {
 fn round_trips(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     while !u.is_empty() {
         let (sent, expected, goal) = match wire(u)? {
-            Wire::Data { colour, message } => {
+            Envelope::Data { colour, message } => {
                 let message = u.bytes(usize::from(message % 8))?;
                 (
-                    Wire::Data { colour, message },
-                    Wire::Data {
+                    Envelope::Data { colour, message },
+                    Envelope::Data {
                         colour,
                         message: message.to_vec(),
                     },
                     "data frame",
                 )
             }
-            Wire::Marker { id, marker } => (
-                Wire::Marker { id, marker },
-                Wire::Marker { id, marker },
+            Envelope::Marker { id, marker } => (
+                Envelope::Marker { id, marker },
+                Envelope::Marker { id, marker },
                 "control frame",
             ),
-            Wire::End => (Wire::End, Wire::End, "control frame"),
+            Envelope::End => (Envelope::End, Envelope::End, "control frame"),
         };
         let mut frame = Vec::new();
         encode(&sent, &mut frame);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use arbitrary::{Result, Unstructured};
 use chandy_lamport::{
-    Edge, Input, Marker, Options, Output, Place, Process, Protocol, SnapshotId, Wire,
+    ChannelEnd, Edge, Envelope, Input, Marker, Options, Output, Process, Protocol, SnapshotId,
 };
 
 use crate::Reached;
@@ -47,7 +47,7 @@ fn drive_process(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> 
         ..Options::new(protocol)
     };
     let recorded: Vec<_> = if inputs > 0 && u.arbitrary()? {
-        vec![(Place::In(0), 0)]
+        vec![(ChannelEnd::In(0), 0)]
     } else {
         Vec::new()
     };
@@ -70,7 +70,7 @@ fn drive_process(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> 
             reached.add("message recorded", matches!(output, Output::Record { .. }));
             reached.add("snapshot complete", matches!(output, Output::Complete(_)));
         }
-        assert!(process.under_way().count() <= 3, "snapshots are bounded");
+        assert!(process.in_progress().count() <= 3, "snapshots are bounded");
         for from in 0..inputs {
             assert!(process.queued_input(from) <= 5, "queues are bounded");
         }
@@ -122,19 +122,19 @@ fn input(u: &mut Unstructured<'_>, channels: usize) -> Result<Input<u8>> {
     })
 }
 
-pub(crate) fn wire(u: &mut Unstructured<'_>) -> Result<Wire<u8>> {
+pub(crate) fn wire(u: &mut Unstructured<'_>) -> Result<Envelope<u8>> {
     let id = id(u)?;
     let marker = match u.int_in_range(0..=7)? {
         0 | 1 => Marker::InTurn,
         2 | 3 => Marker::Overtaking,
         4 => Marker::Count(u.int_in_range(0..=6)?),
-        5 if u.ratio(1, 4)? => return Ok(Wire::End),
+        5 if u.ratio(1, 4)? => return Ok(Envelope::End),
         _ => {
-            return Ok(Wire::Data {
+            return Ok(Envelope::Data {
                 colour: id,
                 message: u.arbitrary()?,
             });
         }
     };
-    Ok(Wire::Marker { id, marker })
+    Ok(Envelope::Marker { id, marker })
 }

@@ -2,7 +2,7 @@
 
 use super::graph::Graph;
 use super::world::Recording;
-use crate::{Channel, Place, SnapshotId, StepError};
+use crate::{Channel, ChannelEnd, SnapshotId, StepError};
 
 /// A violated invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,11 +63,11 @@ pub(super) fn consistent(graph: &Graph, recording: &Recording) -> Result<(), Vio
         let at_receiver = receiver
             .recorded
             .iter()
-            .filter(|(place, _)| *place == Place::In(input));
+            .filter(|(place, _)| *place == ChannelEnd::In(input));
         let at_sender = sender
             .recorded
             .iter()
-            .filter(|(place, _)| *place == Place::Out(output));
+            .filter(|(place, _)| *place == ChannelEnd::Out(output));
         let mut seen = receiver.program.received[input].clone();
         for (_, item) in at_receiver.chain(at_sender) {
             if !seen.add(item.number) {
@@ -85,13 +85,13 @@ pub(super) fn consistent(graph: &Graph, recording: &Recording) -> Result<(), Vio
 pub(super) fn ordered(graph: &Graph, recording: &Recording) -> Result<(), Violation> {
     for link in 0..graph.links.len() {
         let ends = graph.links[link];
-        let of = |process: usize, wanted: Place| {
+        let of = |process: usize, wanted: ChannelEnd| {
             let recorded = recording.get(&process).map(|part| &part.recorded[..]);
             let recorded = recorded.unwrap_or_default().iter();
             recorded.filter(move |(place, _)| *place == wanted)
         };
-        let numbers = of(ends.to, Place::In(graph.input_of(link)))
-            .chain(of(ends.from, Place::Out(graph.output_of(link))))
+        let numbers = of(ends.to, ChannelEnd::In(graph.input_of(link)))
+            .chain(of(ends.from, ChannelEnd::Out(graph.output_of(link))))
             .map(|(_, item)| item.number);
         if !numbers.is_sorted() {
             return Err(Violation::Disordered { link });

@@ -132,7 +132,7 @@ impl Job {
             28..32 => self.write(),
             32..37 => self.control()?,
             37 => {
-                let oldest = self.coordinator.under_way().next();
+                let oldest = self.coordinator.in_progress().next();
                 if let Some(id) = oldest {
                     self.dispatch(Event::Declined(id));
                 }

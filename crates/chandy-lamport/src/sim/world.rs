@@ -6,7 +6,7 @@ use std::vec::Vec;
 use super::check::{self, Violation};
 use super::graph::Graph;
 use super::program::{self, Item, Program};
-use crate::{Input, Options, Output, Place, Process, Protocol, SnapshotId, Time, Wire};
+use crate::{ChannelEnd, Envelope, Input, Options, Output, Process, Protocol, SnapshotId, Time};
 
 /// The parameters of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -64,7 +64,7 @@ pub struct Part {
     /// The process's state at the cut.
     pub program: Program,
     /// The in-flight messages recorded in the process's channels.
-    pub recorded: Vec<(Place, Item)>,
+    pub recorded: Vec<(ChannelEnd, Item)>,
     /// The part is complete.
     pub complete: bool,
 }
@@ -78,7 +78,7 @@ pub struct World {
     pub(super) setup: Setup,
     pub(super) processes: Vec<Process<Item>>,
     pub(super) programs: Vec<Program>,
-    network: Vec<VecDeque<Wire<Item>>>,
+    network: Vec<VecDeque<Envelope<Item>>>,
     control: Vec<VecDeque<Input<Item>>>,
     in_progress: BTreeMap<SnapshotId, Recording>,
     last: Option<Recording>,
@@ -222,7 +222,7 @@ impl World {
             Step::Abort => {
                 self.aborted += 1;
                 if let Some(&id) = self.in_progress.keys().next() {
-                    self.give_up(id);
+                    self.abort_snapshot(id);
                 }
             }
             Step::Wait => {
@@ -301,7 +301,7 @@ impl World {
                 }
             }
             Output::Complete(id) => self.complete(at, id)?,
-            Output::Declined(id) => self.give_up(id),
+            Output::Declined(id) => self.abort_snapshot(id),
             Output::Ended(_) => {}
         }
         Ok(())
@@ -345,7 +345,7 @@ impl World {
         }
     }
 
-    fn give_up(&mut self, id: SnapshotId) {
+    fn abort_snapshot(&mut self, id: SnapshotId) {
         self.in_progress.remove(&id);
         for control in &mut self.control {
             control.push_back(Input::Abort(id));

@@ -49,7 +49,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         mut change: impl FnMut(&K, &mut V, T),
     ) -> Option<()> {
         while !records.as_slice().is_empty() {
-            self.fetch(records.as_slice().iter().take(AHEAD).map(&key));
+            self.prefetch(records.as_slice().iter().take(AHEAD).map(&key));
             for record in records.by_ref().take(AHEAD) {
                 let key = key(&record);
                 self.try_change(&key, &first, |value| change(&key, value, record))?;

@@ -89,7 +89,7 @@ impl Changed {
         after.map(|(_, keys)| keys.clone()).collect()
     }
 
-    pub(super) fn forget(&mut self, upto: u32) {
+    pub(super) fn discard_changes(&mut self, upto: u32) {
         self.before.retain(|(epoch, _)| *epoch > upto);
         self.since = self.since.max(Some(upto));
     }
@@ -102,14 +102,14 @@ pub(super) fn sorted<T>(
     mut each: impl FnMut(&[u8]) -> T,
 ) -> impl Iterator<Item = T> {
     let numbered = (0_u32..).zip(&lists);
-    let places = numbered.flat_map(|(list, keys)| {
-        let places = keys.offsets().filter_map(|at| u32::try_from(at).ok());
-        places.map(move |at| (list, at))
+    let buckets = numbered.flat_map(|(list, keys)| {
+        let buckets = keys.offsets().filter_map(|at| u32::try_from(at).ok());
+        buckets.map(move |at| (list, at))
     });
-    let mut places: Vec<_> = places.collect();
-    places.sort_unstable_by(|a, b| key(&lists, *a).cmp(key(&lists, *b)));
-    places.dedup_by(|a, b| key(&lists, *a) == key(&lists, *b));
-    places
+    let mut buckets: Vec<_> = buckets.collect();
+    buckets.sort_unstable_by(|a, b| key(&lists, *a).cmp(key(&lists, *b)));
+    buckets.dedup_by(|a, b| key(&lists, *a) == key(&lists, *b));
+    buckets
         .into_iter()
         .map(move |place| each(key(&lists, place)))
 }
@@ -148,7 +148,7 @@ mod tests {
         keys.add(&[6]);
         keys.end(3);
         assert_eq!(changed(&keys, 2), Some(vec![6]));
-        keys.forget(3);
+        keys.discard_changes(3);
         assert_eq!((changed(&keys, 2), changed(&keys, 3)), (None, Some(vec![])));
     }
 

@@ -51,7 +51,7 @@ where
         let (mut table, mut entries) = (0, Vec::new());
         let (origin, bytes) = Origin::split(bytes)?;
         read(bytes, |key, value| {
-            if !self.is_here(&key) {
+            if !self.owns(&key) {
                 return check_skipped(origin.as_ref(), &key);
             }
             let previous = core::mem::replace(&mut table, KeyLocation::of(&key).table);
@@ -65,7 +65,7 @@ where
             Ok::<_, SchemaError>(())
         })?;
         self.set_all(table, &mut entries);
-        self.settle();
+        self.clear_tombstones();
         Ok(())
     }
 
@@ -82,7 +82,7 @@ where
     }
 
     /// Loaded keys are in the base, so that increments need not contain their removal.
-    fn settle(&mut self) {
+    fn clear_tombstones(&mut self) {
         for part in &mut self.tables {
             part.removed.clear();
         }
@@ -115,13 +115,13 @@ where
             Some(_) => u32::from_le_bytes(take(&mut rest)?),
             None => 0,
         };
-        let [gone, kept] = counts.map(u32::from_le_bytes);
+        let [removed, live] = counts.map(u32::from_le_bytes);
         // Each entry takes at least a byte, except the single value of a type without contents.
         let most = u32::try_from(rest.len().max(1)).unwrap_or(u32::MAX);
-        if kept > most {
+        if live > most {
             return Err(StateError::Form.into());
         }
-        for _ in 0..gone {
+        for _ in 0..removed {
             let before = rest.len();
             let key = match &mut decoders {
                 Some((keys, _)) => keys.read_key(&mut rest, unflagged)?,
@@ -131,11 +131,11 @@ where
             if rest.len() == before {
                 // A key without bytes is the only value of its type, even if it was removed
                 // repeatedly.
-                *unflagged = unflagged.saturating_sub(gone - 1);
+                *unflagged = unflagged.saturating_sub(removed - 1);
                 break;
             }
         }
-        let mut left = kept;
+        let mut left = live;
         while left > 0 {
             let (key, value) = match &mut decoders {
                 Some((keys, values)) => (
@@ -215,27 +215,27 @@ pub(super) fn header(origin: &Origin, keys: &Encoder, values: &Encoder) -> Vec<u
 #[derive(Clone, Debug)]
 pub(super) struct Section {
     bytes: Vec<u8>,
-    gone: u32,
-    kept: u32,
+    removed: u32,
+    live: u32,
     run: Run,
 }
 
 impl Section {
-    /// An empty section, with capacity for `room` bytes.
-    pub(super) fn new(room: usize) -> Self {
-        let mut bytes = Vec::with_capacity(room);
+    /// An empty section, with capacity for `capacity` bytes.
+    pub(super) fn new(capacity: usize) -> Self {
+        let mut bytes = Vec::with_capacity(capacity);
         bytes.extend([0; COUNTS]);
         Self {
             bytes,
-            gone: 0,
-            kept: 0,
+            removed: 0,
+            live: 0,
             run: Run::default(),
         }
     }
 
     /// Adds a removed key. These come before all entries, as a key may have been added again.
     pub(super) fn remove(&mut self, encoders: &mut Encoders, key: &impl Serialize) {
-        self.gone += 1;
+        self.removed += 1;
         if let Err(error) = encoders.keys.write(key, &mut self.run, &mut self.bytes) {
             encoders.error.get_or_insert(error);
         }
@@ -248,7 +248,7 @@ impl Section {
         key: &impl Serialize,
         value: &impl Serialize,
     ) {
-        self.kept += 1;
+        self.live += 1;
         if let Err(error) = encoders.keys.write(key, &mut self.run, &mut self.bytes) {
             encoders.error.get_or_insert(error);
         }
@@ -261,8 +261,8 @@ impl Section {
     #[cfg(feature = "fjall")]
     pub(super) fn bytes(&mut self, key: &[u8], value: Option<&[u8]>) {
         let count = match value {
-            Some(_) => &mut self.kept,
-            None => &mut self.gone,
+            Some(_) => &mut self.live,
+            None => &mut self.removed,
         };
         *count += 1;
         self.run.append(key, &mut self.bytes);
@@ -285,10 +285,10 @@ impl Section {
 
     /// Returns the section's bytes, which are empty if it has no contents.
     pub(super) fn end(mut self) -> Vec<u8> {
-        if self.gone == 0 && self.kept == 0 {
+        if self.removed == 0 && self.live == 0 {
             return Vec::new();
         }
-        let counts = [self.gone, self.kept, self.run.unflagged()].map(u32::to_le_bytes);
+        let counts = [self.removed, self.live, self.run.unflagged()].map(u32::to_le_bytes);
         self.bytes[..COUNTS].copy_from_slice(counts.as_flattened());
         self.bytes
     }

@@ -71,13 +71,13 @@ impl OldValueSets {
     /// Adds an increment with the changes after `since` and up to `epoch`.
     pub(super) fn add(&mut self, since: u32, epoch: u32, free_bytes: usize) -> Arc<OldValues> {
         self.0.retain(|open| open.values.strong_count() > 0);
-        let aside = Arc::new(OldValues::new(free_bytes));
+        let saved = Arc::new(OldValues::new(free_bytes));
         self.0.push(Increment {
             since,
             epoch,
-            values: Arc::downgrade(&aside),
+            values: Arc::downgrade(&saved),
         });
-        aside
+        saved
     }
 
     /// Saves a key's old value, last changed in `epoch`. Call it before changing the key.

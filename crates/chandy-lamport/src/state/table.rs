@@ -21,6 +21,26 @@ use crate::KeyGroups;
 /// The cost of a [`snapshot`](Self::snapshot) does not depend on the number of keys. Its file is
 /// then created by [`write`](Self::write), a few keys at a time, between changes; a change of a key
 /// that is not written yet saves the old value. No table is copied.
+///
+/// ```
+/// use chandy_lamport::{KeyGroups, Keyed};
+///
+/// let groups = KeyGroups::new(128).unwrap();
+/// let mut balances = Keyed::<u64, i64>::new(groups, 0..128).verified();
+/// balances.insert(7, 1_000);
+/// balances.snapshot(None);
+/// balances.change(&7, || 0, |cents| *cents -= 300);
+/// let file = loop {
+///     if let Some(written) = balances.write(1_000) {
+///         break written.try_into_bytes()?;
+///     }
+/// };
+///
+/// let mut restored = Keyed::<u64, i64>::new(groups, 0..128);
+/// restored.restore(&file)?;
+/// assert_eq!((restored.get(&7), balances.get(&7)), (Some(&1_000), Some(&700)));
+/// # Ok::<(), chandy_lamport::schema::SchemaError>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Keyed<K, V> {
     pub(super) groups: KeyGroups,
@@ -32,7 +52,7 @@ pub struct Keyed<K, V> {
     /// The snapshots that are not written yet, the oldest first.
     pub(super) walks: VecDeque<Walk<K, V>>,
     /// The snapshot up to which removed keys can be dropped, once no snapshot is being written.
-    forget: Option<u32>,
+    discard_upto: Option<u32>,
     /// The schemas of earlier snapshots, so that each new field or variant is verified once.
     pub(super) encoders: Encoders,
 }
@@ -69,7 +89,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
             range,
             epoch: 0,
             walks: VecDeque::new(),
-            forget: None,
+            discard_upto: None,
         }
     }
 
@@ -85,7 +105,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         change: impl FnOnce(&mut V) -> R,
     ) -> R {
         let changed = self.try_change(key, first, change);
-        changed.unwrap_or_else(|| self.is_elsewhere(stable_hash(key)))
+        changed.unwrap_or_else(|| self.panic_on_foreign_key(stable_hash(key)))
     }
 
     /// Like [`change`](Self::change), but returns `None` if the key belongs to a group that this
@@ -101,7 +121,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
             entry.changed = epoch;
             return Some(change(&mut entry.value));
         }
-        if !self.is_here(key) {
+        if !self.owns(key) {
             return None;
         }
         let mut value = first();
@@ -116,8 +136,8 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
     ///
     /// Like [`change`](Self::change).
     pub fn insert(&mut self, key: K, value: V) {
-        if !self.is_here(&key) {
-            self.is_elsewhere(stable_hash(&key));
+        if !self.owns(&key) {
+            self.panic_on_foreign_key(stable_hash(&key));
         }
         self.set(key, value);
     }
@@ -153,11 +173,11 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         epoch
     }
 
-    /// Continues writing snapshots for up to `places` hash buckets, or fewer if values are large.
+    /// Continues writing snapshots for up to `buckets` hash buckets, or fewer if values are large.
     /// Returns the oldest snapshot once it is complete.
-    pub fn write(&mut self, places: usize) -> Option<Written<K, V>> {
+    pub fn write(&mut self, buckets: usize) -> Option<Written<K, V>> {
         let walk = self.walks.front_mut()?;
-        if !walk.step(&self.tables, places) {
+        if !walk.step(&self.tables, buckets) {
             return None;
         }
         if walk.encoders.error.is_none() {
@@ -165,9 +185,9 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         }
         let written = self.walks.pop_front().map(Walk::finish);
         if self.walks.is_empty()
-            && let Some(upto) = self.forget.take()
+            && let Some(upto) = self.discard_upto.take()
         {
-            self.forget_removed(upto);
+            self.discard_tombstones(upto);
         }
         written
     }
@@ -178,8 +198,8 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
     #[must_use]
     pub fn pace(&self) -> usize {
         let tables = self.tables.iter();
-        let places: usize = tables.map(|part| part.table.num_buckets()).sum();
-        places.isqrt()
+        let buckets: usize = tables.map(|part| part.table.num_buckets()).sum();
+        buckets.isqrt()
     }
 
     /// Whether a snapshot is not completely written yet.
@@ -203,9 +223,9 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
 
     /// Drops the list of keys that were removed up to this snapshot, once no increment builds on an
     /// earlier one.
-    pub fn forget_removed(&mut self, upto: u32) {
+    pub fn discard_tombstones(&mut self, upto: u32) {
         if !self.walks.is_empty() {
-            self.forget = self.forget.max(Some(upto));
+            self.discard_upto = self.discard_upto.max(Some(upto));
             return;
         }
         for part in &mut self.tables {
@@ -257,7 +277,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
     }
 
     #[cold]
-    fn is_elsewhere(&self, hash: u64) -> ! {
+    fn panic_on_foreign_key(&self, hash: u64) -> ! {
         panic!("group {} of {:?}", self.groups.of_hash(hash), self.range)
     }
 }
@@ -265,7 +285,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
 impl<K: Hash + Eq, V> Keyed<K, V> {
     /// Prefetches keys that are about to change, if a snapshot is being written. The CPU overlaps
     /// the cache misses of plain lookups better than those of updates that save old values.
-    pub fn fetch(&self, keys: impl Iterator<Item = K>) {
+    pub fn prefetch(&self, keys: impl Iterator<Item = K>) {
         if self.walks.is_empty() {
             return;
         }
@@ -286,7 +306,7 @@ impl<K: Hash + Eq, V> Keyed<K, V> {
     }
 
     /// Whether a key belongs to one of the groups of this state.
-    pub(super) fn is_here(&self, key: &K) -> bool {
+    pub(super) fn owns(&self, key: &K) -> bool {
         self.range.contains(&self.groups.of_hash(stable_hash(key)))
     }
 }

@@ -47,6 +47,23 @@ pub struct Trees {
 ///
 /// A snapshot is the tree at that time, unaffected by later changes. Its files are created by
 /// [`TreeFiles`], independently of the owner.
+///
+/// ```
+/// use chandy_lamport::{KeyGroups, KeyedTree, Trees};
+///
+/// # let directory = tempfile::tempdir()?;
+/// let (trees, groups) = (Trees::open(&directory, 64 << 20)?, KeyGroups::new(128).unwrap());
+/// let mut visits = KeyedTree::<u64, u32>::new(&trees, groups, 0..128)?;
+/// visits.change(&7, || 0, |count| *count += 1)?;
+/// let (_, files) = visits.snapshot(None);
+///
+/// let mut restored = KeyedTree::<u64, u32>::new(&trees, groups, 0..128)?;
+/// for file in files {
+///     restored.load(&file?)?;
+/// }
+/// assert_eq!(restored.get(&7)?, Some(1));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct KeyedTree<K, V> {
     groups: KeyGroups,
     range: Range<u32>,
@@ -82,19 +99,19 @@ impl Trees {
     ///
     /// A directory that cannot be created or emptied, or that another process uses.
     #[clippy::msrv = "1.90"] // fjall's
-    pub fn open(folder: impl AsRef<Path>, cache_bytes: u64) -> Result<Self, TreeError> {
-        fs::create_dir_all(&folder)?;
+    pub fn open(directory: impl AsRef<Path>, cache_bytes: u64) -> Result<Self, TreeError> {
+        fs::create_dir_all(&directory)?;
         let mut options = File::options();
         // An existing file with this name may belong to another program, so its contents are kept.
         let options = options.write(true).create(true).truncate(false);
-        let lock = options.open(folder.as_ref().join("lock"))?;
+        let lock = options.open(directory.as_ref().join("lock"))?;
         lock.try_lock().map_err(io::Error::from)?;
-        let place = folder.as_ref().join(TREES);
-        if place.try_exists()? {
+        let path = directory.as_ref().join(TREES);
+        if path.try_exists()? {
             // Remove trees left by a process that was killed.
-            fs::remove_dir_all(&place)?;
+            fs::remove_dir_all(&path)?;
         }
-        let database = Database::builder(place)
+        let database = Database::builder(path)
             .cache_size(cache_bytes)
             // These files need not survive a crash.
             .manual_journal_persist(true)
@@ -156,12 +173,12 @@ where
         first: impl FnOnce() -> V,
         change: impl FnOnce(&mut V) -> R,
     ) -> Result<R, TreeError> {
-        let place = self.tree_key_of(key)?;
-        let found = self.find_to_change(&place)?;
+        let tree_key = self.tree_key_of(key)?;
+        let found = self.find_to_change(&tree_key)?;
         let is_new = found.as_ref().is_none_or(|(epoch, _)| *epoch < self.epoch);
         let mut value = found.map_or_else(first, |(_, value)| value);
         let result = change(&mut value);
-        self.set(place, is_new, &value)?;
+        self.set(tree_key, is_new, &value)?;
         Ok(result)
     }
 
@@ -171,14 +188,14 @@ where
     ///
     /// Like [`change`](Self::change).
     pub fn remove(&mut self, key: &K) -> Result<Option<V>, TreeError> {
-        let place = self.tree_key_of(key)?;
-        let Some((epoch, value)) = self.find_to_change(&place)? else {
+        let tree_key = self.tree_key_of(key)?;
+        let Some((epoch, value)) = self.find_to_change(&tree_key)? else {
             return Ok(None);
         };
         if epoch < self.epoch {
-            self.changed.add(&place);
+            self.changed.add(&tree_key);
         }
-        self.tree.remove(place)?;
+        self.tree.remove(tree_key)?;
         Ok(Some(value))
     }
 
@@ -196,17 +213,17 @@ where
     pub fn iter(&self) -> impl Iterator<Item = Result<(K, V), TreeError>> {
         let entries = View::new(&self.trees, &self.tree).entries();
         entries.map(|entry| {
-            let (place, value) = entry?;
+            let (tree_key, value) = entry?;
             let key = self
                 .key_encoder()
-                .read_single(place.get(GROUP..).unwrap_or_default())?;
+                .read_single(tree_key.get(GROUP..).unwrap_or_default())?;
             Ok((key, self.values.read_single(split_epoch(&value)?.1)?))
         })
     }
 
     /// Takes a snapshot of the current state; returns its number, which later increments can refer
     /// to, and its files. With `since`, they will only contain changes after the snapshot with that
-    /// number, for which [`remembers`](Self::remembers) must return `true`.
+    /// number, for which [`has_changes_since`](Self::has_changes_since) must return `true`.
     pub fn snapshot(&mut self, since: Option<u32>) -> (u32, TreeFiles) {
         let epoch = self.epoch;
         self.epoch += 1;
@@ -216,9 +233,9 @@ where
         let header = header(&origin, &self.key_encoder(), &self.values);
         let files = match since {
             Some(since) => {
-                let room = usize::try_from(self.trees.write_bytes).unwrap_or(usize::MAX);
-                let aside = self.old_values.add(since, epoch, room);
-                let search = Search::new(self.tree.clone(), epoch, aside, view);
+                let capacity = usize::try_from(self.trees.write_bytes).unwrap_or(usize::MAX);
+                let saved = self.old_values.add(since, epoch, capacity);
+                let search = Search::new(self.tree.clone(), epoch, saved, view);
                 TreeFiles::increment(header, search, self.changed.since(since))
             }
             None => TreeFiles::whole(header, view),
@@ -229,13 +246,13 @@ where
     /// Whether all changes after a snapshot are still known. This is not the case if they exceed
     /// the limit in [`Trees::open`].
     #[must_use]
-    pub fn remembers(&self, since: u32) -> bool {
+    pub fn has_changes_since(&self, since: u32) -> bool {
         self.changed.is_complete(since)
     }
 
     /// Drops the list of changes up to this snapshot, once no increment builds on an earlier one.
-    pub fn forget(&mut self, upto: u32) {
-        self.changed.forget(upto);
+    pub fn discard_changes(&mut self, upto: u32) {
+        self.changed.discard_changes(upto);
     }
 
     /// Adds the contents of a file, like [`Keyed::restore`](super::Keyed::restore).
@@ -255,14 +272,14 @@ where
         let mut run = is_long.then(|| tree.start_ingestion()).transpose()?;
         let mut last = None;
         read(bytes, |key: K, value: Option<V>| {
-            let place = match self.tree_key_of(&key) {
+            let tree_key = match self.tree_key_of(&key) {
                 Err(TreeError::Elsewhere(_)) => return Ok(check_skipped(origin.as_ref(), &key)?),
-                place => place?,
+                tree_key => tree_key?,
             };
             match (&mut run, &value) {
-                (Some(run), Some(value)) if last.as_ref().is_none_or(|last| *last < place) => {
-                    last = Some(place.clone());
-                    return Ok(run.write(place, self.entry(value)?)?);
+                (Some(run), Some(value)) if last.as_ref().is_none_or(|last| *last < tree_key) => {
+                    last = Some(tree_key.clone());
+                    return Ok(run.write(tree_key, self.entry(value)?)?);
                 }
                 (Some(_), None) if last.is_none() => {}
                 // Later entries take precedence over those in the run.
@@ -270,15 +287,15 @@ where
             }
             match value {
                 // Loaded values do not count as changes.
-                Some(value) => self.set(place, false, &value),
-                None => Ok(self.tree.remove(place)?),
+                Some(value) => self.set(tree_key, false, &value),
+                None => Ok(self.tree.remove(tree_key)?),
             }
         })?;
         Ok(run.map_or(Ok(()), |run| run.finish())?)
     }
 
-    fn find(&self, place: &UserKey) -> Result<Option<(u32, V)>, TreeError> {
-        let Some(bytes) = self.tree.get(place)? else {
+    fn find(&self, tree_key: &UserKey) -> Result<Option<(u32, V)>, TreeError> {
+        let Some(bytes) = self.tree.get(tree_key)? else {
             return Ok(None);
         };
         let (epoch, value) = split_epoch(&bytes)?;
@@ -286,23 +303,23 @@ where
     }
 
     /// Like [`find`](Self::find), after saving the old value for increments that are being read.
-    fn find_to_change(&self, place: &UserKey) -> Result<Option<(u32, V)>, TreeError> {
-        let Some(bytes) = self.tree.get(place)? else {
+    fn find_to_change(&self, tree_key: &UserKey) -> Result<Option<(u32, V)>, TreeError> {
+        let Some(bytes) = self.tree.get(tree_key)? else {
             return Ok(None);
         };
         let (epoch, value) = split_epoch(&bytes)?;
         if epoch < self.epoch {
-            self.old_values.keep(place, epoch, &bytes);
+            self.old_values.keep(tree_key, epoch, &bytes);
         }
         Ok(Some((epoch, self.values.read_single(value)?)))
     }
 
-    fn set(&mut self, place: UserKey, is_new: bool, value: &V) -> Result<(), TreeError> {
+    fn set(&mut self, tree_key: UserKey, is_new: bool, value: &V) -> Result<(), TreeError> {
         let entry = self.entry(value)?;
         if is_new {
-            self.changed.add(&place);
+            self.changed.add(&tree_key);
         }
-        self.insert(place, entry)
+        self.insert(tree_key, entry)
     }
 
     /// The encoding of a value in the tree.
@@ -321,9 +338,9 @@ where
     /// fjall requests its own threads to write a full memtable. While these merge files, which
     /// takes longer with more data, the request waits, and memory grows with the state. If the
     /// write is requested here, fjall's limit on waiting data blocks the writer.
-    fn insert(&mut self, place: UserKey, value: Vec<u8>) -> Result<(), TreeError> {
-        self.gathered += (place.len() + value.len()) as u64;
-        self.tree.insert(place, value)?;
+    fn insert(&mut self, tree_key: UserKey, value: Vec<u8>) -> Result<(), TreeError> {
+        self.gathered += (tree_key.len() + value.len()) as u64;
+        self.tree.insert(tree_key, value)?;
         if self.gathered > self.trees.write_bytes {
             self.gathered = 0;
             self.tree.rotate_memtable()?;

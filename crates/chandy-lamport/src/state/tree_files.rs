@@ -46,22 +46,22 @@ impl TreeFiles {
     }
 
     fn file(&mut self) -> Result<Vec<u8>, TreeError> {
-        let (mut removed, mut kept) = (Section::new(0), Section::new(0));
-        while removed.length() + kept.length() < FILE
+        let (mut removed, mut live) = (Section::new(0), Section::new(0));
+        while removed.length() + live.length() < FILE
             && let Some(entry) = self.entries.next()
         {
             let (key, value) = entry?;
             let key = &key[GROUP..];
             match value {
-                Some(value) => kept.bytes(key, Some(split_epoch(&value)?.1)),
+                Some(value) => live.bytes(key, Some(split_epoch(&value)?.1)),
                 None => removed.bytes(key, None),
             }
-            if kept.length() > LONG {
-                kept.reserve_total(FILE + SLACK);
+            if live.length() > LONG {
+                live.reserve_total(FILE + SLACK);
             }
         }
         // In place: a second copy of a file would take as much memory again.
-        let (removed, mut file) = (removed.end(), kept.end());
+        let (removed, mut file) = (removed.end(), live.end());
         file.splice(..0, self.header.iter().copied().chain(removed));
         Ok(file)
     }

@@ -56,17 +56,17 @@ pub(super) struct Search {
     tree: Keyspace,
     /// The epoch of the last changes in the view.
     epoch: u32,
-    aside: Arc<OldValues>,
+    saved: Arc<OldValues>,
     view: View,
     entries: Option<Peekable<Entries>>,
 }
 
 impl Search {
-    pub(super) fn new(tree: Keyspace, epoch: u32, aside: Arc<OldValues>, view: View) -> Self {
+    pub(super) fn new(tree: Keyspace, epoch: u32, saved: Arc<OldValues>, view: View) -> Self {
         Self {
             tree,
             epoch,
-            aside,
+            saved,
             view,
             entries: None,
         }
@@ -82,7 +82,7 @@ impl Search {
         {
             return Ok(Some(value));
         }
-        match self.aside.take(key) {
+        match self.saved.take(key) {
             Some(old) => Ok(old),
             None => self.find_old(key),
         }

@@ -18,7 +18,7 @@ pub(super) struct Walk<K, V> {
     removed: Sections,
     entries: Sections,
     /// Saved entries, in several vectors, so that none has to be moved.
-    aside: Vec<Vec<(K, V)>>,
+    saved: Vec<Vec<(K, V)>>,
 }
 
 /// Tables are written in order, and for each table first the keys that were removed from it.
@@ -52,7 +52,7 @@ pub struct Written<K, V> {
     pub epoch: u32,
     encoders: Encoders,
     pieces: Vec<Vec<u8>>,
-    aside: Vec<Vec<(K, V)>>,
+    saved: Vec<Vec<(K, V)>>,
 }
 
 impl<K: Serialize, V: Serialize> Written<K, V> {
@@ -74,11 +74,11 @@ impl<K: Serialize, V: Serialize> Written<K, V> {
     /// A key or value that cannot be serialized or, in [verified](super::Keyed::verified) state,
     /// read back.
     pub fn try_into_bytes(mut self) -> Result<Vec<u8>, SchemaError> {
-        let mut aside = Section::new(0);
-        for (key, value) in self.aside.iter().flatten() {
-            aside.entry(&mut self.encoders, key, value);
+        let mut saved = Section::new(0);
+        for (key, value) in self.saved.iter().flatten() {
+            saved.entry(&mut self.encoders, key, value);
         }
-        self.pieces.push(aside.end());
+        self.pieces.push(saved.end());
         self.pieces.insert(0, self.encoders.into_header()?);
         Ok(self.pieces.concat())
     }
@@ -92,7 +92,7 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
             next: Position::default(),
             removed: Sections::new(0),
             entries: Sections::new(PIECE),
-            aside: Vec::new(),
+            saved: Vec::new(),
         }
     }
 
@@ -111,7 +111,7 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
             epoch: self.wanted.epoch,
             encoders: self.encoders,
             pieces,
-            aside: self.aside,
+            saved: self.saved,
         }
     }
 
@@ -128,20 +128,20 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
         // Saved without encoding it: with less work for each change, a processor overlaps more of
         // them while it waits for memory.
         let entry = (entry.key.clone(), entry.value.clone());
-        match self.aside.last_mut() {
+        match self.saved.last_mut() {
             Some(last) if last.len() < last.capacity() => last.push(entry),
             _ => {
                 let mut piece = Vec::with_capacity(PIECE / size_of::<(K, V)>().max(1));
                 piece.push(entry);
-                self.aside.push(piece);
+                self.saved.push(piece);
             }
         }
     }
 
-    /// Writes up to `places` hash buckets, or an equivalent amount of data. Returns whether the
+    /// Writes up to `buckets` hash buckets, or an equivalent amount of data. Returns whether the
     /// snapshot is complete.
-    pub(super) fn step(&mut self, tables: &[Part<K, V>], places: usize) -> bool {
-        let mut left = places;
+    pub(super) fn step(&mut self, tables: &[Part<K, V>], buckets: usize) -> bool {
+        let mut left = buckets;
         while let Some(part) = tables.get(self.next.table) {
             if left == 0 {
                 return false;
@@ -160,10 +160,10 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
 
     /// Continues writing a table; returns the work done, in buckets.
     fn write(&mut self, part: &Part<K, V>, most: usize) -> usize {
-        let gone = part.removed.iter().skip(self.next.removed).take(most);
-        let mut worth = gone.len();
+        let removed = part.removed.iter().skip(self.next.removed).take(most);
+        let mut worth = removed.len();
         self.next.removed += worth;
-        for (epoch, key) in gone {
+        for (epoch, key) in removed {
             if self.wanted.has(*epoch) {
                 self.removed.remove(&mut self.encoders, key);
             }
@@ -191,10 +191,10 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
 }
 
 impl Sections {
-    fn new(room: usize) -> Self {
+    fn new(capacity: usize) -> Self {
         Self {
             whole: Vec::new(),
-            last: Section::new(room),
+            last: Section::new(capacity),
         }
     }
 

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use chandy_lamport::Wire;
+use chandy_lamport::Envelope;
 
 #[cfg(feature = "processes")]
 use super::connection::{Incoming, Outgoing};
@@ -38,7 +38,7 @@ impl Pipe {
         }
     }
 
-    pub(super) fn push(&self, wire: Wire<Message>) -> Result<(), TaskError> {
+    pub(super) fn push(&self, wire: Envelope<Message>) -> Result<(), TaskError> {
         match self {
             Self::Ring(ring) => ring.push(wire),
             #[cfg(feature = "processes")]
@@ -49,7 +49,7 @@ impl Pipe {
         Ok(())
     }
 
-    pub(super) fn pop(&self) -> io::Result<Option<Wire<Message>>> {
+    pub(super) fn pop(&self) -> io::Result<Option<Envelope<Message>>> {
         match self {
             Self::Ring(ring) => Ok(ring.pop()),
             #[cfg(feature = "processes")]
@@ -71,7 +71,7 @@ impl Pipe {
 
 #[derive(Debug)]
 pub(super) struct Ring {
-    queue: Mutex<VecDeque<Wire<Message>>>,
+    queue: Mutex<VecDeque<Envelope<Message>>>,
     /// The length of the queue, readable without the lock.
     length: AtomicUsize,
     capacity: usize,
@@ -91,13 +91,13 @@ impl Ring {
         self.length.load(Ordering::Relaxed) < self.capacity
     }
 
-    pub(super) fn push(&self, wire: Wire<Message>) {
+    pub(super) fn push(&self, wire: Envelope<Message>) {
         let mut queue = lock(&self.queue);
         queue.push_back(wire);
         self.length.store(queue.len(), Ordering::Release);
     }
 
-    pub(super) fn pop(&self) -> Option<Wire<Message>> {
+    pub(super) fn pop(&self) -> Option<Envelope<Message>> {
         if self.length.load(Ordering::Acquire) == 0 {
             return None;
         }

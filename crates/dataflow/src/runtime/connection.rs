@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 
-use chandy_lamport::Wire;
+use chandy_lamport::Envelope;
 use chandy_lamport::frame::{self, FrameError};
 
 use crate::job::Decode;
@@ -46,18 +46,18 @@ impl Outgoing {
         self.bytes.len() - self.sent_bytes < QUEUED_MAX
     }
 
-    pub(super) fn push(&mut self, wire: &Wire<Message>) -> Result<(), TaskError> {
+    pub(super) fn push(&mut self, wire: &Envelope<Message>) -> Result<(), TaskError> {
         let encoded;
         let wire = match wire {
-            Wire::Data { colour, message } => {
+            Envelope::Data { colour, message } => {
                 encoded = message.encode()?;
-                Wire::Data {
+                Envelope::Data {
                     colour: *colour,
                     message: &encoded[..],
                 }
             }
-            &Wire::Marker { id, marker } => Wire::Marker { id, marker },
-            Wire::End => Wire::End,
+            &Envelope::Marker { id, marker } => Envelope::Marker { id, marker },
+            Envelope::End => Envelope::End,
         };
         frame::encode(&wire, &mut self.bytes);
         Ok(())
@@ -97,7 +97,7 @@ impl Incoming {
         })
     }
 
-    pub(super) fn pop(&mut self) -> io::Result<Option<Wire<Message>>> {
+    pub(super) fn pop(&mut self) -> io::Result<Option<Envelope<Message>>> {
         loop {
             let decoded = frame::decode(&self.bytes[self.taken..], FRAME_MAX);
             if let Some((wire, length)) = decoded.map_err(damaged)? {
@@ -112,16 +112,16 @@ impl Incoming {
         }
     }
 
-    fn message(&mut self, wire: Wire<Vec<u8>>) -> io::Result<Wire<Message>> {
+    fn message(&mut self, wire: Envelope<Vec<u8>>) -> io::Result<Envelope<Message>> {
         Ok(match wire {
-            Wire::Data { colour, message } => Wire::Data {
+            Envelope::Data { colour, message } => Envelope::Data {
                 colour,
                 message: (self.decode)(&message).map_err(io::Error::other)?,
             },
-            Wire::Marker { id, marker } => Wire::Marker { id, marker },
-            Wire::End => {
+            Envelope::Marker { id, marker } => Envelope::Marker { id, marker },
+            Envelope::End => {
                 self.ended = true;
-                Wire::End
+                Envelope::End
             }
         })
     }

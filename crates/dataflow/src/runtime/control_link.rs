@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use chandy_lamport::{Event, Part, SnapshotId, Task as TaskId, Wire, frame};
+use chandy_lamport::{Envelope, Event, Part, SnapshotId, Task as TaskId, frame};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +100,7 @@ impl ControlLink {
     }
 
     pub(super) fn send(&mut self, what: &impl Serialize) -> io::Result<()> {
-        let wire = Wire::Data {
+        let wire = Envelope::Data {
             colour: SnapshotId(0),
             message: &to_bytes(what)[..],
         };
@@ -115,7 +115,7 @@ impl ControlLink {
             let decoded = frame::decode(&self.bytes, MESSAGE_MAX).map_err(io::Error::other)?;
             if let Some((wire, length)) = decoded {
                 self.bytes.drain(..length);
-                let Wire::Data { message, .. } = wire else {
+                let Envelope::Data { message, .. } = wire else {
                     return Err(ErrorKind::InvalidData.into());
                 };
                 return from_bytes(&message).map_err(io::Error::other);

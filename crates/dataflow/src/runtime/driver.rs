@@ -108,7 +108,7 @@ impl<'a> Driver<'a> {
             self.check_failures()?;
             self.close_cycles();
             self.all_finished = self.finished == self.job.tasks();
-            if self.all_finished && self.coordinator.under_way().next().is_none() {
+            if self.all_finished && self.coordinator.in_progress().next().is_none() {
                 self.coordinate(Event::Trigger);
             }
         }
@@ -206,7 +206,7 @@ impl<'a> Driver<'a> {
         if !self.job.has_cycle() {
             return;
         }
-        let under_way = self.coordinator.under_way().next().is_some();
+        let under_way = self.coordinator.in_progress().next().is_some();
         let Some(counts) = self.pool.idle_at().filter(|_| !under_way) else {
             self.termination.restart();
             return;

@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::AsFd;
 
-use chandy_lamport::{Marker, SnapshotId, Wire};
+use chandy_lamport::{Envelope, Marker, SnapshotId};
 use serde_bytes::ByteBuf;
 
 use super::frame::{self, Packet};
@@ -51,7 +51,7 @@ impl Service {
                 let heard = self.handle_sequential(from, message);
                 return self.finish_input(heard, Some(from));
             }
-            Packet::Sequential(message) => Wire::Data {
+            Packet::Sequential(message) => Envelope::Data {
                 colour: SnapshotId(0),
                 message,
             },
@@ -60,7 +60,7 @@ impl Service {
                 let cut = self.cuts.entry(id).or_default();
                 cut.marked = cut.marked.with(from);
                 let marker = Marker::InTurn;
-                Wire::Marker { id, marker }
+                Envelope::Marker { id, marker }
             }
         };
         match self.channels.receive(from, wire) {
@@ -113,11 +113,13 @@ impl Service {
                     let heard = self.handle_sequential(from, message);
                     self.finish_input(heard, Some(from))?;
                 }
-                Seen::Send(to, Wire::Data { message, .. }) => {
+                Seen::Send(to, Envelope::Data { message, .. }) => {
                     self.write(to, &Packet::Sequential(message))?;
                 }
-                Seen::Send(to, Wire::Marker { id, .. }) => self.write(to, &Packet::Marker(id.0))?,
-                Seen::Send(_, Wire::End) => {}
+                Seen::Send(to, Envelope::Marker { id, .. }) => {
+                    self.write(to, &Packet::Marker(id.0))?
+                }
+                Seen::Send(_, Envelope::End) => {}
                 Seen::TakeState(id) => {
                     let mut state = self.node.state(&mut self.pages);
                     let more = self.release_node.state(&mut self.release_pages);

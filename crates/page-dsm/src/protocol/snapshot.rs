@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use chandy_lamport::{
-    Edge, Input, Options, Output, Process, Protocol, ShapeError, SnapshotId, StepError, Wire,
+    Edge, Envelope, Input, Options, Output, Process, Protocol, ShapeError, SnapshotId, StepError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -113,7 +113,7 @@ pub enum Seen<P> {
     /// Pass this message to the node.
     Receive(NodeId, Message<P>),
     /// Send this message or marker to the node.
-    Send(NodeId, Wire<Message<P>>),
+    Send(NodeId, Envelope<Message<P>>),
     /// Call [`Node::state`] now.
     TakeState(SnapshotId),
     /// This page was in transit to this node: it belongs to the snapshot as well.
@@ -162,7 +162,7 @@ impl<P: Clone> Channels<P> {
     pub fn receive(
         &mut self,
         from: NodeId,
-        wire: Wire<Message<P>>,
+        wire: Envelope<Message<P>>,
     ) -> Result<Vec<Seen<P>>, StepError> {
         let from = self.channel(from);
         let mut seen = self.step(Input::Arrive { from, wire })?;

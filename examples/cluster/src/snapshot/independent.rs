@@ -6,7 +6,9 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, ensure};
-use chandy_lamport::{Edge, Input, Options, Output, Place, Process, Protocol, SnapshotId, Wire};
+use chandy_lamport::{
+    ChannelEnd, Edge, Envelope, Input, Options, Output, Process, Protocol, SnapshotId,
+};
 use machine::snapshot::Checkpoint;
 use machine::virtual_lan::SplitMix64;
 use machine::{Machine, MachineBuilder, Section, StateError};
@@ -17,7 +19,7 @@ type Frame = Vec<u8>;
 pub(super) struct IndependentVms {
     nodes: Vec<Node>,
     /// One queue per ordered pair of nodes, at index `from * count + to`.
-    links: Vec<VecDeque<Wire<Frame>>>,
+    links: Vec<VecDeque<Envelope<Frame>>>,
     rng: SplitMix64,
 }
 
@@ -34,7 +36,7 @@ pub(super) struct LocalSnapshot {
     /// The machine's own time, in nanoseconds.
     pub(super) at: u64,
     /// The frames that were in flight to this node.
-    pub(super) frames: Vec<(Place, Frame)>,
+    pub(super) frames: Vec<(ChannelEnd, Frame)>,
     is_complete: bool,
 }
 
@@ -219,7 +221,7 @@ impl IndependentVms {
 }
 
 /// A process with a channel from and to each other machine.
-fn process(count: usize, recorded: Vec<(Place, Frame)>) -> Result<Process<Frame>> {
+fn process(count: usize, recorded: Vec<(ChannelEnd, Frame)>) -> Result<Process<Frame>> {
     let options = Options::new(Protocol::ChandyLamport);
     let inputs = vec![Edge::Back; count - 1];
     Ok(Process::restore(options, inputs, count - 1, recorded)?)
