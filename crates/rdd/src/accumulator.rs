@@ -39,8 +39,7 @@ impl Context {
     ///     }
     /// });
     /// let words = context.parallelize(["to", "be", "or", "not"].map(str::to_owned), 2);
-    /// let of_tasks = longest.clone();
-    /// words.foreach(move |word| of_tasks.add(word))?;
+    /// words.with(&longest).foreach(|longest, word| longest.add(word))?;
     /// assert_eq!(longest.value(), "not");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -70,7 +69,8 @@ impl<T: Data> Accumulator<T> {
         });
     }
 
-    /// The total over all finished tasks.
+    /// The total over all finished jobs. On threads it also includes the finished tasks of a
+    /// running job that read no shuffle; others may still be rolled back.
     pub fn value(&self) -> T {
         locked(&self.0.value).clone()
     }

@@ -1,6 +1,7 @@
 //! Actions: operators that run a job and return its result.
 
 use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
 
 use crate::block::Block;
 use crate::data::{Data, Key};
@@ -21,12 +22,19 @@ pub fn collect_job<T: Data>(rdd: &Rdd<T>) -> Job {
 
 impl<T: Data> Rdd<T> {
     /// Creates a job that returns `f` of each partition.
+    #[track_caller]
     pub fn job<U: Data>(&self, f: impl Fn(Vec<T>) -> U + Send + Sync + 'static) -> Job {
+        // Workers of `Processes` may serve a job with another closure than the program's.
+        let is_separate = self.context.runner().uses_worker_processes();
+        let _exemption =
+            (size_of_val(&f) == 0).then(|| self.context.closure_checks().exempt(!is_separate));
+        let f = Box::new(f);
+        let f = self.context.checked_map(f);
         let rdd = self.clone();
         let result = move |p: usize, task: &crate::task::TaskContext<'_>| {
             Ok(Output::of(vec![f(rdd.collected(p, task)?)]))
         };
-        Job::new(self, Box::new(result))
+        Job::new(self, Box::new(result)).with_result_type::<U>()
     }
 
     /// Runs `f` on each partition and returns the results.
@@ -34,6 +42,7 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails. The same applies to every action.
+    #[track_caller]
     pub fn run<U: Data>(
         &self,
         f: impl Fn(Vec<T>) -> U + Send + Sync + 'static,
@@ -47,17 +56,7 @@ impl<T: Data> Rdd<T> {
     ///
     /// [`JobError`] if the job fails.
     pub fn collect(&self) -> Result<Vec<T>, JobError> {
-        let rdd = self.clone();
-        let job = Job::new(
-            self,
-            Box::new(move |p, task| Ok(Output::of(rdd.collected(p, task)?))),
-        );
-        let outputs = self.context.runner().run(&job)?;
-        let mut all = Vec::new();
-        for output in outputs {
-            crate::rdd::append(&mut all, owned(values(output)?));
-        }
-        Ok(all)
+        self.results(&collect_job(self))
     }
 
     /// Returns the number of elements, without storing them.
@@ -87,11 +86,12 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[track_caller]
     pub fn reduce(
         &self,
         f: impl Fn(T, T) -> T + Send + Sync + Clone + 'static,
     ) -> Result<Option<T>, JobError> {
-        let g = f.clone();
+        let g = self.context.checked_reduce(f.clone());
         let step = move |all: &mut Option<T>, batch: Vec<T>| {
             *all = batch.into_iter().fold(all.take(), |all, v| {
                 Some(match all {
@@ -109,12 +109,15 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[track_caller]
     pub fn aggregate<C: Data>(
         &self,
         zero: C,
         add: impl Fn(&mut C, T) + Send + Sync + 'static,
         merge: impl Fn(&mut C, C),
     ) -> Result<C, JobError> {
+        let zero = self.context.send(zero);
+        let add = self.context.checked_update(add);
         let step =
             move |all: &mut C, batch: Vec<T>| batch.into_iter().for_each(|value| add(all, value));
         let mut parts = self.folded(zero.clone(), step)?.into_iter();
@@ -128,6 +131,7 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[track_caller]
     pub fn fold(
         &self,
         zero: T,
@@ -148,13 +152,15 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[track_caller]
     pub fn take(&self, count: usize) -> Result<Vec<T>, JobError> {
+        let (count, version) = (self.context.send(count), Arc::default());
         let (mut all, mut checked_at) = (Vec::new(), 0);
         while all.len() < count && checked_at < self.num_partitions() {
             let next = (checked_at + (4 * checked_at).max(1)).min(self.num_partitions());
             all.extend(
                 self.some(checked_at..next)
-                    .first_of_each(count - all.len())?,
+                    .first_of_each(count - all.len(), &version)?,
             );
             checked_at = next;
         }
@@ -163,7 +169,11 @@ impl<T: Data> Rdd<T> {
     }
 
     /// Returns the first `count` elements of each partition.
-    fn first_of_each(&self, count: usize) -> Result<Vec<T>, JobError> {
+    fn first_of_each(
+        &self,
+        count: usize,
+        version: &Arc<OnceLock<u64>>,
+    ) -> Result<Vec<T>, JobError> {
         let rdd = self.clone();
         let result = move |p: usize, task: &crate::task::TaskContext<'_>| {
             let mut first = Vec::new();
@@ -180,7 +190,7 @@ impl<T: Data> Rdd<T> {
                 Err(failed) => Err(failed),
             }
         };
-        self.results(&Job::new(self, Box::new(result)))
+        self.results(&Job::new(self, Box::new(result)).with_input_version(version))
     }
 
     /// Returns the first element.
@@ -198,7 +208,9 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[track_caller]
     pub fn foreach(&self, f: impl Fn(T) + Send + Sync + 'static) -> Result<(), JobError> {
+        self.context.warn_unchecked(&f);
         self.folded((), move |(), batch| batch.into_iter().for_each(&f))
             .map(|_| ())
     }
@@ -209,6 +221,7 @@ impl<T: Data> Rdd<T> {
         count: usize,
         compare: impl Fn(&T, &T) -> std::cmp::Ordering + Copy + Send + Sync + 'static,
     ) -> Result<Vec<T>, JobError> {
+        let count = self.context.send(count);
         let shorten = move |all: &mut Vec<T>| {
             all.sort_by(compare);
             all.truncate(count);
@@ -260,9 +273,9 @@ impl<T: Data> Rdd<T> {
 
     pub(crate) fn results<U: Data>(&self, job: &Job) -> Result<Vec<U>, JobError> {
         let outputs = self.context.runner().run(job)?;
-        let mut all = Vec::with_capacity(outputs.len());
+        let mut all = Vec::new();
         for output in outputs {
-            all.extend(owned(values::<U>(output)?));
+            crate::rdd::append(&mut all, owned(values(output)?));
         }
         Ok(all)
     }
@@ -344,8 +357,10 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[expect(clippy::needless_pass_by_value, reason = "the released signature")]
     pub fn lookup(&self, key: K) -> Result<Vec<V>, JobError> {
-        self.filter(move |(other, _)| *other == key)
+        self.with(&key)
+            .filter(|key, (other, _)| other == key)
             .map(|(_, value)| value)
             .collect()
     }
@@ -355,6 +370,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[track_caller]
     pub fn reduce_by_key_locally(
         &self,
         f: impl Fn(V, V) -> V + Send + Sync + 'static,
@@ -368,7 +384,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     clippy::needless_pass_by_value,
     reason = "dropping the block here leaves its values to one owner"
 )]
-fn values<T: Data>(block: Block) -> Result<std::sync::Arc<Vec<T>>, JobError> {
+fn values<T: Data>(block: Block) -> Result<Arc<Vec<T>>, JobError> {
     block.values().map_err(|error| JobError::Executor {
         message: error.to_string(),
     })

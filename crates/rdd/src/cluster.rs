@@ -4,6 +4,8 @@
 //! start it as workers. The driver records each *step*: the result of an action, or a value of
 //! [`Context::on_driver`]. A worker replays the steps until it reaches the action of its task.
 
+mod connection;
+mod credentials;
 mod driver;
 pub mod protocol;
 mod records;
@@ -16,9 +18,9 @@ use std::sync::{Arc, Mutex};
 
 use crate::accumulator::locked;
 use crate::block::Block;
-use crate::context::{Context, Runner};
+use crate::context::{Context, ContextId, Runner};
 use crate::data::{RddId, ShuffleId};
-use crate::executor::RunCounters;
+use crate::executor::{ExecutorStats, RunCounters};
 use crate::job::{Job, JobError};
 use crate::replay::ReplayLog;
 use driver::Driver;
@@ -89,34 +91,38 @@ impl Default for ClusterOptions {
 /// variables that begin with `RDD_`, and without standard input and output. Its actions return the
 /// driver's results. Therefore:
 ///
-/// - Side effects before the last action belong in [`Context::on_driver`], as do values that differ
-///   between processes and that closures capture. The values of [`Context::parallelize`] and the
-///   paths of input and output are always the driver's.
+/// - Closures get the driver's values through [`Rdd::with`](crate::Rdd::with) and
+///   [`Context::broadcast_value`].
+/// - Side effects before the last action belong in [`Context::on_driver`].
 /// - Only the thread that connected may use the context, and a process uses only one cluster.
 /// - Input, output and checkpoints must be at the same path on all hosts, or in an object store.
 #[derive(Debug)]
 pub struct Cluster {
     context: Context,
-    counts: Arc<Mutex<RunCounters>>,
+    stats: Arc<ExecutorStats>,
 }
 
 impl Cluster {
     /// Connects to `ballista://HOST:PORT`. The cluster keeps this process's data until it exits.
     ///
+    /// The TLS credentials are in `$RDD_CREDENTIALS`, or else in `~/.config/rdd-ballista`, where
+    /// `rdd-ballista cluster` creates them.
+    ///
     /// # Errors
     ///
-    /// If the address is invalid or cannot be reached, or the process uses another cluster.
+    /// If the address is invalid or cannot be reached, the credentials are missing or refused, or
+    /// the process uses another cluster.
     pub fn connect(address: &str, options: ClusterOptions) -> io::Result<Self> {
         let (role, number) = open(address)?;
-        let counts = Arc::default();
+        let stats = Arc::default();
         let runner = Arc::new(ClusterRunner {
             role: role.clone(),
             number,
             options,
-            counts: Arc::clone(&counts),
+            stats: Arc::clone(&stats),
         });
         let context = Context::with_replay_log(runner, role.slots().max(2), Some(role));
-        Ok(Self { context, counts })
+        Ok(Self { context, stats })
     }
 
     /// The context whose jobs run on the cluster. Its parallelism is the number of slots.
@@ -126,7 +132,7 @@ impl Cluster {
 
     /// The counters since the start. They omit attempts that Ballista repeats within a stage.
     pub fn counts(&self) -> RunCounters {
-        *locked(&self.counts)
+        self.stats.counts()
     }
 
     /// Whether this process is a worker, and not the program that the user started.
@@ -173,15 +179,15 @@ fn open(address: &str) -> io::Result<(Arc<dyn Role>, u64)> {
 trait Role: ReplayLog {
     fn slots(&self) -> usize;
     fn run(&self, runner: &ClusterRunner, job: &Job) -> Result<Vec<Block>, JobError>;
-    fn forget(&self, context: u64, stored: Stored);
+    fn remove(&self, context: ContextId, stored: Stored);
 }
 
 struct ClusterRunner {
     role: Arc<dyn Role>,
-    /// Distinguishes the contexts of a process, each of which numbers its datasets from 0.
+    /// The context's number on this cluster, which is the same in the driver and its workers.
     number: u64,
     options: ClusterOptions,
-    counts: Arc<Mutex<RunCounters>>,
+    stats: Arc<ExecutorStats>,
 }
 
 impl Runner for ClusterRunner {
@@ -189,18 +195,17 @@ impl Runner for ClusterRunner {
         self.role.run(self, job)
     }
 
-    fn forget_shuffle(&self, shuffle: ShuffleId) {
-        self.role.forget(self.number, Stored::Shuffle(shuffle.0));
+    // Only its context calls this runner, and that uses the two methods below.
+    fn forget_shuffle(&self, _: ShuffleId) {}
+
+    fn unpersist(&self, _: RddId) {}
+
+    fn remove_shuffle(&self, context: ContextId, shuffle: ShuffleId) {
+        self.role.remove(context, Stored::Shuffle(shuffle.0));
     }
 
-    fn unpersist(&self, rdd: RddId) {
-        self.role.forget(self.number, Stored::Persisted(rdd.0));
-    }
-}
-
-fn executor_error(error: impl std::fmt::Display) -> JobError {
-    JobError::Executor {
-        message: error.to_string(),
+    fn remove_dataset(&self, context: ContextId, rdd: RddId) {
+        self.role.remove(context, Stored::Persisted(rdd.0));
     }
 }
 

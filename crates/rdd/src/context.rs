@@ -1,13 +1,13 @@
 //! The context: creates datasets and runs their jobs.
 
 use std::any::type_name;
-use std::ops::Deref;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::accumulator::Accumulators;
 use crate::batch::{in_batches, in_slices};
 use crate::block::Block;
+use crate::closure_check::ClosureChecks;
 use crate::data::{Data, RddId, ShuffleId};
 use crate::deep_drop::DeepDrop;
 use crate::job::{Job, JobError};
@@ -31,13 +31,36 @@ pub trait Runner: Send + Sync {
 
     /// Drops the partitions of a dataset that is no longer persisted.
     fn unpersist(&self, rdd: RddId);
+
+    /// Like [`Self::forget_shuffle`], for executors that serve several contexts.
+    fn remove_shuffle(&self, _context: ContextId, shuffle: ShuffleId) {
+        self.forget_shuffle(shuffle);
+    }
+
+    /// Like [`Self::unpersist`], for executors that serve several contexts.
+    fn remove_dataset(&self, _context: ContextId, rdd: RddId) {
+        self.unpersist(rdd);
+    }
+
+    /// Whether jobs run on `Processes`, for which the context must record the driver's values. A
+    /// runner that wraps another returns that one's answer.
+    fn uses_worker_processes(&self) -> bool {
+        false
+    }
 }
+
+/// ID of a context within its process. Each context numbers its datasets and shuffles from 0, so an
+/// executor stores their blocks under this ID too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct ContextId(pub(crate) u64);
 
 /// Creates datasets. Datasets of different contexts cannot be combined.
 #[derive(Clone)]
 pub struct Context(Arc<Inner>);
 
 struct Inner {
+    id: ContextId,
+    closure_checks: ClosureChecks,
     runner: Arc<dyn Runner>,
     replay_log: Option<Arc<dyn ReplayLog>>,
     accumulators: Accumulators,
@@ -62,6 +85,11 @@ impl Context {
     ///
     /// If `parallelism` is 0.
     pub fn new(runner: Arc<dyn Runner>, parallelism: usize) -> Self {
+        #[cfg(feature = "processes")]
+        if runner.uses_worker_processes() {
+            let log = Arc::new(crate::processes::RecordedValues::default());
+            return Self::with_replay_log(runner, parallelism, Some(log));
+        }
         Self::with_replay_log(runner, parallelism, None)
     }
 
@@ -70,8 +98,11 @@ impl Context {
         parallelism: usize,
         replay_log: Option<Arc<dyn ReplayLog>>,
     ) -> Self {
+        static CONTEXTS: AtomicU64 = AtomicU64::new(0);
         assert!(parallelism > 0, "a dataset has at least one partition");
         Self(Arc::new(Inner {
+            id: ContextId(CONTEXTS.fetch_add(1, Ordering::Relaxed)),
+            closure_checks: ClosureChecks::new(replay_log.as_deref()),
             runner,
             replay_log,
             accumulators: Accumulators::default(),
@@ -91,6 +122,7 @@ impl Context {
     /// # Panics
     ///
     /// If `partitions` is 0.
+    #[track_caller]
     pub fn parallelize<T: Data>(
         &self,
         values: impl IntoIterator<Item = T>,
@@ -99,7 +131,7 @@ impl Context {
         assert!(partitions > 0, "a dataset has at least one partition");
         // Workers consume the iterator too, since the rest of the program may depend on that.
         let values: Vec<T> = values.into_iter().collect();
-        let values = self.values_of_driver(Box::new(|| values));
+        let values = self.send_all(values);
         self.stored_rdd(
             "parallelize",
             partitions,
@@ -119,11 +151,13 @@ impl Context {
     /// # Panics
     ///
     /// If `partitions` is 0.
+    #[track_caller]
     pub fn generate<T: Data, I: IntoIterator<Item = T>>(
         &self,
         partitions: usize,
         make: impl Fn(usize) -> I + Send + Sync + 'static,
     ) -> Rdd<T> {
+        let make = self.checked_flat_map(make);
         assert!(partitions > 0, "a dataset has at least one partition");
         self.rdd(
             "generate",
@@ -169,9 +203,17 @@ impl Context {
         )
     }
 
-    /// Creates a value that every task can read.
-    pub fn broadcast<T>(&self, value: T) -> Broadcast<T> {
-        Broadcast(Arc::new(value))
+    pub(crate) fn id(&self) -> ContextId {
+        self.0.id
+    }
+
+    /// The number of datasets so far, which is also the ID of the next.
+    pub(crate) fn dataset_count(&self) -> u64 {
+        self.0.rdds.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn closure_checks(&self) -> &ClosureChecks {
+        &self.0.closure_checks
     }
 
     pub(crate) fn runner(&self) -> &Arc<dyn Runner> {
@@ -275,6 +317,7 @@ impl Context {
             parent,
             reduces,
             map,
+            context: self.id(),
             runner: Arc::downgrade(&self.0.runner),
         })
     }
@@ -294,22 +337,4 @@ fn stack_bytes(dependencies: &[Dependency], element_bytes: usize) -> usize {
         .max()
         .unwrap_or(0)
         .saturating_add((8 << 10) + 32 * element_bytes)
-}
-
-/// A value shared by all tasks. Threads of one process share one copy.
-#[derive(Debug)]
-pub struct Broadcast<T>(Arc<T>);
-
-impl<T> Clone for Broadcast<T> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<T> Deref for Broadcast<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.0
-    }
 }

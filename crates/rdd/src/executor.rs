@@ -1,16 +1,35 @@
 //! Code shared by the executors.
 
+#![cfg_attr(
+    not(all(unix, feature = "cluster")),
+    allow(
+        dead_code,
+        unused_imports,
+        reason = "some parts serve only one kind of executor"
+    )
+)]
+
+mod active_job;
+mod map_outputs;
+#[cfg(any(feature = "processes", all(unix, feature = "cluster")))]
+pub(crate) mod remote;
+
+use std::io;
+use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use twox_hash::XxHash3_64;
 
 use crate::accumulator::locked;
-use crate::data::ShuffleId;
-use crate::job::Job;
+use crate::job::JobError;
 use crate::output::Output;
-use crate::scheduler::{AttemptId, Event, Scheduler};
+use crate::scheduler::Scheduler;
 use crate::task::TaskError;
+pub(crate) use active_job::{
+    AccumulatorUpdates, ActiveJob, Command, Completion, Task, TaskFailure, TaskOutput,
+};
+pub(crate) use map_outputs::{MapOutputTracker, combine_digests};
 
 /// Faults to inject, for examples and tests.
 #[derive(Clone, Copy, Debug, Default)]
@@ -97,18 +116,27 @@ impl Clock {
     }
 }
 
-/// The event for an attempt that could not find the output of a map task.
-pub(crate) fn input_lost(job: &Job, attempt: AttemptId, shuffle: ShuffleId, map: usize) -> Event {
-    match job.stage_of(shuffle) {
-        Some(stage) => Event::FetchFailed {
-            attempt,
-            stage,
-            partition: map,
-        },
-        None => Event::Failed {
-            attempt,
-            message: format!("no stage of this job writes shuffle {}", shuffle.0),
-        },
+/// Creates a temporary directory that only this user can enter, regardless of the umask.
+pub(crate) fn private_directory(parent: &Path) -> io::Result<tempfile::TempDir> {
+    let mut builder = tempfile::Builder::new();
+    #[cfg(unix)]
+    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    builder.prefix("rdd-").tempdir_in(parent)
+}
+
+/// The injected slowdown: waits until the work since `start` has taken `factor` times as long.
+pub(crate) fn straggle(start: Instant, factor: u32, is_cancelled: impl Fn() -> bool) {
+    let until = start + start.elapsed() * factor;
+    while let Some(left) = until.checked_duration_since(Instant::now())
+        && !is_cancelled()
+    {
+        std::thread::sleep(left.min(Duration::from_millis(1)));
+    }
+}
+
+pub(crate) fn executor_error(error: impl std::fmt::Display) -> JobError {
+    JobError::Executor {
+        message: error.to_string(),
     }
 }
 

@@ -2,12 +2,14 @@
 //! run the tasks.
 
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::panic::{AssertUnwindSafe, Location, catch_unwind};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, Scope, ScopedJoinHandle};
 
-use crate::accumulator::{Accumulators, Counts, counted};
+use crate::accumulator::{Counts, counted};
 use crate::block::BlockError;
+use crate::closure_check::ClosureChecks;
+use crate::context::{Context, ContextId};
 use crate::data::{Data, ShuffleId};
 use crate::lineage::{Dependency, Lineage, Shuffle};
 use crate::output::Output;
@@ -20,7 +22,11 @@ pub struct Job {
     stages: Vec<Stage>,
     last: Arc<Lineage>,
     fingerprint: u64,
-    accumulators: Accumulators,
+    context: Context,
+    /// The code that created the job, or the result type of [`Rdd::job`].
+    action: String,
+    /// The version of the shuffles that the result stage reads, shared by the jobs of one action.
+    input_version: Option<Arc<OnceLock<u64>>>,
 }
 
 struct Stage {
@@ -104,15 +110,13 @@ pub enum JobError {
 
 impl Job {
     /// Creates a job that returns `result` of each partition of a dataset.
+    #[track_caller]
     pub(crate) fn new<T: Data>(rdd: &Rdd<T>, result: Box<ResultWork>) -> Self {
-        Self::of_lineage(rdd.lineage(), rdd.context().accumulators(), result)
+        Self::of_lineage(rdd.lineage(), rdd.context(), result)
     }
 
-    fn of_lineage(
-        last: &Arc<Lineage>,
-        accumulators: &Accumulators,
-        result: Box<ResultWork>,
-    ) -> Self {
+    #[track_caller]
+    fn of_lineage(last: &Arc<Lineage>, context: &Context, result: Box<ResultWork>) -> Self {
         let mut stages: Vec<Stage> = Vec::new();
         let mut numbers: BTreeMap<ShuffleId, StageId> = BTreeMap::new();
         // Parents come first, so that a shuffle's own parents already have numbers.
@@ -149,8 +153,27 @@ impl Job {
             stages,
             last: last.clone(),
             fingerprint: last.fingerprint(),
-            accumulators: accumulators.clone(),
+            context: context.clone(),
+            action: Location::caller().to_string(),
+            input_version: None,
         }
+    }
+
+    pub(crate) fn with_result_type<U>(mut self) -> Self {
+        std::any::type_name::<U>().clone_into(&mut self.action);
+        self
+    }
+
+    /// Makes the job fail if its shuffles have changed since another job with this `version`. The
+    /// results of that job cannot be rolled back.
+    pub(crate) fn with_input_version(mut self, version: &Arc<OnceLock<u64>>) -> Self {
+        self.input_version = Some(version.clone());
+        self
+    }
+
+    /// The context of the job's datasets and shuffles.
+    pub fn context(&self) -> ContextId {
+        self.context.id()
     }
 
     /// The stages for the scheduler, without any available outputs.
@@ -174,7 +197,7 @@ impl Job {
     /// [`BlockError`] if the bytes are damaged, or the other process created different
     /// accumulators.
     pub fn count(&self, counts: &[u8]) -> Result<(), BlockError> {
-        self.accumulators.add(counts)
+        self.context.accumulators().add(counts)
     }
 
     /// The shuffle that a stage writes; `None` for the result stage.
@@ -319,11 +342,45 @@ impl Job {
         match result {
             Ok(Ok(outputs)) => Ok((outputs, counts)),
             Ok(Err(Halt::Failed(error))) => Err(error),
-            Ok(Err(Halt::Enough)) => unreachable!("whoever has enough says so to nobody above it"),
+            Ok(Err(Halt::Enough)) => unreachable!("the operator that stops early handles this"),
             Err(panic) => Err(TaskError::Panicked {
                 message: panic_text(&*panic),
             }),
         }
+    }
+}
+
+#[cfg_attr(
+    not(feature = "processes"),
+    expect(dead_code, reason = "only executors use these")
+)]
+impl Job {
+    /// Distinguishes the actions on one lineage.
+    pub(crate) fn action(&self) -> &str {
+        &self.action
+    }
+
+    pub(crate) fn lineage(&self) -> &Arc<Lineage> {
+        &self.last
+    }
+
+    /// The datasets that a task of this stage computes, parents first.
+    pub(crate) fn datasets(&self, stage: StageId) -> Vec<&Lineage> {
+        datasets_of_stage(self.last_dataset(&self.stages[stage.0]))
+    }
+
+    /// Returns whether the earlier jobs of this action have read the same version.
+    pub(crate) fn pin_input_version(&self, version: u64) -> bool {
+        let pinned = self.input_version.as_ref();
+        pinned.is_none_or(|pinned| *pinned.get_or_init(|| version) == version)
+    }
+
+    pub(crate) fn closure_checks(&self) -> &ClosureChecks {
+        self.context.closure_checks()
+    }
+
+    pub(crate) fn replay_log(&self) -> Option<&dyn crate::replay::ReplayLog> {
+        self.context.replay_log()
     }
 }
 

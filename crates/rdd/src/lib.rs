@@ -9,8 +9,11 @@ mod block;
 #[cfg(any(feature = "threads", feature = "processes"))]
 mod block_file;
 mod block_writer;
+mod broadcast;
+mod capture;
 mod cell;
 mod checkpoint;
+mod closure_check;
 #[cfg(all(unix, feature = "cluster"))]
 mod cluster;
 mod combine;
@@ -87,6 +90,8 @@ pub use {arrow_array, arrow_schema};
 pub use accumulator::{Accumulator, Counts};
 pub use action::collect_job;
 pub use block::{Block, BlockError, decode, digest, encode};
+pub use broadcast::Broadcast;
+pub use capture::{Capture, With};
 pub use checkpoint::{Storage, remove_checkpoint};
 #[cfg(all(unix, feature = "cluster"))]
 #[doc(hidden)]
@@ -95,7 +100,10 @@ pub use cluster::protocol as cluster_protocol;
 pub use cluster::{Cluster, ClusterOptions};
 #[expect(deprecated, reason = "a released name")]
 pub use compat::Parts;
-pub use context::{Broadcast, Context, Runner};
+#[cfg(any(feature = "threads", feature = "processes"))]
+#[expect(deprecated, reason = "released names")]
+pub use compat::RunCounts;
+pub use context::{Context, ContextId, Runner};
 pub use csv::CsvFormat;
 pub use data::{Data, Key, RddId, ShuffleId};
 pub use directory::Directory;
@@ -122,8 +130,3 @@ pub use stats::Stats;
 pub use task::{FetchError, StorageLevel, TaskContext, TaskEnv, TaskError};
 #[cfg(feature = "threads")]
 pub use threads::{ThreadOptions, Threads};
-
-/// The former name of [`RunCounters`].
-#[cfg(any(feature = "threads", feature = "processes"))]
-#[deprecated(since = "0.1.0", note = "renamed to `RunCounters`")]
-pub type RunCounts = RunCounters;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use twox_hash::XxHash3_64;
 
-use crate::context::Runner;
+use crate::context::{ContextId, Runner};
 use crate::data::{RddId, ShuffleId};
 use crate::deep_drop::drop_iteratively;
 use crate::output::Output;
@@ -238,6 +238,7 @@ pub struct Shuffle {
     pub(crate) parent: Arc<Lineage>,
     pub(crate) reduces: usize,
     pub(crate) map: MapWork,
+    pub(crate) context: ContextId,
     pub(crate) runner: Weak<dyn Runner>,
 }
 
@@ -264,7 +265,7 @@ impl Shuffle {
 impl Drop for Shuffle {
     fn drop(&mut self) {
         if let Some(runner) = self.runner.upgrade() {
-            runner.forget_shuffle(self.id);
+            runner.remove_shuffle(self.context, self.id);
         }
     }
 }

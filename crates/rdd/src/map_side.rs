@@ -204,7 +204,9 @@ fn sample<K: Key>(sampled: &mut FxHashMap<K, usize>, key: K) {
 
 /// Receives the pairs of each element. See [`crate::Rdd::reduce_pairs_by_key`].
 pub struct Pairs<'a, 'm, K, V> {
-    side: &'a mut MapSide<'m, K, V>,
+    /// `None` while the closure is checked: the pairs are then only collected.
+    side: Option<&'a mut MapSide<'m, K, V>>,
+    collected: Vec<(K, V)>,
     merge: &'a dyn Fn(&mut V, V),
     failed: Option<Halt>,
 }
@@ -218,10 +220,23 @@ impl<K, V> std::fmt::Debug for Pairs<'_, '_, K, V> {
 impl<'a, 'm, K: Key, V: Data> Pairs<'a, 'm, K, V> {
     pub(crate) fn new(side: &'a mut MapSide<'m, K, V>, merge: &'a dyn Fn(&mut V, V)) -> Self {
         Self {
-            side,
+            side: Some(side),
+            collected: Vec::new(),
             merge,
             failed: None,
         }
+    }
+
+    /// Returns the pairs that `add` adds.
+    pub(crate) fn collect(add: impl FnOnce(&mut Pairs<'_, '_, K, V>)) -> Vec<(K, V)> {
+        let mut pairs = Pairs {
+            side: None,
+            collected: Vec::new(),
+            merge: &|_, _| {},
+            failed: None,
+        };
+        add(&mut pairs);
+        pairs.collected
     }
 
     /// Adds a pair.
@@ -233,16 +248,17 @@ impl<'a, 'm, K: Key, V: Data> Pairs<'a, 'm, K, V> {
         if self.failed.is_some() {
             return;
         }
-        let added = self
-            .side
-            .add_borrowed(key, value, &|first| first, &self.merge);
+        let Some(side) = &mut self.side else {
+            return self.collected.push((key.into(), value));
+        };
+        let added = side.add_borrowed(key, value, &|first| first, &self.merge);
         self.failed = added.err();
     }
 
     pub(crate) fn finish(self) -> Result<(), Halt> {
         match self.failed {
             Some(failed) => Err(failed),
-            None => self.side.check_combine_ratio(),
+            None => self.side.map_or(Ok(()), MapSide::check_combine_ratio),
         }
     }
 }

@@ -1,7 +1,9 @@
 //! Actions that need several jobs or stages.
 
 use std::ops::Range;
+use std::sync::Arc;
 
+use crate::action::collect_job;
 use crate::data::{Data, Key};
 use crate::job::JobError;
 use crate::lineage::Dependency;
@@ -16,7 +18,9 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[track_caller]
     pub fn take_sample(&self, count: usize, seed: u64) -> Result<Vec<T>, JobError> {
+        let seed = self.context.send(seed);
         // Each element draws a random number; the lowest are chosen.
         let drawn = self.scan("takeSample", move |p| {
             let mut random = Random::new(seed, p as u64);
@@ -35,6 +39,7 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[track_caller]
     pub fn tree_reduce(
         &self,
         depth: u32,
@@ -45,6 +50,7 @@ impl<T: Data> Rdd<T> {
             (Some(a), Some(b)) => Some(g(a, b)),
             (a, b) => a.or(b),
         };
+        let f = self.context.checked_reduce(f);
         let parts = self.fold_partitions(None, move |all: &mut Option<T>, batch| {
             *all = all.take().into_iter().chain(batch).reduce(&f);
         });
@@ -57,6 +63,7 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[track_caller]
     pub fn tree_aggregate<C: Data>(
         &self,
         zero: C,
@@ -64,6 +71,8 @@ impl<T: Data> Rdd<T> {
         add: impl Fn(&mut C, T) + Send + Sync + 'static,
         merge: impl Fn(&mut C, C) + Send + Sync + Clone + 'static,
     ) -> Result<C, JobError> {
+        let zero = self.context.send(zero);
+        let add = self.context.checked_update(add);
         let none = zero.clone();
         let parts = self.fold_partitions(zero, move |sum, batch| {
             batch.into_iter().for_each(|value| add(sum, value));
@@ -76,6 +85,7 @@ impl<T: Data> Rdd<T> {
     }
 
     /// Reduces each partition of a dataset to one element.
+    #[track_caller]
     fn joined(
         &self,
         depth: u32,
@@ -108,6 +118,7 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
+    #[track_caller]
     pub fn foreach_partition(
         &self,
         f: impl Fn(Vec<T>) + Send + Sync + 'static,
@@ -117,9 +128,14 @@ impl<T: Data> Rdd<T> {
 
     /// Iterates over the elements, partition by partition. Each partition is computed by its own
     /// job when it is reached, so that only one is in memory at a time.
+    ///
+    /// If a lost shuffle is recomputed with other contents in between, the remaining partitions
+    /// fail with [`JobError::Indeterminate`].
     pub fn to_local_iterator(&self) -> impl Iterator<Item = Result<T, JobError>> + use<T> {
-        let rdd = self.clone();
-        (0..rdd.num_partitions()).flat_map(move |p| match rdd.some(p..p + 1).collect() {
+        let (rdd, version) = (self.clone(), Arc::default());
+        let collect =
+            move |p| rdd.results(&collect_job(&rdd.some(p..p + 1)).with_input_version(&version));
+        (0..self.num_partitions()).flat_map(move |p| match collect(p) {
             Ok(values) => values.into_iter().map(Ok).collect::<Vec<_>>(),
             Err(error) => vec![Err(error)],
         })
@@ -142,6 +158,7 @@ impl<T: Data> Rdd<T> {
 
 impl<K: Key, V: Data> Rdd<(K, V)> {
     /// Folds the values of each key, starting with `zero` in each task.
+    #[track_caller]
     pub fn fold_by_key(
         &self,
         zero: V,
@@ -158,11 +175,14 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     }
 
     /// Keeps each pair with the probability that `fraction` returns for its key.
+    #[track_caller]
     pub fn sample_by_key(
         &self,
         fraction: impl Fn(&K) -> f64 + Send + Sync + 'static,
         seed: u64,
     ) -> Self {
+        let seed = self.context.send(seed);
+        let fraction = self.context.checked_by_ref(fraction);
         self.filter_random("sampleByKey", seed, move |(key, _), unit| {
             unit < fraction(key)
         })

@@ -8,7 +8,9 @@ use crate::task::TaskError;
 
 impl<T: Data> Rdd<T> {
     /// Applies `f` to each element.
+    #[track_caller]
     pub fn map<U: Data>(&self, f: impl Fn(T) -> U + Send + Sync + 'static) -> Rdd<U> {
+        let f = self.context.checked_map(f);
         let parent = self.clone();
         self.narrow("map", None, move |p, task, sink| {
             parent.partition(p, task, &mut |batch| map_batch(batch, &f, sink))
@@ -16,10 +18,12 @@ impl<T: Data> Rdd<T> {
     }
 
     /// Applies `f` to each element and concatenates the results.
+    #[track_caller]
     pub fn flat_map<U: Data, I: IntoIterator<Item = U>>(
         &self,
         f: impl Fn(T) -> I + Send + Sync + 'static,
     ) -> Rdd<U> {
+        let f = self.context.checked_flat_map(f);
         let parent = self.clone();
         self.narrow("flatMap", None, move |p, task, sink| {
             parent.partition(p, task, &mut |batch| {
@@ -35,7 +39,9 @@ impl<T: Data> Rdd<T> {
     }
 
     /// Keeps the elements for which `keep` returns true.
+    #[track_caller]
     pub fn filter(&self, keep: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
+        let keep = self.context.checked_by_ref(keep);
         let parent = self.clone();
         self.narrow(
             "filter",
@@ -54,18 +60,22 @@ impl<T: Data> Rdd<T> {
     }
 
     /// Applies `f` to each whole partition.
+    #[track_caller]
     pub fn map_partitions<U: Data, I: IntoIterator<Item = U>>(
         &self,
         f: impl Fn(Vec<T>) -> I + Send + Sync + 'static,
     ) -> Rdd<U> {
+        let f = self.context.checked_flat_map(f);
         self.whole("mapPartitions", move |_, all| f(all))
     }
 
     /// Applies `f` to each whole partition and its index.
+    #[track_caller]
     pub fn map_partitions_with_index<U: Data, I: IntoIterator<Item = U>>(
         &self,
         f: impl Fn(usize, Vec<T>) -> I + Send + Sync + 'static,
     ) -> Rdd<U> {
+        let f = self.context.checked_zip(f);
         self.whole("mapPartitionsWithIndex", f)
     }
 
@@ -75,6 +85,7 @@ impl<T: Data> Rdd<T> {
     }
 
     /// Pairs each element with the key that `f` returns.
+    #[track_caller]
     pub fn key_by<K: Data>(&self, f: impl Fn(&T) -> K + Send + Sync + 'static) -> Rdd<(K, T)> {
         self.map(move |value| (f(&value), value))
     }
@@ -152,11 +163,13 @@ impl<T: Data> Rdd<T> {
     /// # Panics
     ///
     /// If the numbers of partitions or the contexts differ.
+    #[track_caller]
     pub fn zip_partitions<U: Data, V: Data>(
         &self,
         other: &Rdd<U>,
         f: impl Fn(Vec<T>, Vec<U>) -> Vec<V> + Send + Sync + 'static,
     ) -> Rdd<V> {
+        let f = self.context.checked_zip(f);
         self.zip_whole("zipPartitions", other, move |left, right| {
             Ok(f(left, right))
         })
@@ -177,7 +190,9 @@ impl<T: Data> Rdd<T> {
     /// # Panics
     ///
     /// If `fraction` is not between 0 and 1.
+    #[track_caller]
     pub fn sample(&self, fraction: f64, seed: u64) -> Self {
+        let (fraction, seed) = self.context.send((fraction, seed));
         assert!(
             (0.0..=1.0).contains(&fraction),
             "a fraction is between 0 and 1"
@@ -190,7 +205,9 @@ impl<T: Data> Rdd<T> {
     /// # Panics
     ///
     /// If the weights are not positive numbers.
+    #[track_caller]
     pub fn random_split(&self, weights: &[f64], seed: u64) -> Vec<Self> {
+        let (weights, seed) = self.context.send((weights.to_vec(), seed));
         let total: f64 = weights.iter().sum();
         assert!(
             total.is_finite() && weights.iter().all(|w| *w > 0.0),
@@ -337,7 +354,9 @@ impl<K: Data, V: Data> Rdd<(K, V)> {
     }
 
     /// Applies `f` to each value. Keys stay in their partitions, so the partitioner is kept.
+    #[track_caller]
     pub fn map_values<W: Data>(&self, f: impl Fn(V) -> W + Send + Sync + 'static) -> Rdd<(K, W)> {
+        let f = self.context.checked_map(f);
         let parent = self.clone();
         self.narrow(
             "mapValues",
@@ -351,10 +370,12 @@ impl<K: Data, V: Data> Rdd<(K, V)> {
     }
 
     /// Applies `f` to each value and pairs each result with the key. The partitioner is kept.
+    #[track_caller]
     pub fn flat_map_values<W: Data, I: IntoIterator<Item = W>>(
         &self,
         f: impl Fn(V) -> I + Send + Sync + 'static,
     ) -> Rdd<(K, W)> {
+        let f = self.context.checked_flat_map(f);
         let parent = self.clone();
         self.narrow(
             "flatMapValues",

@@ -43,6 +43,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// value to it, `merge` merges the states of two tasks.
     ///
     /// The result must not depend on the order of the values.
+    #[track_caller]
     pub fn combine_by_key<C: Data>(
         &self,
         partitioner: impl Into<SharedPartitioner<K>>,
@@ -50,6 +51,9 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         add: impl Fn(&mut C, V) + Send + Sync + 'static,
         merge: impl Fn(&mut C, C) + Send + Sync + 'static,
     ) -> Rdd<(K, C)> {
+        let create = self.context.checked_map(create);
+        let add = self.context.checked_update(add);
+        let merge = self.context.checked_update(merge);
         self.combine("combineByKey", &partitioner.into(), create, add, merge)
     }
 
@@ -57,11 +61,13 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     ///
     /// Values are cloned for each call of `f`; for values that own memory, [`Self::combine_by_key`]
     /// can update in place.
+    #[track_caller]
     pub fn reduce_by_key(
         &self,
         partitioner: impl Into<SharedPartitioner<K>>,
         f: impl Fn(V, V) -> V + Send + Sync + 'static,
     ) -> Self {
+        let f = self.context.checked_reduce(f);
         let f = Arc::new(f);
         let g = f.clone();
         let into = move |a: &mut V, b| *a = f(a.clone(), b);
@@ -76,6 +82,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
 
     /// Folds the values of each key into a copy of `zero` with `add`, and merges the results of two
     /// tasks with `merge`.
+    #[track_caller]
     pub fn aggregate_by_key<C: Data>(
         &self,
         zero: C,
@@ -83,7 +90,9 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         add: impl Fn(&mut C, V) + Send + Sync + 'static,
         merge: impl Fn(&mut C, C) + Send + Sync + 'static,
     ) -> Rdd<(K, C)> {
-        let zero = self.context.on_driver(|| zero);
+        let zero = self.context.send(zero);
+        let add = self.context.checked_update(add);
+        let merge = self.context.checked_update(merge);
         let add = Arc::new(add);
         let first = add.clone();
         let create = move |value| {
@@ -174,12 +183,17 @@ impl<T: Data> Rdd<T> {
     /// # let _: rdd::Rdd<(String, u64)> = counts;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
+    #[track_caller]
     pub fn reduce_pairs_by_key<K: Key, V: Data>(
         &self,
         partitioner: impl Into<SharedPartitioner<K>>,
         pairs: impl Fn(&T, &mut Pairs<'_, '_, K, V>) + Send + Sync + 'static,
         f: impl Fn(V, V) -> V + Send + Sync + 'static,
     ) -> Rdd<(K, V)> {
+        let f = self.context.checked_reduce(f);
+        let pairs = self.context.check(pairs, |pairs, value: T| {
+            Pairs::collect(|into| pairs(&value, into))
+        });
         let partitioner = partitioner.into();
         let merge: Arc<Merge<V>> = Arc::new(move |a: &mut V, b| *a = f(a.clone(), b));
         let (parent, to, map_merge) = (self.clone(), partitioner.clone(), merge.clone());
@@ -187,7 +201,10 @@ impl<T: Data> Rdd<T> {
             let mut side = MapSide::new(task, &to, &*map_merge);
             parent.partition_ref(p, task, &mut |batch| {
                 let mut into = Pairs::new(&mut side, &*map_merge);
-                batch.iter().for_each(|value| pairs(value, &mut into));
+                for value in batch {
+                    pairs.observe(value, || value.clone());
+                    (pairs.f)(value, &mut into);
+                }
                 into.finish()
             })?;
             side.finish()

@@ -121,7 +121,9 @@ impl<T: Data> Rdd<T> {
     /// Drops the persisted partitions. They are recomputed when needed.
     pub fn unpersist(&self) {
         self.lineage.level.store(0, Ordering::Relaxed);
-        self.context.runner().unpersist(self.lineage.id);
+        self.context
+            .runner()
+            .remove_dataset(self.context.id(), self.lineage.id);
     }
 
     /// Computes one partition into `sink`, or reads it if it is persisted.

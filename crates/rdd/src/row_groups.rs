@@ -52,12 +52,14 @@ impl Context {
     /// # Errors
     ///
     /// If there is no file, a file's metadata cannot be read, or a column does not exist.
+    #[track_caller]
     pub fn parquet_files<T: Data>(
         &self,
         paths: impl IntoIterator<Item = impl AsRef<Path>>,
         columns: &[&str],
         rows: impl Fn(&RecordBatch) -> Vec<T> + Send + Sync + 'static,
     ) -> io::Result<Rdd<T>> {
+        self.warn_unchecked(&rows);
         let mut files = Vec::new();
         for location in paths.into_iter().map(Location::from) {
             let listing = Listing::of_driver(self, &location);

@@ -46,12 +46,14 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails, the directory exists, or the columns do not fit the schema.
+    #[track_caller]
     pub fn save_as_parquet(
         &self,
         directory: impl AsRef<Path>,
         schema: SchemaRef,
         columns: impl Fn(&[T]) -> Vec<ArrayRef> + Send + Sync + 'static,
     ) -> Result<(), JobError> {
+        self.context.warn_unchecked(&columns);
         self.save_parquet(&directory.into(), schema, move |rows| Ok(columns(rows)))
     }
 
@@ -62,6 +64,7 @@ impl<T: Data> Rdd<T> {
     /// If the job fails, the columns do not fit the schema, or there are objects below `name`
     /// already.
     #[cfg(feature = "object-store")]
+    #[track_caller]
     pub fn save_as_parquet_objects(
         &self,
         objects: &crate::Objects,
@@ -69,6 +72,7 @@ impl<T: Data> Rdd<T> {
         schema: SchemaRef,
         columns: impl Fn(&[T]) -> Vec<ArrayRef> + Send + Sync + 'static,
     ) -> Result<(), JobError> {
+        self.context.warn_unchecked(&columns);
         self.save_parquet(&objects.location(name), schema, move |rows| {
             Ok(columns(rows))
         })

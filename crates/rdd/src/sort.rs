@@ -33,6 +33,8 @@ impl<T: Data> Rdd<T> {
     ///
     /// # Errors
     ///
+    /// [`JobError`] of the sampling job.
+    #[track_caller]
     /// [`JobError`] of those jobs.
     pub fn sort_by<K: Key + Ord>(
         &self,
@@ -40,6 +42,8 @@ impl<T: Data> Rdd<T> {
         descending: bool,
         f: impl Fn(&T) -> K + Send + Sync + Clone + 'static,
     ) -> Result<Self, JobError> {
+        let f = Arc::new(self.context.checked_by_ref(f));
+        let f = move |value: &T| f(value);
         self.sorted::<K>(
             "sortBy",
             partitions,

@@ -48,12 +48,18 @@ impl Context {
     /// # Panics
     ///
     /// If `partitions` is 0.
+    #[track_caller]
     pub fn text_lines<T: Data>(
         &self,
         path: impl AsRef<Path>,
         partitions: usize,
         f: impl Fn(&str) -> T + Send + Sync + 'static,
     ) -> Rdd<T> {
+        let checked = self.check(f, |f, line: String| [f(&line)]);
+        let f = move |line: &str| {
+            checked.observe(&line, || line.to_owned());
+            (checked.f)(line)
+        };
         let listing = self.list_text(path.into(), partitions);
         self.rdd(
             "textFile",

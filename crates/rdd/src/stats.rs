@@ -153,7 +153,8 @@ impl<T: Data + Into<f64>> Rdd<T> {
             bounds.len() >= 2 && bounds.windows(2).all(|pair| pair[0] < pair[1]),
             "bounds ascend"
         );
-        let bounds = bounds.to_vec();
+        let bounds = self.context.send(bounds.to_vec());
+        let _exemption = self.context.closure_checks().exempt(true);
         let last = bounds.len() - 2;
         self.aggregate(
             vec![0; bounds.len() - 1],

@@ -5,19 +5,23 @@ mod driver;
 mod job_selection;
 mod worker;
 
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::channel;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex};
 
+use crate::accumulator::locked;
 use crate::block::Block;
-use crate::context::{Context, Runner};
+use crate::context::{Context, ContextId, Runner};
 use crate::data::{RddId, ShuffleId};
-use crate::executor::{ExecutorStats, Faults, NotDeterministic, RunCounters};
+use crate::executor::{
+    ActiveJob, ExecutorStats, Faults, MapOutputTracker, NotDeterministic, RunCounters,
+    private_directory,
+};
 use crate::job::{Job, JobError};
-use crate::scheduler::{Limits, Sharing, WorkerId};
+use crate::scheduler::{Limits, Sharing};
 use crate::store::{BlockStore, StoredBlock};
 use driver::Driver;
 use job_selection::{JobScheduling, SharedPool};
@@ -37,7 +41,8 @@ pub struct ThreadOptions {
     /// Directory for temporary files; by default the system's.
     pub folder: Option<PathBuf>,
     /// Whether recomputed outputs are compared with the first ones. This requires encoding all
-    /// outputs.
+    /// outputs. Without it, everything derived from a damaged output is recomputed too.
+    /// [`Faults::lose_worker_at`] implies it.
     pub check_determinism: bool,
     /// Retry limits, and thresholds for speculative tasks.
     pub limits: Limits,
@@ -67,26 +72,20 @@ impl Default for ThreadOptions {
 #[derive(Debug)]
 pub struct Threads {
     options: ThreadOptions,
-    // Declared before the directory, so that its files are deleted first.
-    shared: Shared,
+    // Declared before the directory, so that their files are deleted first.
+    map_outputs: MapOutputTracker<MapBlocks>,
+    store: BlockStore,
+    /// The persisted datasets in the store, each with the keys of its versions.
+    persisted: Mutex<BTreeSet<(ContextId, RddId, RddId)>>,
     stats: ExecutorStats,
     last_worker: AtomicU64,
     /// Set if jobs share workers.
     pool: Option<SharedPool>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
-#[derive(Debug)]
-struct Shared {
-    shuffles: RwLock<HashMap<(ShuffleId, usize), MapOutput>>,
-    store: BlockStore,
-}
-
-#[derive(Debug)]
-struct MapOutput {
-    worker: WorkerId,
-    blocks: Arc<Vec<StoredBlock>>,
-}
+/// The blocks of a map task, by reduce partition.
+type MapBlocks = Vec<StoredBlock>;
 
 impl Context {
     /// Creates a context that runs its jobs on this many threads, with the default
@@ -116,32 +115,25 @@ impl Threads {
     /// If `workers` is 0.
     pub fn new(options: ThreadOptions) -> io::Result<Self> {
         assert!(options.workers > 0, "at least one worker is required");
-        let mut builder = tempfile::Builder::new();
-        let builder = builder.prefix("rdd-");
-        let folder = match &options.folder {
-            Some(folder) => builder.tempdir_in(folder),
-            None => builder.tempdir(),
-        }?;
-        let store = BlockStore::new(folder.path(), options.memory_bytes);
+        let directory =
+            private_directory(&options.folder.clone().unwrap_or_else(std::env::temp_dir))?;
+        let store = BlockStore::new(directory.path(), options.memory_bytes);
         let last_worker = AtomicU64::new(u64::from(options.workers));
-        let shared = Shared {
-            shuffles: RwLock::default(),
-            store,
-        };
         Ok(Self {
             options,
-            shared,
+            map_outputs: MapOutputTracker::default(),
+            store,
+            persisted: Mutex::default(),
             stats: ExecutorStats::default(),
             last_worker,
             pool: None,
-            folder,
+            directory,
         })
     }
 
     /// Like [`new`](Self::new), but jobs that several threads of the program run at the same time
     /// share the workers: there are never more running tasks than workers, and `sharing` determines
-    /// which job is next. Slow tasks get no backups. All jobs must be of one [`Context`] and its
-    /// clones, since each context numbers its shuffles from 0.
+    /// which job is next. Slow tasks get no backups.
     ///
     /// # Errors
     ///
@@ -170,12 +162,12 @@ impl Threads {
 
     /// Size of the blocks in memory, in bytes.
     pub fn memory_used(&self) -> usize {
-        self.shared.store.used()
+        self.store.used()
     }
 
     /// The directory for temporary files.
     pub fn folder(&self) -> &std::path::Path {
-        self.folder.path()
+        self.directory.path()
     }
 
     /// Outputs that differed when they were recomputed. Everything derived from the first version
@@ -183,21 +175,33 @@ impl Threads {
     pub fn not_deterministic(&self) -> Vec<NotDeterministic> {
         self.stats.not_deterministic()
     }
+
+    /// Drops a persisted dataset of one context, or of all.
+    fn remove_persisted(&self, context: Option<ContextId>, rdd: RddId) {
+        locked(&self.persisted).retain(|(owner, id, key)| {
+            let matches = *id == rdd && context.is_none_or(|context| context == *owner);
+            if matches {
+                self.store.unpersist(*key);
+            }
+            !matches
+        });
+    }
 }
 
 impl Runner for Threads {
     fn run(&self, job: &Job) -> Result<Vec<Block>, JobError> {
         let (reports, reported) = channel();
-        let scheduler = driver::scheduler(self, job);
-        let seat;
+        let active = ActiveJob::new(job, &self.map_outputs, &self.stats);
+        let scheduler = active.scheduler(self.options.limits, self.options.seed);
+        let membership;
         let scheduling = if let Some(pool) = &self.pool {
-            seat = pool.submit(scheduler, reports.clone());
-            JobScheduling::Shared(&seat)
+            membership = pool.submit(scheduler, reports.clone());
+            JobScheduling::Shared(&membership)
         } else {
             JobScheduling::alone(scheduler)
         };
         std::thread::scope(|scope| {
-            let mut driver = Driver::new(self, job, scheduling);
+            let mut driver = Driver::new(self, active, scheduling);
             for thread in 0..self.options.workers as usize {
                 let (tasks, given) = channel();
                 let reports = reports.clone();
@@ -221,14 +225,18 @@ impl Runner for Threads {
     }
 
     fn forget_shuffle(&self, shuffle: ShuffleId) {
-        self.shared
-            .shuffles
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|(id, _), _| *id != shuffle);
+        self.map_outputs.remove(None, shuffle);
     }
 
     fn unpersist(&self, rdd: RddId) {
-        self.shared.store.unpersist(rdd);
+        self.remove_persisted(None, rdd);
+    }
+
+    fn remove_shuffle(&self, context: ContextId, shuffle: ShuffleId) {
+        self.map_outputs.remove(Some(context), shuffle);
+    }
+
+    fn remove_dataset(&self, context: ContextId, rdd: RddId) {
+        self.remove_persisted(Some(context), rdd);
     }
 }

@@ -15,6 +15,7 @@ impl<T: Data> Rdd<T> {
     }
 
     /// Groups elements by the key that `f` returns.
+    #[track_caller]
     pub fn group_by<K: Key>(
         &self,
         partitioner: impl Into<SharedPartitioner<K>>,
@@ -39,7 +40,19 @@ impl<T: Data> Rdd<T> {
                 Some(start)
             })
             .collect();
-        Ok(self.numbered("zipWithIndex", move |p, i, value| (value, starts[p] + i)))
+        let parent = self.clone();
+        Ok(self.narrow("zipWithIndex", None, move |p, task, sink| {
+            let mut positions = starts[p]..;
+            parent.partition(p, task, &mut |batch| {
+                sink(batch.into_iter().zip(&mut positions).collect())
+            })?;
+            // Otherwise positions would repeat, or be missing.
+            assert!(
+                positions.start - starts[p] == counts[p],
+                "the partition has changed since zip_with_index counted it: checkpoint it first"
+            );
+            Ok(())
+        }))
     }
 }
 

@@ -1,6 +1,7 @@
 //! All tests in one program, so that shared code is compiled once.
 
 mod actions;
+mod captures;
 mod checkpoints;
 mod cluster;
 mod csv_rows;
@@ -13,9 +14,11 @@ mod operators;
 mod parquet_rows;
 mod pool;
 mod pyspark;
+mod rollback;
 mod scheduler;
 mod sharing;
 mod shuffles;
 mod simulator;
 mod sources;
 mod user_errors;
+mod workers;

@@ -55,7 +55,7 @@ fn tasks_read_other_partitions_of_shuffles() {
 fn closures_see_the_values_of_the_driver() {
     let context = context();
     let process = u64::from(id());
-    let captured = context.broadcast(context.on_driver(|| process));
+    let captured = context.broadcast_value(process);
     let numbers = context.parallelize([process; 2], 2);
     let counter = context.counter();
     let of_tasks = counter.clone();
@@ -120,14 +120,7 @@ fn spilled_blocks_and_copies_survive_a_lost_worker() {
 
 #[test]
 fn programs_that_cannot_be_replayed_fail_only_on_a_cluster() {
-    let check = |result: Result<u64, rdd::JobError>, message: &str| {
-        if std::env::var_os("RDD_ADDRESS").is_some() {
-            let error = result.unwrap_err().to_string();
-            assert!(error.contains(message), "{error}");
-        } else {
-            assert_eq!(result, Ok(4));
-        }
-    };
+    let check = |result, message| assert_fails_only_on_a_cluster(result, 4, message);
     let numbers = context().parallelize(0..4u64, 2);
     let exits = numbers.filter(|_| {
         if Cluster::is_worker() {
@@ -142,4 +135,101 @@ fn programs_that_cannot_be_replayed_fail_only_on_a_cluster() {
         std::thread::spawn(move || numbers.count()).join().unwrap(),
         "several threads",
     );
+}
+
+#[track_caller]
+fn assert_fails_only_on_a_cluster(
+    result: Result<u64, rdd::JobError>,
+    on_threads: u64,
+    message: &str,
+) {
+    if std::env::var_os("RDD_ADDRESS").is_some() {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(message), "{error}");
+    } else {
+        assert_eq!(result, Ok(on_threads));
+    }
+}
+
+#[test]
+fn vocabulary_is_sent_or_refused() {
+    let context = context();
+    let text = Vec::from_iter((0..1000).map(|n| format!("word{}", n % 100)));
+    let words = context.parallelize(text.clone(), 4);
+    let vocabulary = Vec::from_iter(words.count_by_value().unwrap().into_keys());
+    let sent = context.broadcast_value(vocabulary.clone());
+    let right = |numbers: Vec<usize>| {
+        let pairs = numbers.into_iter().zip(&text);
+        pairs
+            .filter(|(number, word)| sent[*number] == **word)
+            .count() as u64
+    };
+    #[expect(deprecated, reason = "released programs use it")]
+    let unsent = context.broadcast(vocabulary);
+    let numbers = words.flat_map(move |word| unsent.iter().position(|known| *known == word));
+    // The second action would find the wrong numbers in the cache.
+    let numbers = numbers.cache();
+    for _ in 0..2 {
+        assert_fails_only_on_a_cluster(numbers.collect().map(right), 1000, "broadcast_value");
+    }
+    let numbers = words
+        .with(&sent)
+        .flat_map(|sent, word| sent.iter().position(|known| *known == word));
+    assert_eq!(numbers.collect().map(right), Ok(1000));
+}
+
+#[test]
+fn arguments_of_actions_are_sent_and_closures_checked() {
+    let (numbers, own) = (
+        context().parallelize(0..8u64, 2),
+        2 + u8::from(Cluster::is_worker()),
+    );
+    let value = u64::from(own);
+    assert_eq!(numbers.map(|n| (n, n)).lookup(value), Ok(vec![2]));
+    assert_eq!(numbers.top(own.into()), Ok(vec![7, 6]));
+    assert_eq!(numbers.fold(value * 10, u64::max), Ok(20));
+    let check = |result| assert_fails_only_on_a_cluster(result, 2, file!());
+    check(numbers.reduce(move |_, _| value).map(Option::unwrap));
+    check(numbers.tree_aggregate(0, 2, move |all, _| *all = value, |_, _| ()));
+    let sorted = numbers.sort_by(2, false, move |n| n.abs_diff(value));
+    check(sorted.and_then(|sorted| sorted.first()).map(Option::unwrap));
+}
+
+#[test]
+fn stages_compute_a_shared_persisted_dataset_once() {
+    let context = context();
+    let calls = context.counter();
+    let rows = context
+        .parallelize(0..8u64, 4)
+        .with(&calls)
+        .map(|calls, n| {
+            calls.add(1);
+            n
+        });
+    let rows = rows.cache();
+    assert_eq!(
+        rows.repartition(2).union(&rows.repartition(3)).count(),
+        Ok(16)
+    );
+    // Two threads may start the same partition at once.
+    assert!(calls.value() == 8 || std::env::var_os("RDD_ADDRESS").is_none());
+}
+
+#[test]
+fn independent_stages_run_at_the_same_time() {
+    let (context, directory) = (context(), tempfile::tempdir().unwrap());
+    let [left, right] = [0u64, 1].map(|side| {
+        let rows = context
+            .parallelize([side], 1)
+            .with(&directory.path().to_owned());
+        let rows = rows.map(|directory, side| {
+            std::fs::write(directory.join(side.to_string()), "").unwrap();
+            while directory.read_dir().unwrap().count() < 2 {
+                std::thread::yield_now();
+            }
+            side
+        });
+        rows.repartition(1)
+    });
+    assert_eq!(left.union(&right).collect(), Ok(vec![0, 1]));
 }

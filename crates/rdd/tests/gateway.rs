@@ -20,6 +20,7 @@ struct Gateway {
     socket: UnixListener,
     directory: PathBuf,
     blobs: Mutex<HashMap<Vec<u8>, ByteBuf>>,
+    executor: Mutex<Executor>,
     /// Whether a new executor replaces the one whose worker has exited.
     loses_executor: bool,
 }
@@ -41,17 +42,15 @@ impl Gateway {
         self.blobs.lock().unwrap()[&to_bytes(&blob).unwrap()].clone()
     }
 
-    /// Serves one connection; returns the number of tasks that it submitted.
-    fn serve(self: &Arc<Self>, mut stream: TcpStream) -> u64 {
+    fn serve(&self, mut stream: TcpStream) {
         greet(&stream).unwrap();
-        let mut executor = Executor::default();
         while let Ok(request) = receive(&mut stream) {
             let reply = match request {
                 Request::Open => ok(1u64),
-                Request::Attach(_) | Request::AwaitEnd => ok(()),
+                Request::Attach(_) => ok(()),
                 Request::Status => ok(Status {
                     scheduler_port: 0,
-                    executors: vec![executor.number.to_string()],
+                    executors: vec![self.executor.lock().unwrap().number.to_string()],
                     slots: 3,
                 }),
                 Request::Put(blob, bytes) => {
@@ -63,25 +62,25 @@ impl Gateway {
                 }
                 Request::Get(blob) => ok(self.blob(blob)),
                 Request::Run(stage, partitions) => {
-                    let run = |partition| Some(self.run_task(&mut executor, stage, partition));
+                    let run = |partition| {
+                        Some(self.run_task(&mut self.executor.lock().unwrap(), stage, partition))
+                    };
                     ok(Vec::from_iter(partitions.into_iter().map(run)))
                 }
+                other => panic!("only executors send {other:?}"),
             };
             write_frame(&mut stream, &reply).unwrap();
         }
-        if let Some((child, stream)) = executor.worker {
-            drop(stream);
-            assert!(child.wait_with_output().unwrap().status.success());
-        }
-        executor.tasks
     }
 
-    fn start_worker(self: &Arc<Self>) -> (Child, UnixStream) {
+    fn start_worker(&self) -> (Child, UnixStream) {
         let invocation: Invocation = from_bytes(&self.blob(Blob::Invocation)).unwrap();
         let child = Command::new(env::current_exe().unwrap())
             .args(&invocation.arguments[1..])
             .envs(invocation.variables)
             .env(WORKER_VARIABLE, self.directory.join("socket"))
+            .env("XDG_CONFIG_HOME", &self.directory)
+            .env_remove("RDD_CREDENTIALS")
             .env("TMPDIR", &self.directory)
             .stdout(Stdio::null())
             .stderr(fs::File::create(self.directory.join("log")).unwrap())
@@ -94,12 +93,10 @@ impl Gateway {
             directory: self.directory.clone(),
         };
         send(&mut stream, &setup).unwrap();
-        let (gateway, (connection, _)) = (self.clone(), self.listener.accept().unwrap());
-        thread::spawn(move || gateway.serve(connection));
         (child, stream)
     }
 
-    fn run_task(self: &Arc<Self>, executor: &mut Executor, stage: u64, partition: u64) -> ByteBuf {
+    fn run_task(&self, executor: &mut Executor, stage: u64, partition: u64) -> ByteBuf {
         let (child, stream) = executor.worker.get_or_insert_with(|| self.start_worker());
         let path = |file: u64| self.directory.join(file.to_string());
         executor.tasks += 1;
@@ -111,10 +108,12 @@ impl Gateway {
                     let (file, executor) = (executor.files, executor.number.to_string());
                     to_bytes(&(Location { executor, file }, path(file))).unwrap()
                 }
-                WorkerRequest::Fetch(location, range) => {
-                    assert_eq!(location.executor, executor.number.to_string());
-                    ok((path(location.file), range))
+                WorkerRequest::Fetch(location, _)
+                    if location.executor != executor.number.to_string() =>
+                {
+                    to_bytes(&Err::<(), _>("connection refused")).unwrap()
                 }
+                WorkerRequest::Fetch(location, range) => ok((path(location.file), range)),
                 WorkerRequest::Done => return self.blob(Blob::Report(stage, partition)),
             };
             write_frame(stream, &reply).unwrap();
@@ -137,20 +136,35 @@ fn run(test: &str, loses_executor: bool) -> u64 {
         socket: UnixListener::bind(directory.path().join("socket")).unwrap(),
         directory: directory.path().into(),
         blobs: Mutex::default(),
+        executor: Mutex::default(),
         loses_executor,
     });
     let address = format!("ballista://{}", gateway.listener.local_addr().unwrap());
-    let server = thread::spawn(move || gateway.serve(gateway.listener.accept().unwrap().0));
+    let server = gateway.clone();
+    thread::spawn(move || {
+        for stream in server.listener.incoming() {
+            let server = server.clone();
+            thread::spawn(move || server.serve(stream.unwrap()));
+        }
+    });
     let output = Command::new(env::current_exe().unwrap())
-        .args(["--nocapture", "--exact", &format!("cluster::{test}")])
+        .args(["--nocapture", test])
         .env(ADDRESS_VARIABLE, address)
+        // The user's own settings may require TLS.
+        .env("XDG_CONFIG_HOME", directory.path())
+        .env_remove("RDD_CREDENTIALS")
         .output()
         .unwrap();
     assert!(
         String::from_utf8_lossy(&output.stdout).contains(" 1 passed"),
         "{output:?}"
     );
-    server.join().unwrap()
+    let mut executor = gateway.executor.lock().unwrap();
+    if let Some((child, stream)) = executor.worker.take() {
+        drop(stream);
+        assert!(child.wait_with_output().unwrap().status.success());
+    }
+    executor.tasks
 }
 
 #[test]
@@ -188,4 +202,15 @@ fn failing_task_gets_four_attempts() {
         false,
     );
     assert_eq!(tasks, 4 * 2 + 4);
+}
+
+#[test]
+fn lost_executor_causes_a_rollback() {
+    run("seeded_lineages_survive_a_killed_executor", true);
+}
+
+#[test]
+fn captured_values_are_sent_or_refused() {
+    run("vocabulary_is_sent_or_refused", false);
+    run("arguments_of_actions_are_sent_and_closures_checked", false);
 }

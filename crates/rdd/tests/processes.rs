@@ -167,11 +167,12 @@ fn sums(context: &Context, signs: PathBuf) -> (Rdd<(u64, u64)>, Accumulator<i64>
     if let Some(copies) = keep {
         pairs = pairs.persist_copies(StorageLevel::MemoryOnly, copies);
     }
-    let sums = pairs.reduce_by_key(4, |a, b| a + b).map(move |sum| {
-        if at_reduce.join("delete").exists() {
-            delete_blocks(&at_reduce);
+    let sums = pairs.reduce_by_key(4, |a, b| a + b);
+    let sums = sums.with((&at_reduce, &keep)).map(|(signs, keep), sum| {
+        if signs.join("delete").exists() {
+            delete_blocks(signs);
         }
-        if keep.is_some() && first(&at_reduce, "KILL") {
+        if keep.is_some() && first(signs, "KILL") {
             signal_self("KILL");
         }
         sum

@@ -5,41 +5,65 @@ use std::sync::{Mutex, OnceLock};
 use std::thread::{self, ThreadId};
 use std::{env, fs, io};
 
-use super::protocol::{Blob, ByteBuf, Gateway, Invocation, Request, Status, to_bytes};
-use super::records::{BlockFiles, Stored, Submission, label};
-use super::{ClusterRunner, OTHER_THREAD, Role, executor_error, stages};
+use super::protocol::{
+    Blob, ByteBuf, CredentialsDirectory, Gateway, Invocation, NO_TLS_WARNING, Request, Status,
+    to_bytes,
+};
+use super::records::{BlockFile, Stored, Submission, label};
+use super::{ClusterRunner, OTHER_THREAD, Role, stages};
 use crate::accumulator::locked;
 use crate::block::Block;
+use crate::context::ContextId;
+use crate::data::{RddId, ShuffleId};
+use crate::executor::{MapOutputTracker, executor_error};
 use crate::job::{Job, JobError};
-use crate::replay::ReplayLog;
+use crate::replay::{ReplayLog, ValueSite};
 
 pub(super) struct Driver {
     thread: ThreadId,
     slots: usize,
     session: Mutex<Session>,
-    /// The files of each context.
-    files: Mutex<BTreeMap<u64, BlockFiles>>,
+    files: StoredFiles,
     /// Set if a step was not recorded. Workers cannot get past it, so all later actions fail.
     failure: OnceLock<JobError>,
 }
 
+/// A dataset's context, its ID, and the key of its version.
+type PersistedKey = (ContextId, RddId, RddId);
+
+/// The files on the executors.
+#[derive(Default)]
+pub(super) struct StoredFiles {
+    pub(super) map_outputs: MapOutputTracker<BlockFile>,
+    pub(super) persisted: Mutex<BTreeMap<PersistedKey, BTreeMap<usize, BlockFile>>>,
+}
+
 pub(super) struct Session {
-    gateway: Gateway,
+    address: String,
+    credentials: CredentialsDirectory,
+    number: u64,
+    /// Connections without a running submission. The session ends with the one that opened it, so
+    /// none is ever closed.
+    idle: Vec<Gateway>,
     pub(super) steps: u64,
     submissions: u64,
-    executors: Vec<String>,
+    pub(super) executors: Vec<String>,
 }
 
 impl Driver {
     pub(super) fn connect(address: &str) -> io::Result<Self> {
         let mut gateway = Gateway::connect(address)?;
-        gateway.call::<u64>(&Request::Open)?;
+        if gateway.credentials().is_none() {
+            eprintln!("rdd: warning: {NO_TLS_WARNING}");
+        }
+        let number = gateway.call(&Request::Open)?;
         let Status {
             executors, slots, ..
         } = gateway.call(&Request::Status)?;
-        // Other variables may hold secrets.
-        let variables =
-            env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"RDD_"));
+        // Other variables may hold secrets, and each host has its own credentials.
+        let variables = env::vars_os().filter(|(name, _)| {
+            name.as_encoded_bytes().starts_with(b"RDD_") && name != CredentialsDirectory::VARIABLE
+        });
         let invocation = Invocation {
             arguments: env::args_os().collect(),
             variables: variables.collect(),
@@ -52,12 +76,15 @@ impl Driver {
             thread: thread::current().id(),
             slots,
             session: Mutex::new(Session {
-                gateway,
+                address: address.to_owned(),
+                credentials: gateway.credentials_directory(),
+                number,
+                idle: vec![gateway],
                 steps: 0,
                 submissions: 0,
                 executors,
             }),
-            files: Mutex::default(),
+            files: StoredFiles::default(),
             failure: OnceLock::new(),
         })
     }
@@ -81,36 +108,61 @@ impl Driver {
 impl Session {
     fn record(&mut self, label: &str, bytes: Vec<u8>) -> io::Result<()> {
         let step = to_bytes(&(label, ByteBuf::from(bytes)))?;
-        self.gateway.put(Blob::Step(self.steps), step)?;
+        let blob = Blob::Step(self.steps);
+        self.gateway()?.put(blob, step)?;
         self.steps += 1;
         Ok(())
     }
 
-    /// Runs tasks; returns the encoded report of each.
-    pub(super) fn submit(
-        &mut self,
-        submission: &Submission,
-        partitions: &[usize],
-    ) -> io::Result<Vec<Option<ByteBuf>>> {
-        self.submissions += 1;
-        self.gateway
-            .put(Blob::Stage(self.submissions), to_bytes(submission)?)?;
-        let partitions = partitions.iter().map(|p| *p as u64).collect();
-        self.gateway
-            .call(&Request::Run(self.submissions, partitions))
+    fn gateway(&mut self) -> io::Result<&mut Gateway> {
+        if self.idle.is_empty() {
+            let gateway = Gateway::connect_with(&self.address, &self.credentials)?;
+            self.idle.push(gateway.in_session(self.number)?);
+        }
+        Ok(&mut self.idle[0])
     }
 
-    /// The executors that Ballista has removed since the last call.
-    pub(super) fn lost_executors(&mut self) -> io::Result<Vec<String>> {
-        let status: Status = self.gateway.call(&Request::Status)?;
+    /// Returns the number and connection for [`submit`].
+    pub(super) fn begin_submission(&mut self) -> io::Result<(u64, Gateway)> {
+        self.gateway()?;
+        self.submissions += 1;
+        Ok((self.submissions, self.idle.remove(0)))
+    }
+
+    pub(super) fn end_submission(&mut self, gateway: Gateway) {
+        self.idle.push(gateway);
+    }
+
+    /// Returns how many executors Ballista has removed since the last call.
+    pub(super) fn update_executors(&mut self) -> io::Result<u64> {
+        let status: Status = self.gateway()?.call(&Request::Status)?;
         let mut lost = std::mem::replace(&mut self.executors, status.executors);
         lost.retain(|executor| !self.executors.contains(executor));
-        Ok(lost)
+        Ok(lost.len() as u64)
     }
 }
 
+/// Runs tasks; returns the encoded report of each.
+pub(super) fn submit(
+    gateway: &mut Gateway,
+    number: u64,
+    submission: &Submission,
+    partitions: Vec<u64>,
+) -> io::Result<Vec<Option<ByteBuf>>> {
+    gateway.put(Blob::Stage(number), to_bytes(submission)?)?;
+    gateway.call(&Request::Run(number, partitions))
+}
+
 impl ReplayLog for Driver {
-    fn step(&self, label: &str, make: &mut dyn FnMut() -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
+    fn is_worker(&self) -> bool {
+        false
+    }
+
+    fn step(
+        &self,
+        site: ValueSite,
+        make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
+    ) -> Option<Vec<u8>> {
         let steps = locked(&self.session).steps;
         let mut bytes = make();
         if locked(&self.session).steps != steps {
@@ -118,7 +170,7 @@ impl ReplayLog for Driver {
                 "the closure of on_driver uses the cluster: move that part out of it",
             ));
         }
-        self.record(label, bytes);
+        self.record(&site.type_name, bytes);
         None
     }
 }
@@ -130,19 +182,18 @@ impl Role for Driver {
 
     fn run(&self, runner: &ClusterRunner, job: &Job) -> Result<Vec<Block>, JobError> {
         self.check()?;
-        let outcome = stages::run(
-            runner,
-            job,
-            &mut locked(&self.session),
-            locked(&self.files).entry(runner.number).or_default(),
-        );
+        let outcome = stages::run(runner, job, &mut locked(&self.session), &self.files);
         self.record(&label(runner, job), to_bytes(&outcome));
         outcome.apply(runner, job)
     }
 
-    fn forget(&self, context: u64, stored: Stored) {
-        if let Some(files) = locked(&self.files).get_mut(&context) {
-            files.retain(|(other, _), _| *other != stored);
+    fn remove(&self, context: ContextId, stored: Stored) {
+        match stored {
+            Stored::Shuffle(id) => self.files.map_outputs.remove(Some(context), ShuffleId(id)),
+            Stored::Persisted(id) => {
+                locked(&self.files.persisted)
+                    .retain(|key, _| (key.0, key.1) != (context, RddId(id)));
+            }
         }
     }
 }

@@ -7,18 +7,21 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, TcpStream};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 pub use serde_bytes::ByteBuf;
 
+pub use super::connection::{Connection, greet};
+pub use super::credentials::{Credentials, CredentialsDirectory};
+
 /// The environment variable with the address of `Context::from_env`.
 pub const ADDRESS_VARIABLE: &str = "RDD_ADDRESS";
 /// The environment variable with the Unix socket of a worker's executor.
 pub const WORKER_VARIABLE: &str = "RDD_CLUSTER_WORKER";
-/// The first bytes in both directions. The number changes with the messages.
-const GREETING: &[u8; 8] = b"rdd-gw/1";
+/// The warning about a cluster without TLS.
+pub const NO_TLS_WARNING: &str = "the cluster has no TLS, so anyone who reaches its ports can run \
+    programs: run `rdd-ballista credentials DIRECTORY` on the scheduler's host, and restart it";
 
 /// A request to the gateway. Each reply is a `Result<_, String>`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -38,6 +41,13 @@ pub enum Request {
     Run(u64, Vec<u64>),
     /// Replies when the session has ended. Without a session, waits for the gateway to end.
     AwaitEnd,
+    /// Ties the executor with this ID to the connection: Ballista removes it when that closes.
+    Register(String),
+    /// Replies with a new number when Ballista has had tasks since the reply with this number, or
+    /// with the same after a timeout.
+    AwaitTasks(u64),
+    /// Replies whether the driver still waits for the report of this stage and partition.
+    IsPending(u64, u64),
 }
 
 /// The state of a cluster.
@@ -166,44 +176,67 @@ pub fn read_frame(stream: &mut dyn Read) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Checks that the peer of a new connection speaks this protocol.
-pub fn greet(mut stream: &TcpStream) -> io::Result<()> {
-    let mut greeting = [0; GREETING.len()];
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
-    stream.write_all(GREETING)?;
-    if stream.read_exact(&mut greeting).is_err() || greeting != *GREETING {
-        return Err(io::Error::other("the peer is another server or version"));
-    }
-    stream.set_read_timeout(None)
-}
-
 /// A connection to the gateway.
 #[derive(Debug)]
-pub struct Gateway(TcpStream);
+pub struct Gateway {
+    connection: Connection,
+    credentials: Option<Credentials>,
+}
 
 impl Gateway {
-    /// Connects to `HOST:PORT`.
+    /// Connects to `HOST:PORT`, with this user's credentials.
     pub fn connect(address: &str) -> io::Result<Self> {
-        let stream = TcpStream::connect(address).and_then(|stream| greet(&stream).map(|()| stream));
-        stream.map(Self).map_err(|error| {
-            let message = format!(
-                "cannot connect to {address} ({error}): start `rdd-ballista cluster` there"
-            );
+        Self::connect_with(address, &CredentialsDirectory::from_env())
+    }
+
+    /// Connects to `HOST:PORT`.
+    pub fn connect_with(address: &str, credentials: &CredentialsDirectory) -> io::Result<Self> {
+        let opened =
+            TcpStream::connect(address).and_then(|socket| Connection::open(socket, credentials));
+        let (connection, credentials) = opened.map_err(|error| {
+            let message = match error.kind() {
+                io::ErrorKind::PermissionDenied => format!("cannot connect to {address}: {error}"),
+                _ => format!(
+                    "cannot connect to {address} ({error}): start `rdd-ballista cluster` there"
+                ),
+            };
             io::Error::new(error.kind(), message)
+        })?;
+        Ok(Self {
+            connection,
+            credentials,
         })
     }
 
-    /// Connects to an existing session.
+    /// Connects to an existing session, with this user's credentials.
     pub fn attach(address: &str, session: u64) -> io::Result<Self> {
-        let mut gateway = Self::connect(address)?;
-        gateway.call::<()>(&Request::Attach(session))?;
-        Ok(gateway)
+        Self::connect(address)?.in_session(session)
+    }
+
+    /// Selects an existing session.
+    pub fn in_session(mut self, session: u64) -> io::Result<Self> {
+        self.call::<()>(&Request::Attach(session)).map(|()| self)
+    }
+
+    /// The credentials in use; `None` if the cluster has no TLS.
+    pub fn credentials(&self) -> Option<&Credentials> {
+        self.credentials.as_ref()
+    }
+
+    /// The setting for further connections, which must use TLS if this one does.
+    pub fn credentials_directory(&self) -> CredentialsDirectory {
+        CredentialsDirectory {
+            path: self
+                .credentials()
+                .map(|credentials| credentials.directory.clone()),
+            requires_tls: self.credentials.is_some(),
+        }
     }
 
     /// This host's address on the route to the gateway, and the gateway's.
     pub fn addresses(&self) -> io::Result<(IpAddr, IpAddr)> {
-        Ok((self.0.local_addr()?.ip(), self.0.peer_addr()?.ip()))
+        let socket = self.connection.socket();
+        Ok((socket.local_addr()?.ip(), socket.peer_addr()?.ip()))
     }
 
     /// Sends a request and returns its reply.
@@ -212,7 +245,8 @@ impl Gateway {
     }
 
     fn exchange(&mut self, request: &Request) -> io::Result<Vec<u8>> {
-        let reply = send(&mut self.0, request).and_then(|()| read_frame(&mut self.0));
+        let reply =
+            send(&mut self.connection, request).and_then(|()| read_frame(&mut self.connection));
         reply.map_err(|error| {
             let message = format!("the scheduler is gone ({error}): restart it and the program");
             io::Error::new(error.kind(), message)

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::ClusterRunner;
 use super::protocol::{ByteBuf, Location};
-use super::{ClusterRunner, executor_error};
-use crate::accumulator::locked;
 use crate::block::Block;
-use crate::executor::RunCounters;
+use crate::executor::remote::TaskReport;
+use crate::executor::{RunCounters, TaskFailure, executor_error};
 use crate::job::{Job, JobError};
 
 /// A shuffle or a persisted dataset, by its number.
@@ -52,19 +52,13 @@ pub(super) struct Stage {
     pub(super) inputs: BlockFiles,
 }
 
-/// The outcome of a task that did not fail by itself.
+/// The outcome of a task whose worker has survived it.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Report {
-    Done {
-        files: BlockFiles,
-        counts: ByteBuf,
-        /// Empty unless this is the last stage.
-        result: ByteBuf,
-    },
-    InputLost {
-        executor: String,
-        cause: String,
-    },
+pub(super) struct Report {
+    pub(super) outcome: Result<TaskReport<BlockFile>, TaskFailure>,
+    /// The partitions that the task has persisted, by dataset and number.
+    pub(super) persisted: BTreeMap<(u64, usize), BlockFile>,
+    pub(super) fetch_error: Option<String>,
 }
 
 /// The effects of an action on the program.
@@ -78,7 +72,7 @@ pub(super) struct Outcome {
 
 impl Outcome {
     pub(super) fn apply(self, runner: &ClusterRunner, job: &Job) -> Result<Vec<Block>, JobError> {
-        *locked(&runner.counts) = self.counters;
+        runner.stats.count(|counts| *counts = self.counters);
         for counts in self.counts {
             job.count(&counts).map_err(executor_error)?;
         }
@@ -92,7 +86,8 @@ impl Outcome {
 /// The label of an action's step.
 pub(super) fn label(runner: &ClusterRunner, job: &Job) -> String {
     format!(
-        "an action on lineage {:016x} of context {}",
+        "the action {} on lineage {:016x} of context {}",
+        job.action(),
         job.fingerprint(),
         runner.number
     )

@@ -14,11 +14,13 @@ use super::protocol::{
     receive, send, to_bytes,
 };
 use super::records::{Outcome, Stored, Submission, label};
-use super::{ClusterRunner, OTHER_THREAD, Role, executor_error, worker_task};
+use super::{ClusterRunner, OTHER_THREAD, Role, worker_task};
 use crate::accumulator::locked;
 use crate::block::Block;
+use crate::context::ContextId;
+use crate::executor::executor_error;
 use crate::job::{Job, JobError};
-use crate::replay::ReplayLog;
+use crate::replay::{ReplayLog, ValueSite};
 
 pub(super) struct Worker {
     thread: ThreadId,
@@ -29,7 +31,7 @@ pub(super) struct Worker {
     messages: Mutex<Receiver<Vec<u8>>>,
     progress: Mutex<Progress>,
     /// The files that this worker wrote, with their context.
-    pub(super) files: Mutex<Vec<((u64, Stored), PathBuf)>>,
+    pub(super) files: Mutex<Vec<((ContextId, Stored), PathBuf)>>,
 }
 
 #[derive(Default)]
@@ -80,7 +82,7 @@ impl Worker {
 
     /// Runs the tasks of the current step, until one of a later step arrives. Returns the driver's
     /// record of the step, which exists by then.
-    fn advance(&self, label: &str, action: Option<(u64, &Job)>) -> io::Result<Vec<u8>> {
+    fn advance(&self, label: &str, action: Option<&Job>) -> io::Result<Vec<u8>> {
         if thread::current().id() != self.thread {
             return Err(io::Error::other(OTHER_THREAD));
         }
@@ -101,12 +103,12 @@ impl Worker {
                 progress.pending = Some((number, partition));
                 break;
             }
-            let (context, job) = action
+            let job = action
                 .filter(|_| stage.step == progress.step && stage.label == label)
                 .ok_or_else(|| diverged(label, &stage.label))?;
             let index = usize::try_from(partition).map_err(io::Error::other)?;
-            let report = job.with_stack(|| worker_task::run(self, context, job, stage, index));
-            let report = to_bytes(&report.map_err(io::Error::other)?)?;
+            let report = job.with_stack(|| worker_task::run(self, job, stage, index));
+            let report = to_bytes(&report.map_err(|error| error.to_string()))?;
             locked(&self.gateway).put(Blob::Report(number, partition), report)?;
             send(&mut &self.executor, &WorkerRequest::Done)?;
         }
@@ -133,7 +135,7 @@ impl Worker {
 
     /// The program must not see an error that the driver did not see. The executor reports the
     /// message as the task's failure.
-    fn advance_or_exit(&self, label: &str, action: Option<(u64, &Job)>) -> Vec<u8> {
+    fn advance_or_exit(&self, label: &str, action: Option<&Job>) -> Vec<u8> {
         self.advance(label, action).unwrap_or_else(|error| {
             eprintln!("rdd: {error}");
             std::process::exit(1)
@@ -149,8 +151,12 @@ fn diverged(here: &str, driver: &str) -> io::Error {
 }
 
 impl ReplayLog for Worker {
-    fn step(&self, label: &str, _: &mut dyn FnMut() -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
-        Some(self.advance_or_exit(label, None))
+    fn is_worker(&self) -> bool {
+        true
+    }
+
+    fn step(&self, site: ValueSite, _: &mut dyn FnMut() -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
+        Some(self.advance_or_exit(&site.type_name, None))
     }
 }
 
@@ -160,13 +166,13 @@ impl Role for Worker {
     }
 
     fn run(&self, runner: &ClusterRunner, job: &Job) -> Result<Vec<Block>, JobError> {
-        let bytes = self.advance_or_exit(&label(runner, job), Some((runner.number, job)));
+        let bytes = self.advance_or_exit(&label(runner, job), Some(job));
         let outcome: Outcome = from_bytes(&bytes).map_err(executor_error)?;
         outcome.apply(runner, job)
     }
 
     /// A worker is never ahead of the driver, so no task needs these files any more.
-    fn forget(&self, context: u64, stored: Stored) {
+    fn remove(&self, context: ContextId, stored: Stored) {
         for (_, path) in locked(&self.files).extract_if(.., |(key, _)| *key == (context, stored)) {
             // The executor deletes remaining files with the session.
             let _ = std::fs::remove_file(path);

@@ -1,6 +1,7 @@
 //! Runs one task in a worker. Its blocks are files, which the executor serves and fetches.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::{fs, io, slice};
@@ -8,101 +9,73 @@ use std::{fs, io, slice};
 use tempfile::{NamedTempFile, TempPath};
 
 use super::protocol::{Blob, Location, WorkerRequest};
-use super::records::{BlockFile, BlockFiles, Report, Stage, Stored};
+use super::records::{BlockFile, Report, Stage, Stored};
 use super::worker::Worker;
 use crate::accumulator::locked;
 use crate::block::Block;
 use crate::block_file;
+use crate::context::ContextId;
 use crate::data::{RddId, ShuffleId};
-use crate::executor::with_source;
+use crate::executor::remote::{TaskReport, write_blocks};
 use crate::job::Job;
 use crate::output::Output;
 use crate::scheduler::StageId;
 use crate::task::{FetchError, StorageLevel, TaskEnv, TaskError};
 
-pub(super) fn run(
-    worker: &Worker,
-    context: u64,
-    job: &Job,
-    stage: &Stage,
-    partition: usize,
-) -> Result<Report, String> {
+pub(super) fn run(worker: &Worker, job: &Job, stage: &Stage, partition: usize) -> Report {
     let env = Env {
         worker,
-        context,
+        context: job.context(),
         stage,
-        written: RefCell::default(),
+        persisted: RefCell::default(),
         copies: RefCell::default(),
         fetch_error: RefCell::default(),
     };
-    env.run(job, partition).or_else(|error| {
-        if let TaskError::Fetch(lost) = &error
-            && let Some(file) = stage
-                .inputs
-                .get(&(Stored::Shuffle(lost.shuffle.0), lost.map))
-        {
-            let cause = env
-                .fetch_error
-                .take()
-                .unwrap_or_else(|| with_source(&error));
-            return Ok(Report::InputLost {
-                executor: file.location.executor.clone(),
-                cause,
-            });
-        }
-        Err(with_source(&error))
-    })
+    let store = |shuffle: ShuffleId, outputs: &[Output]| {
+        let written = env.write(Stored::Shuffle(shuffle.0), outputs, false);
+        written.map_err(TaskError::spill(&worker.directory))
+    };
+    Report {
+        outcome: TaskReport::run(job, (StageId(stage.number), partition), &env, store),
+        persisted: env.persisted.take(),
+        fetch_error: env.fetch_error.take(),
+    }
 }
 
 struct Env<'a> {
     worker: &'a Worker,
-    context: u64,
+    context: ContextId,
     stage: &'a Stage,
-    written: RefCell<BlockFiles>,
+    persisted: RefCell<BTreeMap<(u64, usize), BlockFile>>,
     /// Copies of persisted partitions that were downloaded for this task.
     copies: RefCell<Vec<TempPath>>,
     fetch_error: RefCell<Option<String>>,
 }
 
 impl Env<'_> {
-    fn run(&self, job: &Job, partition: usize) -> Result<Report, TaskError> {
-        let stage = StageId(self.stage.number);
-        let (outputs, counts) = job.run_task(stage, partition, self)?;
-        let result = match job.shuffle(stage) {
-            Some(shuffle) => {
-                self.write((Stored::Shuffle(shuffle.0), partition), &outputs, false)
-                    .map_err(TaskError::spill(&self.worker.directory))?;
-                Vec::new()
-            }
-            None => outputs[0].try_bytes().map_err(TaskError::encoding)?,
-        };
-        Ok(Report::Done {
-            files: self.written.take(),
-            counts: counts.encode().into(),
-            result: result.into(),
-        })
-    }
-
-    fn write(&self, key: (Stored, usize), outputs: &[Output], has_copy: bool) -> io::Result<()> {
+    /// Returns the file and its digest.
+    fn write(
+        &self,
+        stored: Stored,
+        outputs: &[Output],
+        has_copy: bool,
+    ) -> io::Result<(BlockFile, u64)> {
         let (location, path): (Location, PathBuf) =
             self.worker.ask_executor(&WorkerRequest::Create)?;
         let mut file = NamedTempFile::new_in(&self.worker.directory)?;
-        let ends = block_file::write(&mut file, outputs)?;
+        let (ends, digest) = write_blocks(&mut file, outputs)?;
         if has_copy {
             locked(&self.worker.gateway).put(Blob::Copy(location.file), fs::read(&file)?)?;
         }
         file.persist(&path)?;
-        locked(&self.worker.files).push(((self.context, key.0), path));
-        self.written.borrow_mut().insert(
-            key,
-            BlockFile {
-                location,
-                ends,
-                has_copy,
-                is_lost: false,
-            },
-        );
-        Ok(())
+        locked(&self.worker.files).push(((self.context, stored), path));
+        let file = BlockFile {
+            location,
+            ends,
+            has_copy,
+            is_lost: false,
+        };
+        Ok((file, digest))
     }
 
     fn read(&self, file: &BlockFile, index: usize) -> io::Result<Block> {
@@ -144,8 +117,13 @@ impl TaskEnv for Env<'_> {
     }
 
     fn cached(&self, rdd: RddId, partition: usize) -> Option<Block> {
-        let (key, written) = ((Stored::Persisted(rdd.0), partition), self.written.borrow());
-        let file = written.get(&key).or_else(|| self.stage.inputs.get(&key))?;
+        let (key, written) = (
+            (Stored::Persisted(rdd.0), partition),
+            self.persisted.borrow(),
+        );
+        let file = written
+            .get(&(rdd.0, partition))
+            .or_else(|| self.stage.inputs.get(&key))?;
         if file.is_lost {
             return self.read_copy(file);
         }
@@ -168,9 +146,15 @@ impl TaskEnv for Env<'_> {
         (_, copies): (StorageLevel, u8),
         values: Output,
     ) {
-        let key = (Stored::Persisted(rdd.0), partition);
+        let written = self.write(
+            Stored::Persisted(rdd.0),
+            slice::from_ref(&values),
+            copies > 1,
+        );
         // A partition that cannot be written is computed again.
-        let _ = self.write(key, slice::from_ref(&values), copies > 1);
+        if let Ok((file, _)) = written {
+            self.persisted.borrow_mut().insert((rdd.0, partition), file);
+        }
     }
 
     fn table_bytes(&self) -> usize {

@@ -28,12 +28,15 @@ impl Context {
     /// # Panics
     ///
     /// If `paths` is empty.
+    #[track_caller]
     pub fn csv_files<T: Data>(
         &self,
         paths: impl IntoIterator<Item = impl AsRef<Path>>,
         reader: impl Fn() -> ReaderBuilder + Send + Sync + 'static,
         rows: impl Fn(&RecordBatch) -> Vec<T> + Send + Sync + 'static,
     ) -> Rdd<T> {
+        self.warn_unchecked(&reader);
+        self.warn_unchecked(&rows);
         // Each partition is a listing and a range of its files.
         let (mut listings, mut partitions) = (Vec::new(), Vec::new());
         for (index, location) in paths.into_iter().map(Location::from).enumerate() {

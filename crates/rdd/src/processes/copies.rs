@@ -19,13 +19,13 @@ pub(super) fn write(
     // Starts with the worker after this one and wraps around, so that copies are distributed
     // evenly.
     let next = others.partition_point(|other| number(other) < number(own));
-    for folder in others
+    for directory in others
         .iter()
         .cycle()
         .skip(next)
         .take(copies.min(others.len()))
     {
-        let path = path(folder, rdd, partition);
+        let path = path(directory, rdd, partition);
         let unfinished = path.with_extension(format!("by-{}", std::process::id()));
         // The file is renamed once complete, so that readers never see a part of it.
         fs::write(&unfinished, block)?;
@@ -38,28 +38,28 @@ pub(super) fn write(
 pub(super) fn read(own: &Path, rdd: RddId, partition: usize) -> Option<Vec<u8>> {
     let others = peer_dirs(own).unwrap_or_default();
     let mut all = std::iter::once(own).chain(others.iter().map(PathBuf::as_path));
-    all.find_map(|folder| fs::read(path(folder, rdd, partition)).ok())
+    all.find_map(|directory| fs::read(path(directory, rdd, partition)).ok())
 }
 
-fn path(folder: &Path, rdd: RddId, partition: usize) -> PathBuf {
-    folder.join(format!("kept-{}-{partition}", rdd.0))
+fn path(directory: &Path, rdd: RddId, partition: usize) -> PathBuf {
+    directory.join(format!("kept-{}-{partition}", rdd.0))
 }
 
 /// The directories of the other workers, in order.
 fn peer_dirs(own: &Path) -> io::Result<Vec<PathBuf>> {
     let all = own.parent().ok_or(io::ErrorKind::NotFound)?;
-    let mut folders: Vec<_> = fs::read_dir(all)?
+    let mut directories: Vec<_> = fs::read_dir(all)?
         .flatten()
         .map(|entry| entry.path())
         .collect();
-    folders.retain(|folder| folder != own && number(folder).is_some());
-    folders.sort_unstable_by_key(|folder| number(folder));
-    Ok(folders)
+    directories.retain(|directory| directory != own && number(directory).is_some());
+    directories.sort_unstable_by_key(|directory| number(directory));
+    Ok(directories)
 }
 
 /// The number at the end of a worker's directory name.
-fn number(folder: &Path) -> Option<u32> {
-    folder
+fn number(directory: &Path) -> Option<u32> {
+    directory
         .file_name()?
         .to_str()?
         .strip_prefix("worker-")?

@@ -8,18 +8,25 @@ use crate::block::Block;
 use crate::block_file;
 use crate::data::ShuffleId;
 use crate::disk_block::read_range;
+use crate::executor::remote::write_blocks;
 use crate::output::Output;
 use crate::scheduler::AttemptId;
 
-pub(super) fn path(folder: &Path, shuffle: ShuffleId, map: usize, attempt: AttemptId) -> PathBuf {
-    folder.join(format!("{}-{map}-{}", shuffle.0, attempt.0))
+pub(super) fn path(
+    directory: &Path,
+    shuffle: ShuffleId,
+    map: usize,
+    attempt: AttemptId,
+) -> PathBuf {
+    directory.join(format!("{}-{map}-{}", shuffle.0, attempt.0))
 }
 
-pub(super) fn write(path: &Path, outputs: &[Output]) -> io::Result<()> {
+/// Returns the digest of the blocks.
+pub(super) fn write(path: &Path, outputs: &[Output]) -> io::Result<u64> {
     let mut file = File::create(path)?;
-    let ends = block_file::write(&mut file, outputs)?;
+    let (ends, digest) = write_blocks(&mut file, outputs)?;
     let ends: Vec<u8> = ends.into_iter().flat_map(u64::to_le_bytes).collect();
-    file.write_all(&ends)
+    file.write_all(&ends).map(|()| digest)
 }
 
 /// Opens one block; `None` if the file is missing or damaged.

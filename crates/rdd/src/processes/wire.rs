@@ -1,70 +1,64 @@
-//! Messages between driver and workers.
+//! Messages between driver and workers: a 32-bit little-endian length, then a postcard value.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::reports;
+use crate::executor::TaskFailure;
+use crate::executor::remote::TaskReport;
+use crate::replay::DriverValue;
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToWorker {
     Begin(Settings),
-    Run {
-        attempt: u64,
-        stage: usize,
-        partition: usize,
-        places: Vec<MapOutputLocation>,
-    },
-    Cancel {
-        attempt: u64,
-    },
+    Run(TaskDescription),
+    Cancel(u64),
 }
 
 /// The driver's first message to a worker.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Settings {
-    pub(super) slow: u32,
+    pub(super) slowdown: u32,
     pub(super) memory_bytes: usize,
     pub(super) table_bytes: usize,
+    pub(super) reports: reports::Address,
+    pub(super) values: Vec<DriverValue>,
 }
 
-/// Location of the blocks of a map task.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct MapOutputLocation {
-    pub(super) shuffle: u64,
-    pub(super) map: usize,
-    pub(super) path: PathBuf,
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct TaskDescription {
+    pub(super) attempt: u64,
+    pub(super) stage: usize,
+    pub(super) partition: usize,
+    /// By shuffle and map task.
+    pub(super) map_files: BTreeMap<(u64, usize), PathBuf>,
+    /// By persisted dataset.
+    pub(super) cache_keys: BTreeMap<u64, u64>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum FromWorker {
     Ready {
         fingerprint: u64,
+        action: String,
     },
     Progress {
         attempt: u64,
         records: u64,
     },
-    Done {
+    Ended {
         attempt: u64,
         records: u64,
-        digest: u64,
-        counts: Vec<u8>,
-        result: Vec<u8>,
-    },
-    Lost {
-        attempt: u64,
-        shuffle: u64,
-        map: usize,
-    },
-    Failed {
-        attempt: u64,
-        message: String,
+        outcome: Result<TaskReport<PathBuf>, TaskFailure>,
     },
 }
 
-pub(super) fn send(to: &mut impl Write, what: &impl Serialize) -> io::Result<()> {
-    let bytes = postcard::to_stdvec(what).map_err(io::Error::other)?;
+pub(super) fn send(to: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
+    let bytes = postcard::to_stdvec(message).map_err(io::Error::other)?;
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     to.write_all(&length.to_le_bytes())?;
     to.write_all(&bytes)?;

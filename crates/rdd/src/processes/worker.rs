@@ -1,19 +1,22 @@
 //! The worker process: builds the lineage and runs the tasks that the driver sends.
 
-use std::collections::{HashMap, HashSet};
+use std::cell::Cell;
+use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::wire::{FromWorker, MapOutputLocation, Settings, ToWorker, receive, send};
-use super::{copies, map_file};
-use crate::accumulator::Counts;
+use super::values::ReceivedValues;
+use super::wire::{FromWorker, Settings, TaskDescription, ToWorker, receive};
+use super::{copies, map_file, reports};
+use crate::accumulator::locked;
 use crate::block::Block;
 use crate::context::{Context, Runner};
 use crate::data::{RddId, ShuffleId};
-use crate::executor::{buffer_bytes, digest_of, with_source};
+use crate::executor::remote::TaskReport;
+use crate::executor::{buffer_bytes, straggle};
 use crate::job::{Job, JobError};
 use crate::output::Output;
 use crate::scheduler::{AttemptId, StageId};
@@ -24,197 +27,146 @@ use crate::task::{FetchError, StorageLevel, TaskEnv, TaskError};
 /// other process, returns at once.
 ///
 /// `build` must create the same datasets in the same order as the program does in its own context,
-/// and run no action.
+/// and run no action. In it, [`Rdd::with`](crate::Rdd::with), [`Context::broadcast_value`],
+/// [`Context::parallelize`] and [`Context::on_driver`] use the values of the program's same calls.
 pub fn serve_if_worker(build: impl FnOnce(&Context) -> Job) {
-    let Some(folder) = std::env::var_os(DIR_VARIABLE) else {
+    let Some(directory) = std::env::var_os(DIR_VARIABLE) else {
         return;
     };
-    let job = build(&Context::new(Arc::new(NoJobs), 1));
-    // An error means that the driver or its pipe is gone, so it cannot be reported.
-    let _ = job.with_stack(|| serve(&job, Path::new(&folder)));
+    if let Ok(Some(ToWorker::Begin(mut settings))) = receive(&mut io::stdin()) {
+        let values = ReceivedValues(std::mem::take(&mut settings.values).into());
+        let job = build(&Context::with_replay_log(
+            Arc::new(NoJobs),
+            1,
+            Some(Arc::new(values)),
+        ));
+        // The driver sees this worker exit, and replaces it.
+        if let Ok(Err(error)) = job.with_stack(|| serve(&job, Path::new(&directory), &settings))
+            && error.kind() != io::ErrorKind::BrokenPipe
+        {
+            eprintln!(
+                "rdd: a worker cannot write to {}: {error}",
+                directory.display()
+            );
+        }
+    }
     std::process::exit(0);
 }
 
 pub(super) const DIR_VARIABLE: &str = "RDD_WORKER_FOLDER";
 
-fn serve(job: &Job, folder: &Path) -> io::Result<()> {
-    let Some(ToWorker::Begin(settings)) = receive(&mut io::stdin().lock())? else {
-        return Ok(());
+struct Worker<'a> {
+    job: &'a Job,
+    directory: &'a Path,
+    settings: &'a Settings,
+    reports: reports::Writer,
+    store: BlockStore,
+    cancelled: Arc<Mutex<HashSet<u64>>>,
+}
+
+fn serve(job: &Job, directory: &Path, settings: &Settings) -> io::Result<()> {
+    let worker = Worker {
+        job,
+        directory,
+        settings,
+        reports: reports::Writer::open(&settings.reports)?,
+        store: BlockStore::new(directory, settings.memory_bytes),
+        cancelled: Arc::default(),
     };
-    let cancelled = Arc::new(Mutex::new(HashSet::new()));
-    let (tasks, given) = channel();
-    let told = cancelled.clone();
+    let (sender, tasks) = channel();
+    let cancelled = worker.cancelled.clone();
     std::thread::spawn(move || {
         let mut stdin = io::stdin().lock();
         while let Ok(Some(message)) = receive(&mut stdin) {
             match message {
                 ToWorker::Begin(_) => {}
-                ToWorker::Run {
-                    attempt,
-                    stage,
-                    partition,
-                    places,
-                } => {
-                    let _ = tasks.send((attempt, stage, partition, places));
-                }
-                ToWorker::Cancel { attempt } => {
-                    told.lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .insert(attempt);
-                }
+                ToWorker::Run(task) => _ = sender.send(task),
+                ToWorker::Cancel(attempt) => _ = locked(&cancelled).insert(attempt),
             }
         }
         // The driver is gone: exit even if a task is running.
         std::process::exit(0);
     });
-    let mut stdout = io::stdout().lock();
-    send(
-        &mut stdout,
-        &FromWorker::Ready {
-            fingerprint: job.fingerprint(),
-        },
-    )?;
-    let store = BlockStore::new(folder, settings.memory_bytes);
-    while let Ok((attempt, stage, partition, places)) = given.recv() {
-        let places = places
-            .into_iter()
-            .map(|place: MapOutputLocation| ((ShuffleId(place.shuffle), place.map), place.path))
-            .collect();
-        recreate_dir(folder)?;
+    worker.reports.send(&FromWorker::Ready {
+        fingerprint: job.fingerprint(),
+        action: job.action().to_owned(),
+    })?;
+    tasks.iter().try_for_each(|task| worker.run(&task))
+}
+
+impl Worker<'_> {
+    fn run(&self, task: &TaskDescription) -> io::Result<()> {
+        self.ensure_directory()?;
         let env = Env {
-            attempt,
-            places,
-            job,
-            cancelled: &cancelled,
-            store: &store,
-            folder,
-            settings,
-            state: Mutex::new(State::new(&mut stdout)),
+            worker: self,
+            task,
+            records: Cell::new(0),
+            reported_at: Cell::new(Instant::now()),
+            batch_start: Cell::new(Instant::now()),
         };
-        let ran = job.run_task(StageId(stage), partition, &env);
-        let records = env
-            .state
-            .into_inner()
-            .unwrap_or_else(PoisonError::into_inner)
-            .records;
-        let report = report(job, folder, (attempt, stage, partition), records, ran);
-        send(&mut stdout, &report)?;
+        let store = |shuffle, outputs: &[Output]| {
+            let path = map_file::path(
+                self.directory,
+                shuffle,
+                task.partition,
+                AttemptId(task.attempt),
+            );
+            match self
+                .ensure_directory()
+                .and_then(|()| map_file::write(&path, outputs))
+            {
+                Ok(digest) => Ok((path, digest)),
+                Err(source) => Err(TaskError::Spill { path, source }),
+            }
+        };
+        let outcome = TaskReport::run(self.job, (StageId(task.stage), task.partition), &env, store);
+        self.reports.send(&FromWorker::Ended {
+            attempt: task.attempt,
+            records: env.records.get(),
+            outcome,
+        })
     }
-    Ok(())
-}
 
-fn report(
-    job: &Job,
-    folder: &Path,
-    (attempt, stage, partition): (u64, usize, usize),
-    records: u64,
-    ran: Result<(Vec<Output>, Counts), TaskError>,
-) -> FromWorker {
-    let failed = |error: &TaskError| FromWorker::Failed {
-        attempt,
-        message: with_source(error),
-    };
-    let (outputs, counts) = match ran {
-        Ok(done) => done,
-        Err(TaskError::Fetch(lost)) => {
-            return FromWorker::Lost {
-                attempt,
-                shuffle: lost.shuffle.0,
-                map: lost.map,
-            };
+    /// Creates the directory if it was deleted. Its parent is private to this user, and is not
+    /// created again.
+    fn ensure_directory(&self) -> io::Result<()> {
+        match std::fs::create_dir(self.directory) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            result => result,
         }
-        Err(error) => return failed(&error),
-    };
-    let counts = counts.encode();
-    let digest = match digest_of(&outputs) {
-        Ok(digest) => digest,
-        Err(error) => return failed(&error),
-    };
-    let Some(shuffle) = job.shuffle(StageId(stage)) else {
-        return FromWorker::Done {
-            attempt,
-            records,
-            digest,
-            counts,
-            result: outputs[0].bytes(),
-        };
-    };
-    let path = map_file::path(folder, shuffle, partition, AttemptId(attempt));
-    match recreate_dir(folder).and_then(|()| map_file::write(&path, &outputs)) {
-        Ok(()) => FromWorker::Done {
-            attempt,
-            records,
-            digest,
-            counts,
-            result: Vec::new(),
-        },
-        Err(source) => failed(&TaskError::Spill { path, source }),
-    }
-}
-
-/// Creates the worker's directory, replacing an existing one. Its parent is private to this user
-/// and is not created again.
-fn recreate_dir(folder: &Path) -> io::Result<()> {
-    match std::fs::create_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        made => made,
     }
 }
 
 struct Env<'a> {
-    attempt: u64,
-    places: HashMap<(ShuffleId, usize), PathBuf>,
-    job: &'a Job,
-    cancelled: &'a Mutex<HashSet<u64>>,
-    store: &'a BlockStore,
-    folder: &'a Path,
-    settings: Settings,
-    state: Mutex<State<'a>>,
-}
-
-struct State<'a> {
-    stdout: &'a mut io::StdoutLock<'static>,
-    records: u64,
-    reported_at: Instant,
-    last: Instant,
-}
-
-impl<'a> State<'a> {
-    fn new(stdout: &'a mut io::StdoutLock<'static>) -> Self {
-        Self {
-            stdout,
-            records: 0,
-            reported_at: Instant::now(),
-            last: Instant::now(),
-        }
-    }
+    worker: &'a Worker<'a>,
+    task: &'a TaskDescription,
+    records: Cell<u64>,
+    reported_at: Cell<Instant>,
+    batch_start: Cell<Instant>,
 }
 
 impl TaskEnv for Env<'_> {
     fn fetch(&self, shuffle: ShuffleId, map: usize, reduce: usize) -> Result<Block, FetchError> {
-        let gone = FetchError {
-            shuffle,
-            map,
-            reduce,
-            source: None,
-        };
-        let (Some(path), Some(reduces)) =
-            (self.places.get(&(shuffle, map)), self.job.reduces(shuffle))
-        else {
-            return Err(gone);
-        };
-        map_file::read(path, reduce, reduces).ok_or(gone)
+        let path = self.task.map_files.get(&(shuffle.0, map));
+        path.and_then(|path| map_file::read(path, reduce, self.worker.job.reduces(shuffle)?))
+            .ok_or(FetchError {
+                shuffle,
+                map,
+                reduce,
+                source: None,
+            })
     }
 
     fn cached(&self, rdd: RddId, partition: usize) -> Option<Block> {
-        let own = self.store.cached(rdd, partition);
-        own.or_else(|| {
-            copies::read(self.folder, rdd, partition).map(|bytes| Block::Bytes(bytes.into()))
+        let key = RddId(*self.task.cache_keys.get(&rdd.0)?);
+        self.worker.store.cached(key, partition).or_else(|| {
+            let bytes = copies::read(self.worker.directory, key, partition)?;
+            Some(Block::Bytes(bytes.into()))
         })
     }
 
     fn cache(&self, rdd: RddId, partition: usize, level: StorageLevel, values: Output) {
-        self.store.cache((rdd, partition), level, &values, vec![0]);
+        self.cache_copies(rdd, partition, (level, 1), values);
     }
 
     fn cache_copies(
@@ -224,55 +176,53 @@ impl TaskEnv for Env<'_> {
         (level, copies): (StorageLevel, u8),
         values: Output,
     ) {
+        let Some(key) = self.task.cache_keys.get(&rdd.0) else {
+            return;
+        };
+        let key = (RddId(*key), partition);
         if copies > 1 {
             // If no copies can be written, the partition is recomputed when its worker is lost.
             let _ = copies::write(
-                self.folder,
-                (rdd, partition),
+                self.worker.directory,
+                key,
                 usize::from(copies) - 1,
                 &values.bytes(),
             );
         }
-        self.cache(rdd, partition, level, values);
+        self.worker.store.cache(key, level, &values, vec![0]);
     }
 
     fn table_bytes(&self) -> usize {
-        buffer_bytes(self.settings.memory_bytes, 1).min(self.settings.table_bytes)
+        let settings = self.worker.settings;
+        buffer_bytes(settings.memory_bytes, 1).min(settings.table_bytes)
     }
 
     fn spill_folder(&self) -> Option<PathBuf> {
-        Some(self.folder.to_owned())
+        Some(self.worker.directory.to_owned())
     }
 
     fn cancelled(&self) -> bool {
-        self.cancelled
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .contains(&self.attempt)
+        locked(&self.worker.cancelled).contains(&self.task.attempt)
     }
 
     fn progress(&self, records: u64) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.records = records;
-        if self.settings.slow > 1 {
-            let until = Instant::now() + state.last.elapsed() * (self.settings.slow - 1);
-            while Instant::now() < until && !self.cancelled() {
-                std::thread::sleep(
-                    Duration::from_millis(1).min(until.saturating_duration_since(Instant::now())),
-                );
-            }
-            state.last = Instant::now();
+        self.records.set(records);
+        if let slowdown @ 2.. = self.worker.settings.slowdown {
+            straggle(self.batch_start.get(), slowdown, || self.cancelled());
+            self.batch_start.set(Instant::now());
         }
-        if state.reported_at.elapsed() > Duration::from_millis(20) {
-            state.reported_at = Instant::now();
-            // If the pipe is closed, the reader of the other pipe exits this process.
-            let _ = send(
-                state.stdout,
-                &FromWorker::Progress {
-                    attempt: self.attempt,
-                    records,
-                },
-            );
+        if self.reported_at.get().elapsed() > Duration::from_millis(20) {
+            self.reported_at.set(Instant::now());
+            let attempt = self.task.attempt;
+            // After a partial write, the driver could not read any further report.
+            if self
+                .worker
+                .reports
+                .send(&FromWorker::Progress { attempt, records })
+                .is_err()
+            {
+                std::process::exit(1);
+            }
         }
     }
 }
@@ -290,4 +240,8 @@ impl Runner for NoJobs {
     fn forget_shuffle(&self, _: ShuffleId) {}
 
     fn unpersist(&self, _: RddId) {}
+
+    fn uses_worker_processes(&self) -> bool {
+        true
+    }
 }

@@ -201,7 +201,8 @@ pub struct Limits {
     pub failures_max: u32,
     /// Maximum number of times that a task's inputs may be missing.
     pub fetch_failures_max: u32,
-    /// Maximum number of times that a stage may return different outputs.
+    /// Maximum number of times that a stage may return different outputs. Outputs that are
+    /// recomputed together count once.
     pub rollbacks_max: u32,
     /// How long to wait when there is no worker.
     pub no_workers_for: u64,
@@ -238,7 +239,6 @@ pub struct Scheduler {
     last_attempt: u64,
     no_workers_since: Option<u64>,
     checked_at: u64,
-    rollbacks: u32,
     over: bool,
 }
 
@@ -270,7 +270,6 @@ impl Scheduler {
             last_attempt: 0,
             no_workers_since: None,
             checked_at: 0,
-            rollbacks: 0,
             over: false,
         }
     }
@@ -278,6 +277,20 @@ impl Scheduler {
     /// Processes an event and appends the resulting actions to `out`. Duplicate, late and unknown
     /// attempts are ignored.
     pub fn handle(&mut self, event: Event, now: u64, out: &mut Vec<Action>) {
+        self.record(event, now, out);
+        if !self.over {
+            self.wait_for_workers(now, out);
+            self.finish(out);
+        }
+        if !self.over {
+            self.launch(now, out);
+            self.launch_backups(now, out);
+        }
+    }
+
+    /// Like [`Self::handle`], but neither launches tasks nor completes the job. An executor that
+    /// receives several events at once records them, and then handles [`Event::Tick`].
+    pub fn record(&mut self, event: Event, now: u64, out: &mut Vec<Action>) {
         if self.over {
             return;
         }
@@ -313,14 +326,26 @@ impl Scheduler {
             } => self.fetch_failed(attempt, stage, partition, out),
             Event::Tick => {}
         }
-        if !self.over {
-            self.wait_for_workers(now, out);
-            self.finish(out);
-        }
-        if !self.over {
-            self.launch(now, out);
-            self.launch_backups(now, out);
-        }
+    }
+
+    /// Sets the digest that a task's output had in an earlier job, so that a different one causes
+    /// a rollback in this job too.
+    ///
+    /// # Panics
+    ///
+    /// If the job has no such task.
+    pub fn set_digest(&mut self, stage: StageId, partition: usize, digest: u64) {
+        self.stages[stage.0].tasks[partition].digest = Some(digest);
+    }
+
+    /// Marks one output as lost, although its worker remains. If it is needed, the next call of
+    /// [`Self::handle`] launches its task.
+    ///
+    /// # Panics
+    ///
+    /// If the job has no such task.
+    pub fn lose_output(&mut self, stage: StageId, partition: usize) {
+        self.stages[stage.0].lose(partition);
     }
 
     /// When to send [`Event::Tick`] if nothing else happens.

@@ -14,6 +14,10 @@ pub(super) struct Stage {
     pub(super) pending: BTreeSet<usize>,
     /// Durations and record counts of finished attempts.
     pub(super) finished: Vec<(u64, u64)>,
+    rollbacks: u32,
+    /// Whether an output has differed since the stage was last complete. A lost worker takes many
+    /// outputs with it, and no child runs before all are back, so they are one rollback.
+    is_rolled_back: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -23,7 +27,7 @@ pub(super) struct Task {
     pub(super) live: Vec<AttemptId>,
     failures: u32,
     fetch_failures: u32,
-    digest: Option<u64>,
+    pub(super) digest: Option<u64>,
     /// The worker where the task failed last.
     pub(super) avoid: Option<WorkerId>,
 }
@@ -86,11 +90,13 @@ impl Stage {
             tasks,
             pending,
             finished: Vec::new(),
+            rollbacks: 0,
+            is_rolled_back: false,
         }
     }
 
     /// Removes a lost output. If the task is already being recomputed, its attempt continues.
-    fn lose(&mut self, partition: usize) {
+    pub(super) fn lose(&mut self, partition: usize) {
         if self.tasks[partition].output.take().is_some() {
             self.missing += 1;
         }
@@ -172,6 +178,7 @@ impl Scheduler {
         if before.is_some() && digest.is_some() && before != digest {
             self.roll_back(s, partition, out);
         }
+        self.stages[s].is_rolled_back &= self.stages[s].missing > 0;
     }
 
     pub(super) fn failed(&mut self, id: AttemptId, message: String, out: &mut Vec<Action>) {
@@ -272,8 +279,9 @@ impl Scheduler {
             stage: StageId(changed),
             partition,
         });
-        self.rollbacks += 1;
-        if self.rollbacks > self.limits.rollbacks_max {
+        let stage = &mut self.stages[changed];
+        stage.rollbacks += u32::from(!std::mem::replace(&mut stage.is_rolled_back, true));
+        if stage.rollbacks > self.limits.rollbacks_max {
             self.give_up(
                 Failure::Indeterminate {
                     stage: StageId(changed),

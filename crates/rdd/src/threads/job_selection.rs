@@ -49,7 +49,7 @@ impl JobScheduling<'_> {
             Self::Alone {
                 scheduler, clock, ..
             } => scheduler.handle(event, clock.now(), &mut actions),
-            Self::Shared(seat) => seat.handle(event),
+            Self::Shared(membership) => membership.handle(event),
         }
         actions
     }
@@ -57,7 +57,7 @@ impl JobScheduling<'_> {
     pub(super) fn put(&mut self, worker: WorkerId, thread: usize) {
         match self {
             Self::Alone { thread_of, .. } => thread_of.insert(worker, thread),
-            Self::Shared(seat) => seat.pool.lock().thread_of.insert(worker, thread),
+            Self::Shared(membership) => membership.pool.lock().thread_of.insert(worker, thread),
         };
     }
 
@@ -65,7 +65,7 @@ impl JobScheduling<'_> {
     pub(super) fn thread(&self, worker: WorkerId) -> Option<usize> {
         match self {
             Self::Alone { thread_of, .. } => thread_of.get(&worker).copied(),
-            Self::Shared(seat) => seat.pool.lock().thread_of.get(&worker).copied(),
+            Self::Shared(membership) => membership.pool.lock().thread_of.get(&worker).copied(),
         }
     }
 
@@ -73,7 +73,7 @@ impl JobScheduling<'_> {
     pub(super) fn take(&mut self) -> Option<(WorkerId, usize)> {
         match self {
             Self::Alone { thread_of, .. } => thread_of.pop_first(),
-            Self::Shared(seat) => seat.pool.lock().thread_of.pop_first(),
+            Self::Shared(membership) => membership.pool.lock().thread_of.pop_first(),
         }
     }
 }

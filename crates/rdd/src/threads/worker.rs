@@ -1,19 +1,21 @@
 //! A thread that runs tasks.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender};
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use super::Threads;
-use super::driver::{DriverMessage, Report, Signals, TaskAssignment};
+use super::driver::{DriverMessage, Signals, TaskAssignment};
+use super::{MapBlocks, Threads};
+use crate::accumulator::locked;
 use crate::block::Block;
 use crate::data::{RddId, ShuffleId};
-use crate::executor::{buffer_bytes, digest_of};
+use crate::executor::{
+    AccumulatorUpdates, Completion, Task, TaskOutput, buffer_bytes, digest_of, straggle,
+};
 use crate::job::Job;
 use crate::output::Output;
-use crate::store::StoredBlock;
 use crate::task::{FetchError, StorageLevel, TaskEnv, TaskError};
 
 pub(super) struct Worker<'a> {
@@ -24,65 +26,61 @@ pub(super) struct Worker<'a> {
 }
 
 impl Worker<'_> {
-    pub(super) fn work(&self, given: &Receiver<TaskAssignment>, reports: &Sender<DriverMessage>) {
-        while let Ok(task) = given.recv() {
-            let env = Env {
-                worker: self,
-                signals: &task.signals,
-                last: Mutex::new(Instant::now()),
-            };
-            let mut digest = None;
-            let result = if task.signals.cancelled.load(Ordering::Relaxed) {
-                Err(TaskError::Cancelled)
-            } else {
-                self.job
-                    .run_task(task.stage, task.partition, &env)
-                    .and_then(|(outputs, counts)| {
-                        if self.threads.options.check_determinism {
-                            digest = Some(digest_of(&outputs)?);
-                        }
-                        if self.job.shuffle(task.stage).is_none() {
-                            return Ok((vec![StoredBlock::Uncounted(outputs[0].block())], counts));
-                        }
-                        let kept = self.threads.shared.store.keep(&outputs);
-                        Ok((
-                            kept.map_err(TaskError::spill(self.threads.folder()))?,
-                            counts,
-                        ))
-                    })
-            };
-            let records = task.signals.records.load(Ordering::Relaxed);
+    pub(super) fn work(&self, tasks: &Receiver<TaskAssignment>, reports: &Sender<DriverMessage>) {
+        while let Ok((task, signals)) = tasks.recv() {
+            let outcome = self.run(&task, &signals).map_err(Into::into);
             // After a failed job the driver is gone, and the result is not needed.
-            let _ = reports.send(DriverMessage::Report(Report {
-                attempt: task.attempt,
-                result,
-                records,
-                digest,
-            }));
+            let _ = reports.send(DriverMessage::Report(task.attempt, outcome));
         }
+    }
+
+    fn run(
+        &self,
+        task: &Task<MapBlocks>,
+        signals: &Signals,
+    ) -> Result<Completion<MapBlocks>, TaskError> {
+        let env = Env {
+            worker: self,
+            task,
+            signals,
+            batch_start: Cell::new(Instant::now()),
+        };
+        if env.cancelled() {
+            return Err(TaskError::Cancelled);
+        }
+        let (outputs, counts) = self.job.run_task(task.stage, task.partition, &env)?;
+        let Threads { options, store, .. } = self.threads;
+        let output = if self.job.shuffle(task.stage).is_some() {
+            let compares = options.check_determinism || options.faults.lose_worker_at.is_some();
+            TaskOutput::Shuffle {
+                digest: compares.then(|| digest_of(&outputs)).transpose()?,
+                blocks: store
+                    .keep(&outputs)
+                    .map_err(TaskError::spill(self.threads.directory.path()))?,
+            }
+        } else {
+            TaskOutput::Result(outputs[0].block())
+        };
+        Ok(Completion {
+            output,
+            records: signals.records.load(Ordering::Relaxed),
+            updates: AccumulatorUpdates::Local(counts),
+        })
     }
 }
 
 struct Env<'a> {
     worker: &'a Worker<'a>,
+    task: &'a Task<MapBlocks>,
     signals: &'a Signals,
-    last: Mutex<Instant>,
+    batch_start: Cell<Instant>,
 }
 
 impl TaskEnv for Env<'_> {
     fn fetch(&self, shuffle: ShuffleId, map: usize, reduce: usize) -> Result<Block, FetchError> {
-        let shuffles = self
-            .worker
-            .threads
-            .shared
-            .shuffles
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
-        let blocks = shuffles
-            .get(&(shuffle, map))
-            .map(|output| output.blocks.clone());
-        drop(shuffles);
-        blocks
+        self.task
+            .inputs
+            .map_output(shuffle, map)
             .map(|blocks| blocks[reduce].block())
             .ok_or(FetchError {
                 shuffle,
@@ -93,7 +91,8 @@ impl TaskEnv for Env<'_> {
     }
 
     fn cached(&self, rdd: RddId, partition: usize) -> Option<Block> {
-        self.worker.threads.shared.store.cached(rdd, partition)
+        let key = self.task.inputs.cache_keys.get(&rdd)?;
+        self.worker.threads.store.cached(*key, partition)
     }
 
     fn cache(&self, rdd: RddId, partition: usize, level: StorageLevel, values: Output) {
@@ -107,17 +106,21 @@ impl TaskEnv for Env<'_> {
         (level, copies): (StorageLevel, u8),
         values: Output,
     ) {
+        let Some(&key) = self.task.inputs.cache_keys.get(&rdd) else {
+            return;
+        };
         let Threads {
-            shared, options, ..
+            store,
+            persisted,
+            options,
+            ..
         } = self.worker.threads;
         let threads = usize::try_from(options.workers).unwrap_or(1);
-        let keepers = (self.worker.thread..)
+        let holders = (self.worker.thread..)
             .map(|thread| thread % threads)
             .take(threads.min(copies.into()));
-        let keepers = keepers.collect();
-        shared
-            .store
-            .cache((rdd, partition), level, &values, keepers);
+        store.cache((key, partition), level, &values, holders.collect());
+        locked(persisted).insert((self.worker.job.context(), rdd, key));
     }
 
     fn cancelled(&self) -> bool {
@@ -127,7 +130,10 @@ impl TaskEnv for Env<'_> {
     fn progress(&self, records: u64) {
         self.signals.records.store(records, Ordering::Relaxed);
         if self.worker.slow > 1 {
-            self.straggle();
+            straggle(self.batch_start.get(), self.worker.slow, || {
+                self.cancelled()
+            });
+            self.batch_start.set(Instant::now());
         }
     }
 
@@ -137,21 +143,6 @@ impl TaskEnv for Env<'_> {
     }
 
     fn spill_folder(&self) -> Option<PathBuf> {
-        Some(self.worker.threads.folder.path().to_owned())
-    }
-}
-
-impl Env<'_> {
-    /// Waits for a multiple of the last batch's duration, in short steps so that it can be
-    /// cancelled.
-    fn straggle(&self) {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let until = Instant::now() + last.elapsed() * (self.worker.slow - 1);
-        while Instant::now() < until && !self.cancelled() {
-            std::thread::sleep(
-                Duration::from_millis(1).min(until.saturating_duration_since(Instant::now())),
-            );
-        }
-        *last = Instant::now();
+        Some(self.worker.threads.directory.path().to_owned())
     }
 }

@@ -1,0 +1,437 @@
+//! The driver's side of a running job, for every executor: turns the outcomes of attempts into
+//! events of the scheduler, and its actions into tasks with their inputs. It performs no I/O.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::{Deserialize, Serialize};
+
+use super::map_outputs::{IsLost, MapOutput, MapOutputTracker, MapOutputs, combine_digests};
+use super::{ExecutorStats, with_source};
+use crate::accumulator::Counts;
+use crate::block::Block;
+use crate::data::{RddId, ShuffleId};
+use crate::job::{Job, JobError};
+use crate::lineage::Dependency;
+use crate::scheduler::{
+    Action, AttemptId, Event, Failure, Limits, Scheduler, StageId, StagePlan, WorkerId,
+};
+use crate::task::{StorageLevel, TaskError};
+
+/// The inputs of a task, fixed at its launch: a rollback never changes them under a running task.
+pub(crate) struct TaskInputs<B> {
+    /// The blocks of each map task.
+    shuffles: BTreeMap<ShuffleId, Vec<Option<Arc<B>>>>,
+    /// The key of the stored partitions of each persisted dataset. It depends on the context, and
+    /// on the version of the shuffles that the dataset reads.
+    pub(crate) cache_keys: BTreeMap<RddId, RddId>,
+    version: u64,
+}
+
+impl<B> TaskInputs<B> {
+    pub(crate) fn map_output(&self, shuffle: ShuffleId, map: usize) -> Option<&B> {
+        self.shuffles.get(&shuffle)?.get(map)?.as_deref()
+    }
+
+    pub(crate) fn map_outputs(&self) -> impl Iterator<Item = (ShuffleId, usize, &B)> {
+        self.shuffles.iter().flat_map(|(shuffle, outputs)| {
+            let outputs = outputs.iter().enumerate();
+            outputs.filter_map(|(map, blocks)| Some((*shuffle, map, blocks.as_deref()?)))
+        })
+    }
+}
+
+/// An attempt that the executor must run.
+pub(crate) struct Task<B> {
+    pub(crate) attempt: AttemptId,
+    pub(crate) stage: StageId,
+    pub(crate) partition: usize,
+    pub(crate) worker: WorkerId,
+    pub(crate) inputs: Arc<TaskInputs<B>>,
+}
+
+/// The actions that are left to the executor.
+pub(crate) enum Command<B> {
+    Launch(Arc<Task<B>>),
+    Cancel(Arc<Task<B>>),
+}
+
+/// A successful attempt.
+pub(crate) struct Completion<B> {
+    pub(crate) output: TaskOutput<B>,
+    pub(crate) records: u64,
+    pub(crate) updates: AccumulatorUpdates,
+}
+
+pub(crate) enum TaskOutput<B> {
+    /// Without a digest, a recomputed output is assumed to differ.
+    Shuffle {
+        blocks: B,
+        digest: Option<u64>,
+    },
+    Result(Block),
+}
+
+pub(crate) enum AccumulatorUpdates {
+    Local(Counts),
+    Encoded(Vec<u8>),
+}
+
+/// A failed attempt.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum TaskFailure {
+    Fetch { shuffle: u64, map: usize },
+    Other(String),
+}
+
+impl From<TaskError> for TaskFailure {
+    fn from(error: TaskError) -> Self {
+        match error {
+            TaskError::Fetch(lost) => Self::Fetch {
+                shuffle: lost.shuffle.0,
+                map: lost.map,
+            },
+            error => Self::Other(with_source(&error)),
+        }
+    }
+}
+
+struct Stage<B> {
+    /// The map outputs that this job reads; empty for the result stage.
+    outputs: MapOutputs<B>,
+    children: Vec<usize>,
+    /// Shared by the stage's tasks until an output of a parent changes.
+    inputs: Option<Arc<TaskInputs<B>>>,
+}
+
+/// An output that waits for the scheduler's [`Action::Use`].
+enum PendingOutput<B> {
+    Shuffle(MapOutput<B>),
+    Result(Block),
+}
+
+pub(crate) struct ActiveJob<'a, B> {
+    job: &'a Job,
+    tracker: &'a MapOutputTracker<B>,
+    stats: &'a ExecutorStats,
+    plan: Vec<StagePlan>,
+    stages: Vec<Stage<B>>,
+    /// Attempts that are neither finished, cancelled, nor on a lost worker.
+    running: HashMap<AttemptId, Arc<Task<B>>>,
+    pending: HashMap<AttemptId, (PendingOutput<B>, u64, AccumulatorUpdates)>,
+    /// For each task, the input version, and the updates unless they are applied.
+    updates: BTreeMap<(StageId, usize), (u64, Option<AccumulatorUpdates>)>,
+    results: BTreeMap<usize, Block>,
+    has_digests: bool,
+    outcome: Option<Result<(), JobError>>,
+}
+
+impl<'a, B> ActiveJob<'a, B> {
+    pub(crate) fn new(
+        job: &'a Job,
+        tracker: &'a MapOutputTracker<B>,
+        stats: &'a ExecutorStats,
+    ) -> Self {
+        let mut active = Self {
+            job,
+            tracker,
+            stats,
+            plan: job.plan(),
+            stages: Vec::new(),
+            running: HashMap::new(),
+            pending: HashMap::new(),
+            updates: BTreeMap::new(),
+            results: BTreeMap::new(),
+            has_digests: true,
+            outcome: job
+                .closure_checks()
+                .earlier_divergence(job.lineage())
+                .map(Err),
+        };
+        // Parents come first, so stale outputs also invalidate those that derive from them.
+        for (s, plan) in active.plan.iter().enumerate() {
+            let outputs = job.shuffle(StageId(s)).map(|shuffle| {
+                let version = active.input_version(StageId(s));
+                tracker.outputs((job.context(), shuffle), plan.tasks, version)
+            });
+            for parent in &plan.parents {
+                active.stages[parent.0].children.push(s);
+            }
+            active.stages.push(Stage {
+                outputs: outputs.unwrap_or_default(),
+                children: Vec::new(),
+                inputs: None,
+            });
+        }
+        active
+    }
+
+    /// Creates the job's scheduler, which knows the outputs and digests of earlier jobs.
+    pub(crate) fn scheduler(&self, limits: Limits, seed: u64) -> Scheduler {
+        let outputs = self.stages.iter().enumerate().flat_map(|(s, stage)| {
+            let outputs = stage.outputs.iter().enumerate();
+            outputs.filter_map(move |(map, output)| Some((s, map, output.as_ref()?)))
+        });
+        let mut plan = self.plan.clone();
+        for (s, map, output) in outputs.clone() {
+            plan[s].available[map] = output.blocks.as_ref().map(|_| output.worker);
+        }
+        let mut scheduler = Scheduler::new(plan, limits, seed);
+        for (s, map, output) in outputs {
+            scheduler.set_digest(StageId(s), map, output.digest);
+        }
+        scheduler
+    }
+
+    /// Returns the scheduler's event for the end of an attempt.
+    pub(crate) fn attempt_ended(
+        &mut self,
+        attempt: AttemptId,
+        outcome: Result<Completion<B>, TaskFailure>,
+    ) -> Event {
+        self.stats.count(|counts| counts.finished += 1);
+        let failed = |message| Event::Failed { attempt, message };
+        let Some(task) = self.running.remove(&attempt) else {
+            return failed(TaskError::Cancelled.to_string());
+        };
+        match outcome {
+            Ok(completion) => self.complete(&task, completion),
+            Err(TaskFailure::Other(message)) => failed(message),
+            Err(TaskFailure::Fetch { shuffle, map }) => match self.job.stage_of(ShuffleId(shuffle))
+            {
+                Some(stage) => Event::FetchFailed {
+                    attempt,
+                    stage,
+                    partition: map,
+                },
+                None => failed(format!("no stage of this job writes shuffle {shuffle}")),
+            },
+        }
+    }
+
+    fn complete(&mut self, task: &Task<B>, completion: Completion<B>) -> Event {
+        static UNIQUE_DIGEST: AtomicU64 = AtomicU64::new(1);
+        let (attempt, input_version) = (task.attempt, task.inputs.version);
+        let (digest, output) = match (completion.output, self.job.shuffle(task.stage)) {
+            (TaskOutput::Result(block), None) => (None, PendingOutput::Result(block)),
+            (TaskOutput::Shuffle { blocks, digest }, Some(shuffle)) => {
+                self.has_digests &= digest.is_some();
+                let output = MapOutput {
+                    input_version,
+                    digest: digest.unwrap_or_else(|| UNIQUE_DIGEST.fetch_add(1, Ordering::Relaxed)),
+                    worker: task.worker,
+                    blocks: Some(Arc::new(blocks)),
+                };
+                let previous = self.stages[task.stage.0].outputs[task.partition].as_ref();
+                let shuffle = (self.job.context(), shuffle);
+                let output = self
+                    .tracker
+                    .register(shuffle, task.partition, previous, output);
+                (Some(output.digest), PendingOutput::Shuffle(output))
+            }
+            _ => {
+                let message = "the worker sent the output of another stage".to_owned();
+                return Event::Failed { attempt, message };
+            }
+        };
+        self.pending
+            .insert(attempt, (output, input_version, completion.updates));
+        Event::Done {
+            attempt,
+            records: completion.records,
+            digest,
+        }
+    }
+
+    /// Drops the attempts and outputs of a worker; returns the scheduler's event.
+    pub(crate) fn worker_lost(&mut self, worker: WorkerId) -> Event {
+        self.stats.count(|counts| counts.workers_lost += 1);
+        self.running.retain(|_, task| task.worker != worker);
+        self.lose_outputs(&|holder, _| holder == worker);
+        Event::WorkerLost { worker }
+    }
+
+    /// Drops map outputs, also those of other jobs; returns their tasks in this one.
+    pub(crate) fn lose_outputs(&mut self, is_lost: IsLost<'_, B>) -> Vec<(StageId, usize)> {
+        self.tracker.lose(is_lost);
+        let mut lost = Vec::new();
+        for (s, stage) in self.stages.iter_mut().enumerate() {
+            stage.inputs = None;
+            for (map, output) in stage.outputs.iter_mut().enumerate() {
+                if output
+                    .as_mut()
+                    .is_some_and(|output| output.lose_if(is_lost))
+                {
+                    lost.push((StageId(s), map));
+                }
+            }
+        }
+        lost
+    }
+
+    /// Whether a new attempt would read the same output of a map task as `task`.
+    pub(crate) fn reads_current_output(
+        &mut self,
+        task: &Task<B>,
+        shuffle: ShuffleId,
+        map: usize,
+    ) -> bool {
+        let address =
+            |inputs: &TaskInputs<B>| inputs.map_output(shuffle, map).map(std::ptr::from_ref);
+        address(&task.inputs) == address(&self.inputs(task.stage))
+    }
+
+    /// Carries out an action, or returns it as a command for the executor.
+    pub(crate) fn apply(&mut self, action: Action) -> Option<Command<B>> {
+        match action {
+            Action::Launch {
+                attempt,
+                stage,
+                partition,
+                worker,
+                backup,
+            } => {
+                self.stats.count(|counts| {
+                    counts.attempts += 1;
+                    counts.backups += u64::from(backup);
+                });
+                let task = Arc::new(Task {
+                    attempt,
+                    stage,
+                    partition,
+                    worker,
+                    inputs: self.inputs(stage),
+                });
+                self.running.insert(attempt, task.clone());
+                return Some(Command::Launch(task));
+            }
+            Action::Cancel { attempt, .. } => {
+                return self.running.remove(&attempt).map(Command::Cancel);
+            }
+            Action::Use {
+                stage,
+                partition,
+                attempt,
+                ..
+            } => self.use_output(stage, partition, attempt),
+            Action::NotDeterministic { stage, partition } if self.has_digests => {
+                self.stats.differed(self.job.name(stage), partition);
+            }
+            // The committed result of a partition is the one that was used last.
+            Action::NotDeterministic { .. } | Action::Commit { .. } => {}
+            Action::JobDone => {
+                let (stage, partition) = (StageId(self.stages.len() - 1), 0);
+                if !self.job.pin_input_version(self.input_version(stage)) {
+                    self.fail(self.job.error(Failure::Indeterminate { stage, partition }));
+                }
+                self.outcome.get_or_insert(Ok(()));
+            }
+            Action::JobFailed(failure) => self.fail(self.job.error(failure)),
+        }
+        None
+    }
+
+    fn use_output(&mut self, stage: StageId, partition: usize, attempt: AttemptId) {
+        let (output, version, updates) = self.pending.remove(&attempt).expect("it has finished");
+        match output {
+            PendingOutput::Result(block) => drop(self.results.insert(partition, block)),
+            PendingOutput::Shuffle(output) => {
+                self.stages[stage.0].outputs[partition] = Some(output);
+                for child in self.stages[stage.0].children.clone() {
+                    self.stages[child].inputs = None;
+                }
+            }
+        }
+        // The first attempt counts: a later one may read a partition that the first has persisted.
+        // After a rollback the task has read other rows, so its updates are replaced.
+        let counted = self.updates.get(&(stage, partition));
+        if counted.is_some_and(|(counted, _)| *counted == version) {
+            return;
+        }
+        let deferred = match updates {
+            // A stage without parents is never rolled back.
+            AccumulatorUpdates::Local(counts) if self.plan[stage.0].parents.is_empty() => {
+                counts.apply();
+                None
+            }
+            updates => Some(updates),
+        };
+        self.updates.insert((stage, partition), (version, deferred));
+    }
+
+    /// Ends the job with an error, unless it has ended.
+    pub(crate) fn fail(&mut self, error: JobError) {
+        self.outcome.get_or_insert(Err(error));
+    }
+
+    pub(crate) fn is_over(&self) -> bool {
+        self.outcome.is_some()
+    }
+
+    /// Applies the remaining local accumulator updates. Returns the results, and the encoded
+    /// updates for [`Job::count`].
+    pub(crate) fn finish(self) -> (Result<Vec<Block>, JobError>, Vec<Vec<u8>>) {
+        let mut encoded = Vec::new();
+        for updates in self
+            .updates
+            .into_values()
+            .filter_map(|(_, updates)| updates)
+        {
+            match updates {
+                AccumulatorUpdates::Local(counts) => counts.apply(),
+                AccumulatorUpdates::Encoded(bytes) => encoded.push(bytes),
+            }
+        }
+        let outcome = self.outcome.expect("the job is over");
+        (
+            outcome.map(|()| self.results.into_values().collect()),
+            encoded,
+        )
+    }
+
+    fn shuffle_version(&self, stage: StageId) -> u64 {
+        let outputs = self.stages[stage.0].outputs.iter();
+        combine_digests(outputs.map(|output| output.as_ref().map_or(0, |output| output.digest)))
+    }
+
+    fn input_version(&self, stage: StageId) -> u64 {
+        let parents = self.plan[stage.0].parents.iter();
+        combine_digests(parents.map(|parent| self.shuffle_version(*parent)))
+    }
+
+    fn inputs(&mut self, stage: StageId) -> Arc<TaskInputs<B>> {
+        if let Some(inputs) = &self.stages[stage.0].inputs {
+            return inputs.clone();
+        }
+        let (mut shuffles, mut shuffle_versions) = (BTreeMap::new(), HashMap::new());
+        for parent in &self.plan[stage.0].parents {
+            let shuffle = self
+                .job
+                .shuffle(*parent)
+                .expect("a parent writes a shuffle");
+            let outputs = self.stages[parent.0].outputs.iter();
+            let blocks = outputs.map(|output| output.as_ref()?.blocks.clone());
+            shuffles.insert(shuffle, blocks.collect());
+            shuffle_versions.insert(shuffle, self.shuffle_version(*parent));
+        }
+        let (mut cache_keys, mut versions) = (BTreeMap::new(), HashMap::new());
+        for rdd in self.job.datasets(stage) {
+            let parents = rdd.dependencies.iter().map(|dependency| match dependency {
+                Dependency::Narrow(parent) => versions[&parent.id],
+                Dependency::Wide(shuffle) => shuffle_versions[&shuffle.id],
+            });
+            let version = combine_digests(parents.chain([self.job.context().0, rdd.id.0]));
+            versions.insert(rdd.id, version);
+            if rdd.level() != StorageLevel::None {
+                cache_keys.insert(rdd.id, RddId(version));
+            }
+        }
+        let inputs = Arc::new(TaskInputs {
+            shuffles,
+            cache_keys,
+            version: self.input_version(stage),
+        });
+        self.stages[stage.0].inputs.insert(inputs).clone()
+    }
+}

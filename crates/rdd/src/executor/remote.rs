@@ -1,0 +1,110 @@
+//! The outcome of a task that runs in another process.
+
+use std::io::{self, Write};
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use twox_hash::XxHash3_64;
+
+use super::{AccumulatorUpdates, Completion, TaskFailure, TaskOutput, combine_digests};
+use crate::block::Block;
+use crate::block_file;
+use crate::closure_check::Samples;
+use crate::data::ShuffleId;
+use crate::job::{Job, JobError};
+use crate::output::Output;
+use crate::scheduler::StageId;
+use crate::task::{TaskEnv, TaskError};
+
+/// A successful attempt, as its worker reports it. `B` locates the blocks of a map task.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct TaskReport<B> {
+    output: ReportedOutput<B>,
+    updates: ByteBuf,
+    samples: Vec<Samples>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum ReportedOutput<B> {
+    Shuffle(B, u64),
+    Result(ByteBuf),
+}
+
+impl<B> TaskReport<B> {
+    /// Runs a task. `store` writes the blocks of a map task, and returns location and digest.
+    pub(crate) fn run(
+        job: &Job,
+        (stage, partition): (StageId, usize),
+        env: &dyn TaskEnv,
+        store: impl FnOnce(ShuffleId, &[Output]) -> Result<(B, u64), TaskError>,
+    ) -> Result<Self, TaskFailure> {
+        let (outputs, updates) = job.run_task(stage, partition, env)?;
+        let output = if let Some(shuffle) = job.shuffle(stage) {
+            let (blocks, digest) = store(shuffle, &outputs)?;
+            ReportedOutput::Shuffle(blocks, digest)
+        } else {
+            let bytes = outputs[0].try_bytes().map_err(TaskError::encoding)?;
+            ReportedOutput::Result(bytes.into())
+        };
+        drop(outputs);
+        Ok(Self {
+            output,
+            updates: updates.encode().into(),
+            samples: job.closure_checks().take_samples(),
+        })
+    }
+
+    /// Fails if a closure has other results in this process than in the worker.
+    pub(crate) fn verify(&self, job: &Job) -> Result<(), JobError> {
+        if self.samples.is_empty() {
+            return Ok(());
+        }
+        job.with_stack({
+            let samples = &self.samples;
+            move || job.closure_checks().verify(samples)
+        })?
+    }
+
+    pub(crate) fn into_completion(self, records: u64) -> Completion<B> {
+        let output = match self.output {
+            ReportedOutput::Shuffle(blocks, digest) => TaskOutput::Shuffle {
+                blocks,
+                digest: Some(digest),
+            },
+            ReportedOutput::Result(bytes) => {
+                TaskOutput::Result(Block::Bytes(bytes.into_vec().into()))
+            }
+        };
+        Completion {
+            output,
+            records,
+            updates: AccumulatorUpdates::Encoded(self.updates.into_vec()),
+        }
+    }
+}
+
+/// Writes a block file; returns the end of each block, and the digest of all.
+pub(crate) fn write_blocks(
+    file: &mut dyn Write,
+    outputs: &[Output],
+) -> io::Result<(Vec<u64>, u64)> {
+    struct Hashing<'a>(&'a mut dyn Write, u64);
+
+    impl Write for Hashing<'_> {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            // A short write would change the digest.
+            self.0.write_all(bytes)?;
+            self.1 = XxHash3_64::oneshot_with_seed(self.1, bytes);
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            self.0.flush()
+        }
+    }
+
+    let mut file = Hashing(file, 0);
+    let ends = block_file::write(&mut file, outputs)?;
+    let digest = combine_digests(ends.iter().copied().chain([file.1]));
+    Ok((ends, digest))
+}

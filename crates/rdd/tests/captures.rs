@@ -1,0 +1,195 @@
+//! Values that differ between processes are sent, or their closure is refused.
+#![cfg(feature = "processes")]
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::io::Write;
+use std::sync::LazyLock;
+
+use rdd::{Context, Rdd};
+use serde::{Deserialize, Serialize};
+
+use crate::workers::{collect_case, isolate, processes};
+
+/// Differs in each process.
+pub(crate) static SALT: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(0) >> 16);
+
+fn assert_equal_to_threads(cases: u64, build: fn(&Context, u64) -> Rdd<u64>) {
+    for case in 0..cases {
+        let remote = collect_case(&processes(), case, build);
+        let local = build(&Context::local(2).unwrap(), case).collect().unwrap();
+        assert_eq!(remote, Ok(local), "case {case}");
+    }
+}
+
+#[test]
+fn workers_get_the_values_of_the_driver() {
+    if isolate().is_some() {
+        return;
+    }
+    assert_equal_to_threads(9, |context, case| {
+        let (salt, numbers) = (*SALT, context.parallelize(0..200u64, 4));
+        let pairs = numbers.map(|n| (n % 4, n));
+        match case {
+            0 => numbers.with(&salt).map(|salt, n| n ^ salt),
+            1 => numbers
+                .with((&context.broadcast_value(salt), &7))
+                .map(|(salt, k), n| n * k + **salt),
+            2 => {
+                let salt = context.on_driver(|| salt);
+                numbers.map(move |n| n ^ salt)
+            }
+            3 => context.parallelize([salt; 2], 2),
+            4 => numbers.sample(0.5, salt),
+            5 => numbers.random_split(&[1.0, 1.0], salt).remove(1),
+            6 => pairs.sample_by_key(|_| 0.5, salt).values(),
+            7 => numbers
+                .with(&salt)
+                .prepare(|salt| salt + 1)
+                .map(|salt, n| n ^ salt),
+            _ => pairs.fold_by_key(salt, 2, u64::max).values(),
+        }
+    });
+}
+
+#[test]
+fn diverging_closures_are_refused_with_their_location() {
+    if isolate().is_some() {
+        return;
+    }
+    // One line for each case.
+    let first_line = u64::from(line!()) + 6;
+    #[rustfmt::skip]
+    let build = |context: &Context, case| {
+        let (salt, numbers) = (*SALT, context.parallelize(0..200u64, 4));
+        let (pairs, set) = (numbers.map(|n| (n % 4, n)), HashSet::<u64>::from_iter(0..200));
+        match case {
+            0 => numbers.map(move |n| n ^ salt),
+            1 => numbers.filter(move |n| seeded_rng::mix(n ^ salt) & 1 == 0),
+            2 => numbers.flat_map(move |n| [n, salt]),
+            3 => numbers.map_partitions(move |_| [salt]),
+            4 => numbers.map_partitions_with_index(move |_, _| [salt]),
+            5 => numbers.zip_partitions(&numbers, move |_, _| vec![salt]),
+            6 => numbers.group_by(2, move |_| salt).keys(),
+            7 => context.generate(2, move |_| [salt]),
+            8 => pairs.map_values(move |_| salt).values(),
+            9 => pairs.flat_map_values(move |_| [salt]).values(),
+            10 => pairs.reduce_by_key(2, move |_, _| salt).values(),
+            11 => pairs.fold_by_key(0, 2, move |_, _| salt).values(),
+            12 => pairs.combine_by_key(2, move |_| salt, |_, _| (), |_, _| ()).values(),
+            13 => numbers.reduce_pairs_by_key::<String, _>(2, move |_, to| to.add("", salt), u64::max).values(),
+            // The set arrives, but with another order.
+            _ => numbers.with(&set).flat_map(|set, n| set.iter().nth(n.try_into().unwrap()).copied()),
+        }
+    };
+    let refuse = |case| {
+        let error = collect_case(&processes(), case, build)
+            .unwrap_err()
+            .to_string();
+        let location = format!("{}:{}:", file!(), first_line + case + u64::from(case == 14));
+        assert!(
+            error.contains(&location) && error.contains("Rdd::with"),
+            "{case}: {error}"
+        );
+    };
+    // Workers stay in the first call. The driver takes a second to confirm each refusal.
+    refuse(0);
+    std::thread::scope(|scope| (1..15).for_each(|case| drop(scope.spawn(move || refuse(case)))));
+}
+
+#[test]
+fn equal_closures_are_accepted() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Skipping(u64, #[serde(skip)] u64);
+
+    if let Some(output) = isolate() {
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        return assert_eq!(stderr.matches("rdd: warning").count(), 1, "{stderr}");
+    }
+    assert_equal_to_threads(5, |context, case| {
+        let numbers = context.parallelize(0..200u64, 4);
+        let table: HashMap<u64, HashSet<u64>> = (0..9).map(|n| (n, (0..n).collect())).collect();
+        let sorted = |rdd: Rdd<u64>| rdd.map_partitions(BTreeSet::from_iter);
+        match case {
+            0 => numbers
+                .map(move |n| table[&(n % 9)].clone())
+                .map(|set| set.iter().sum()),
+            1 => sorted(numbers.flat_map(move |_| table.clone().into_keys())),
+            2 => sorted(numbers.map_partitions(move |all| {
+                HashSet::<u64>::from_iter(all.into_iter().map(|n| n + case))
+            })),
+            3 => numbers
+                .map(|n| Skipping(1, n))
+                .map(move |row| row.0 + row.1 + case),
+            // The warning.
+            _ => numbers
+                .map(move |n| (n, RandomState::new().hash_one(case)))
+                .keys(),
+        }
+    });
+}
+
+#[test]
+fn sent_values_need_no_extra_calls() {
+    if isolate().is_some() {
+        return;
+    }
+    let log = LazyLock::new(|| tempfile::NamedTempFile::new().unwrap());
+    let rows = collect_case(&processes(), 0, |context, _| {
+        let path = context.on_driver(|| log.path().to_owned());
+        context.parallelize(0..8u64, 2).with(&path).map(|path, _| {
+            let mut log = std::fs::File::options().append(true).open(path).unwrap();
+            log.write(b"x").unwrap()
+        })
+    });
+    assert_eq!(rows, Ok(vec![1; 8]));
+    assert_eq!(log.as_file().metadata().unwrap().len(), 8);
+}
+
+#[test]
+fn operators_pass_the_values_first() {
+    let numbers = Context::local(2).unwrap().parallelize(1..=4u64, 2);
+    let with = numbers.with(&10u64);
+    let all = |rdd: Rdd<u64>| rdd.collect().unwrap();
+    assert_eq!(all(with.map_partitions(|k, all| [all[0] * k])), [10, 30]);
+    assert_eq!(
+        all(with.map_partitions_with_index(|k, p, _| [p as u64 + k])),
+        [10, 11]
+    );
+    assert_eq!(
+        all(with.zip_partitions(&numbers, |k, a, b| vec![a[0] * k + b[1]])),
+        [12, 34]
+    );
+    assert_eq!(all(with.group_by(1, |k, _| *k).keys()), [10]);
+    assert_eq!(
+        all(with.sort_by(2, false, |k, n| k - n).unwrap()),
+        [4, 3, 2, 1]
+    );
+    assert_eq!(with.reduce(|k, a, b| a + b + k), Ok(Some(40)));
+    assert_eq!(
+        with.aggregate(0, |k, a, n| *a += n * k, |k, a, b| *a += b + k),
+        Ok(110)
+    );
+    let pairs = with.key_by(|k, _| *k).with(&2u64);
+    assert_eq!(all(pairs.map_values(|k, n| n * k).values()), [2, 4, 6, 8]);
+    assert_eq!(
+        all(pairs.flat_map_values(|k, n| n.checked_sub(*k)).values()),
+        [0, 1, 2]
+    );
+    assert_eq!(
+        all(pairs.reduce_by_key(1, |k, a, b| a + b + k).values()),
+        [16]
+    );
+    let sums = pairs.aggregate_by_key(0, 1, |k, a, n| *a += n * k, |_, a, b| *a += b);
+    assert_eq!(all(sums.values()), [20]);
+    let calls = numbers.context().counter();
+    numbers
+        .with(&calls)
+        .foreach(|calls, _| calls.add(1))
+        .unwrap();
+    numbers
+        .with(&calls)
+        .foreach_partition(|calls, _| calls.add(10))
+        .unwrap();
+    assert_eq!(calls.value(), 24);
+}

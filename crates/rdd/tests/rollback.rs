@@ -1,0 +1,246 @@
+//! Operators that order their output differently each time lose no rows with a worker.
+#![cfg(all(unix, feature = "cluster", feature = "processes"))]
+
+use std::collections::HashSet;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::{Arc, Barrier, LazyLock};
+use std::{env, fs};
+
+use rdd::{
+    Cluster, Context, JobError, ProcessOptions, Processes, Rdd, StorageLevel, ThreadOptions,
+    Threads,
+};
+
+use crate::captures::SALT;
+use crate::workers::{collect_case, isolate};
+
+fn sorted(mut rows: Vec<u64>) -> Vec<u64> {
+    rows.sort_unstable();
+    rows
+}
+
+/// Moves other rows to each partition whenever it is computed.
+fn scatter(rows: &Rdd<u64>, partitions: usize) -> Rdd<u64> {
+    let unordered = rows.map_partitions(|all| HashSet::<(u64, u64)>::from_iter((0..).zip(all)));
+    unordered.values().repartition(partitions)
+}
+
+/// A lineage whose multiset of rows depends only on `seed` and the driver's values. It passes
+/// through `fault` once, after a shuffle.
+fn lineage(context: &Context, mut seed: u64, fault: &dyn Fn(Rdd<u64>) -> Rdd<u64>) -> Rdd<u64> {
+    static VOCABULARY: LazyLock<Vec<u64>> =
+        LazyLock::new(|| HashSet::<u64>::from_iter(0..64).into_iter().collect());
+    let mut below =
+        |bound: u64| usize::try_from(seeded_rng::splitmix64(&mut seed) % bound).unwrap();
+    let vocabulary = context.broadcast_value(VOCABULARY.clone());
+    let encode = |rows: &Rdd<u64>| {
+        rows.with(&vocabulary)
+            .map(|words, n| n + words[(n % 64) as usize])
+    };
+    let mut rows = scatter(
+        &encode(&context.parallelize(0..120, 2 + below(8))),
+        2 + below(4),
+    );
+    let (mut earlier, fault_at) = (rows.clone(), below(5));
+    for step in 0..5 {
+        if step == fault_at {
+            rows = fault(rows);
+        }
+        let (partitions, keyed) = (2 + below(3), |rows: &Rdd<u64>| rows.map(|n| (n % 50, n)));
+        let sums =
+            |rows: &Rdd<u64>| keyed(rows).reduce_by_key(partitions, |a, b| (a + b) % 100_003);
+        rows = match below(9) {
+            0 | 1 => scatter(&rows, partitions),
+            2 => encode(&rows),
+            3 => rows.with(&*SALT).map(|salt, n| (n ^ salt) % 100_003),
+            4 => rows.distinct(partitions),
+            5 => sums(&rows).values(),
+            6 => rows.union(&scatter(&earlier, partitions)),
+            7 => keyed(&rows)
+                .join(&sums(&earlier), partitions)
+                .map(|(_, (a, b))| a + b),
+            _ => {
+                earlier =
+                    rows.persist_copies(StorageLevel::MemoryAndDisk, 1 + u8::from(below(2) == 0));
+                earlier.clone()
+            }
+        };
+    }
+    rows
+}
+
+/// The rows without faults, and the number of tasks.
+fn expected(seed: u64) -> (Vec<u64>, u64) {
+    let (threads, context) = threads(None);
+    let rows = lineage(&context, seed, &|rows| rows).collect().unwrap();
+    (sorted(rows), threads.counts().finished)
+}
+
+fn threads(lose_worker_at: Option<u64>) -> (Arc<Threads>, Context) {
+    let mut options = ThreadOptions::default();
+    (options.faults.lose_worker_at, options.limits.backup_percent) = (lose_worker_at, 0);
+    let threads = Arc::new(Threads::new(options).unwrap());
+    (threads.clone(), Context::new(threads, 2))
+}
+
+#[test]
+fn seeded_lineages_survive_a_killed_process() {
+    if isolate().is_some() {
+        return;
+    }
+    let build = |context: &Context, seed| lineage(context, seed, &|rows| rows);
+    rdd::serve_if_worker(|context| rdd::collect_job(&build(context, context.on_driver(|| 0))));
+    let mut rollbacks = 0;
+    for seed in 0..test_support::sized(20, 200) {
+        let (rows, tasks) = expected(seed);
+        let mut options = ProcessOptions::default();
+        options.faults.lose_worker_at = Some(1 + seeded_rng::mix(seed) % (tasks - 1));
+        let processes = Arc::new(Processes::new(options).unwrap());
+        let found = collect_case(&Context::new(processes.clone(), 2), seed, build);
+        assert_eq!(found.map(sorted), Ok(rows), "seed {seed}");
+        assert_eq!(processes.counts().workers_lost, 1);
+        rollbacks += processes.counts().not_deterministic;
+    }
+    assert!(rollbacks > 0);
+}
+
+/// Runs on threads; `gateway.rs` and the tests of `rdd-ballista` set the variables for a cluster.
+#[test]
+fn seeded_lineages_survive_a_killed_executor() {
+    let Ok(address) = env::var("RDD_ADDRESS") else {
+        for seed in 0..test_support::sized(20, 200) {
+            let (rows, tasks) = expected(seed);
+            // The loss may also fall into the second job, which reuses the first one's shuffles.
+            let (_, context) = threads(Some(1 + seeded_rng::mix(seed) % (tasks + 2)));
+            let rdd = lineage(&context, seed, &|rows| rows);
+            for _ in 0..3 {
+                assert_eq!(sorted(rdd.collect().unwrap()), rows, "seed {seed}");
+            }
+        }
+        return;
+    };
+    let cluster = Cluster::connect(&address, Default::default()).unwrap();
+    let (context, directory) = (
+        cluster.context(),
+        LazyLock::new(|| tempfile::tempdir().unwrap()),
+    );
+    let first = env::var("RDD_TEST_SEED").map_or(0, |seed| seed.parse().unwrap());
+    for seed in first..first + 10 {
+        let mark: PathBuf = context.on_driver(|| directory.path().join(seed.to_string()));
+        let rdd = lineage(context, seed, &|rows| {
+            let last = rows.num_partitions() - 1;
+            rows.with((&mark, &last))
+                .map_partitions_with_index(|(mark, last), p, rows| {
+                    if p == *last && fs::File::create_new(mark).is_ok() {
+                        kill_executor();
+                    }
+                    rows
+                })
+        });
+        let rows = context.on_driver(|| expected(seed).0);
+        assert_eq!(rdd.collect().map(sorted), Ok(rows), "seed {seed}");
+        assert!(mark.exists());
+    }
+    assert!(
+        cluster.counts().not_deterministic > 0,
+        "{:?}",
+        cluster.counts()
+    );
+}
+
+/// The stand-in of `gateway.rs` loses its executor with the worker.
+fn kill_executor() {
+    if env::var_os("RDD_TEST_KILLS_PARENT").is_some() {
+        let script = format!("kill -KILL {}", std::os::unix::process::parent_id());
+        Command::new("sh").args(["-c", &script]).status().unwrap();
+    }
+    std::process::exit(1);
+}
+
+#[test]
+fn rollback_reaches_other_jobs_caches_and_accumulators() {
+    let all = Vec::from_iter(0..400);
+    for lose_at in 1..40 {
+        let (_, context) = threads(Some(lose_at));
+        let scattered = scatter(&context.parallelize(all.clone(), 12), 4);
+        let (cached, moved) = (scattered.map(|n| n).cache(), scattered.repartition(4));
+        assert_eq!(cached.count(), Ok(400));
+        assert_eq!(moved.count(), Ok(400));
+        let sum = context.accumulator(0, |sum, n| *sum += n);
+        scattered.with(&sum).foreach(|sum, n| sum.add(n)).unwrap();
+        assert_eq!(sum.value(), 79_800, "{lose_at}");
+        assert_eq!(sorted(cached.collect().unwrap()), all, "{lose_at}");
+        assert_eq!(sorted(moved.collect().unwrap()), all, "{lose_at}");
+    }
+}
+
+#[test]
+fn iterator_refuses_a_shuffle_that_changed_between_its_jobs() {
+    let rows = scatter(&threads(Some(5)).1.parallelize(0..400, 4), 4);
+    let result: Result<Vec<_>, _> = rows.to_local_iterator().collect();
+    assert!(
+        matches!(result, Err(JobError::Indeterminate { .. })),
+        "{result:?}"
+    );
+}
+
+#[test]
+fn damaged_output_is_rolled_back_without_digests() {
+    let options = ThreadOptions {
+        workers: 1,
+        memory_bytes: 0,
+        ..Default::default()
+    };
+    let threads = Arc::new(Threads::new(options).unwrap());
+    let rows = scatter(&Context::new(threads.clone(), 1).parallelize(0..400, 2), 2);
+    let (directory, once) = (threads.folder().to_owned(), std::sync::Once::new());
+    let rows = rows.map_partitions(move |rows| {
+        once.call_once(|| {
+            let file = fs::read_dir(&directory).unwrap().next().unwrap();
+            fs::remove_file(file.unwrap().path()).unwrap();
+        });
+        rows
+    });
+    assert_eq!(sorted(rows.collect().unwrap()), Vec::from_iter(0..400));
+    assert_eq!(threads.not_deterministic(), []);
+}
+
+#[test]
+fn concurrent_jobs_read_one_version_of_a_shuffle() {
+    let both_run = Barrier::new(2);
+    let rows = threads(None).1.generate(1, move |_| {
+        both_run.wait();
+        0..400
+    });
+    let rows = scatter(&rows, 4);
+    std::thread::scope(|scope| {
+        let other = scope.spawn(|| rows.collect().unwrap());
+        assert_eq!(rows.collect().unwrap(), other.join().unwrap());
+    });
+}
+
+#[test]
+fn contexts_on_one_executor_keep_their_own_blocks() {
+    let (threads, _) = threads(None);
+    let [a, b] = [1u64, 2].map(|n| {
+        Context::new(threads.clone(), 1)
+            .parallelize([n], 1)
+            .repartition(1)
+            .cache()
+    });
+    assert_eq!((a.collect(), b.collect()), (Ok(vec![1]), Ok(vec![2])));
+    a.unpersist();
+    drop(a);
+    assert_eq!((b.collect(), threads.counts().attempts), (Ok(vec![2]), 5));
+}
+
+#[test]
+fn positions_are_refused_if_a_partition_changes_its_length() {
+    let length = std::sync::atomic::AtomicU64::new(1);
+    let rows = threads(None).1.generate(1, move |_| {
+        0..length.swap(2, std::sync::atomic::Ordering::Relaxed)
+    });
+    let error = rows.zip_with_index().unwrap().collect().unwrap_err();
+    assert!(error.to_string().contains("checkpoint it first"), "{error}");
+}

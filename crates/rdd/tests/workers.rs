@@ -1,0 +1,101 @@
+//! Runs a test's job on `Processes`, whose workers are this binary with the same arguments.
+#![cfg(feature = "processes")]
+
+use std::process::{Command, Output};
+use std::sync::Arc;
+use std::{env, thread};
+
+use rdd::{Context, Data, JobError, ProcessOptions, Processes, Rdd, collect_job, serve_if_worker};
+
+/// Runs the current test alone in a new process, and returns its output; there it returns `None`.
+pub(crate) fn isolate() -> Option<Output> {
+    if env::var_os("RDD_TEST_ISOLATED").is_some() {
+        return None;
+    }
+    let output = Command::new(env::current_exe().unwrap())
+        .args(["--nocapture", "--exact", thread::current().name().unwrap()])
+        .env("RDD_TEST_ISOLATED", "1")
+        .output()
+        .unwrap();
+    let [stdout, stderr] =
+        [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(stdout.contains(" 1 passed"), "{stdout}{stderr}");
+    Some(output)
+}
+
+pub(crate) fn processes() -> Context {
+    let mut options = ProcessOptions::default();
+    options.limits.backup_percent = 0;
+    Context::new(Arc::new(Processes::new(options).unwrap()), 2)
+}
+
+/// Collects the dataset of one case. A test must pass the same `build` in each call.
+pub(crate) fn collect_case<T: Data>(
+    context: &Context,
+    case: u64,
+    build: impl Fn(&Context, u64) -> Rdd<T>,
+) -> Result<Vec<T>, JobError> {
+    let build = |context: &Context| build(context, context.on_driver(|| case));
+    serve_if_worker(|context| collect_job(&build(context)));
+    build(context).collect()
+}
+
+#[test]
+fn closures_may_print() {
+    if let Some(output) = isolate() {
+        let stdout = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(stdout.matches("a line\n").count(), 4, "{stdout}");
+        assert_eq!(stdout.matches("no line end").count(), 4, "{stdout}");
+        assert!(!stdout.contains("rdd-report"), "{stdout}");
+        return;
+    }
+    let build = |context: &Context, _| {
+        context
+            .parallelize(0..4, 4)
+            .map(|_| print!("a line\nno line end"))
+    };
+    assert_eq!(collect_case(&processes(), 0, build), Ok(vec![(); 4]));
+}
+
+#[test]
+fn other_actions_are_rejected() {
+    if isolate().is_some() {
+        return;
+    }
+    let numbers = |context: &Context| context.parallelize(1..=4u64, 2);
+    serve_if_worker(|context| numbers(context).job(|all| all.iter().sum::<u64>()));
+    let numbers = numbers(&processes());
+    for error in [
+        numbers.count().err(),
+        numbers.collect().err(),
+        numbers.run(|_| 0i64).err(),
+    ] {
+        assert!(error.unwrap().to_string().contains("another action"));
+    }
+    let error = numbers.run(|all| all[0]).unwrap_err().to_string();
+    assert!(error.contains("has other results"), "{error}");
+    assert_eq!(numbers.run(|all| all[0] + all[1]), Ok(vec![3, 7]));
+}
+
+#[cfg(unix)]
+#[test]
+fn block_directories_are_private() {
+    use std::os::unix::fs::PermissionsExt;
+    use std::path::{Path, PathBuf};
+
+    fn mode(path: &Path) -> u32 {
+        path.metadata().unwrap().permissions().mode() & 0o777
+    }
+
+    if isolate().is_some() {
+        let threads = rdd::Threads::new(Default::default()).unwrap();
+        return assert_eq!(mode(threads.folder()), 0o700);
+    }
+    let modes = collect_case(&processes(), 0, |context, _| {
+        context.generate(1, |_| {
+            let own = PathBuf::from(env::var_os("RDD_WORKER_FOLDER").unwrap());
+            Vec::from_iter(own.ancestors().skip(1).take(2).map(mode))
+        })
+    });
+    assert_eq!(modes, Ok(vec![0o700; 2]));
+}
