@@ -108,7 +108,7 @@ step_sources() {
 }
 
 step_ballista() {
-  install_programs ip:iproute2
+  install_programs ip:iproute2 pgrep:procps
   cargo test --manifest-path crates/rdd-ballista/Cargo.toml
 }
 

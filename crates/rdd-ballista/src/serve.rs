@@ -34,6 +34,7 @@ pub async fn serve_scheduler_as(
     address: SocketAddr,
     host: &str,
 ) -> Result<()> {
+    eprintln!("{NO_TLS_WARNING}");
     let message_bytes = u32::try_from(MESSAGE_BYTES).unwrap_or(u32::MAX);
     let config = Arc::new(SchedulerConfig {
         bind_host: address.ip().to_string(),
@@ -87,6 +88,7 @@ pub async fn serve_executor_as(
     host: &str,
     scheduler_host: &str,
 ) -> Result<()> {
+    eprintln!("{NO_TLS_WARNING}");
     let message_bytes = u32::try_from(MESSAGE_BYTES).unwrap_or(u32::MAX);
     let config = ExecutorProcessConfig {
         bind_host: executor.address.ip().to_string(),
@@ -109,3 +111,6 @@ pub async fn serve_executor_as(
 
 /// An executor that sends no heartbeat for this long is considered dead.
 const EXECUTOR_TIMEOUT_SECONDS: u64 = 5;
+
+const NO_TLS_WARNING: &str = "rdd-ballista: warning: servers of named jobs have no TLS, so anyone \
+    who reaches their ports can use this user's files: use the command `rdd-ballista cluster`";

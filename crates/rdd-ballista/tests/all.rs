@@ -5,3 +5,4 @@ mod named_jobs;
 mod namespaces;
 mod programs;
 mod support;
+mod tls;

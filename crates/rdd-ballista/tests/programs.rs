@@ -5,9 +5,9 @@ use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use rdd::cluster_protocol::{Blob, Gateway, Request, Status, greet, parse_address};
+use rdd::cluster_protocol::{Blob, Connection, Request, Status, parse_address};
 
-use crate::support::{SERVER, Server, program, results, succeed, wait_until};
+use crate::support::{SERVER, Server, as_user, program, results, succeed, wait_until};
 
 #[test]
 fn operator_tests_and_random_lineages_pass() {
@@ -21,7 +21,8 @@ fn operator_tests_and_random_lineages_pass() {
     assert!(names.len() >= 25, "{list}");
     for name in names {
         succeed(
-            Command::new(&tests)
+            cluster
+                .command(&tests)
                 .args(["--exact", "--nocapture", name])
                 .env("RDD_ADDRESS", &address)
                 .env("RDD_TEST_SEED", "1"),
@@ -38,9 +39,10 @@ fn operator_tests_and_random_lineages_pass() {
 
 #[test]
 fn one_command_starts_a_cluster_for_a_program() {
+    let home = tempfile::tempdir().unwrap();
     let pagerank = |more: &[&str]| {
         succeed(
-            Command::new(program("pagerank"))
+            as_user(home.path(), program("pagerank"))
                 .args(["--edges=10000", "--iterations=2", "--kill-worker-at=8"])
                 .args(more)
                 .env("PATH", Path::new(SERVER).parent().unwrap())
@@ -51,7 +53,7 @@ fn one_command_starts_a_cluster_for_a_program() {
         results(&pagerank(&["--cluster=ballista"])),
         results(&pagerank(&[]))
     );
-    let status = Command::new(SERVER)
+    let status = as_user(home.path(), SERVER)
         .args([
             "cluster",
             "--listen=127.0.0.1:0",
@@ -66,25 +68,60 @@ fn one_command_starts_a_cluster_for_a_program() {
 
 #[test]
 fn gateway_survives_invalid_requests() {
-    let (_cluster, address) = Server::cluster("127.0.0.1:0", "0");
-    let address = parse_address(&address).unwrap();
-    let mut stream = TcpStream::connect(address).unwrap();
-    greet(&stream).unwrap();
+    let (cluster, address) = Server::cluster("127.0.0.1:0", "0");
+    let socket = TcpStream::connect(parse_address(&address).unwrap()).unwrap();
+    let (mut stream, _) = Connection::open(socket, &cluster.credentials()).unwrap();
     stream.write_all(&[0xff; 20]).unwrap();
-    stream.shutdown(Shutdown::Write).unwrap();
-    assert_eq!(stream.read(&mut [0]).unwrap(), 0);
-    assert!(Gateway::attach(address, 1).is_err());
-    let mut gateway = Gateway::connect(address).unwrap();
+    stream.socket().shutdown(Shutdown::Write).unwrap();
+    assert!(stream.read_exact(&mut [0]).is_err());
+    assert!(cluster.connect(&address).in_session(1).is_err());
+    let mut gateway = cluster.connect(&address);
     assert!(gateway.get(Blob::Program).is_err());
     assert_eq!(gateway.call::<Status>(&Request::Status).unwrap().slots, 0);
 }
 
 #[test]
 fn cluster_without_executors_fails_the_action() {
-    let (_cluster, address) = Server::cluster("127.0.0.1:0", "0");
-    let output = Command::new(program("pagerank"))
+    let (cluster, address) = Server::cluster("127.0.0.1:0", "0");
+    let output = cluster
+        .command(program("pagerank"))
         .args(["--address", &address])
         .output();
     let stderr = String::from_utf8(output.unwrap().stderr).unwrap();
     assert!(stderr.contains("the cluster has no executor"), "{stderr}");
+}
+
+/// In each lineage a task kills its executor, which this test replaces.
+#[test]
+fn seeded_lineages_survive_killed_executors() {
+    let (tests, (cluster, address)) = (program("all"), Server::cluster("127.0.0.1:0", "0"));
+    let start = || {
+        Server::start(
+            cluster
+                .command(SERVER)
+                .args(["executor", "--slots=1", &address]),
+        )
+    };
+    let (mut executors, mut killed) = ([start(), start(), start()], 0);
+    let lineages = test_support::sized(20, 200);
+    for seed in (0..lineages).step_by(10) {
+        let mut command = cluster.command(&tests);
+        command
+            .args(["--nocapture", "seeded_lineages_survive_a_killed_executor"])
+            .env("RDD_ADDRESS", &address)
+            .env("RDD_TEST_KILLS_PARENT", "1")
+            .env("RDD_TEST_SEED", seed.to_string());
+        let driver = std::thread::spawn(move || succeed(&mut command));
+        wait_until(|| {
+            let is_finished = driver.is_finished();
+            for executor in &mut executors {
+                if executor.child.try_wait().unwrap().is_some() {
+                    (*executor, killed) = (start(), killed + 1);
+                }
+            }
+            is_finished
+        });
+        driver.join().unwrap();
+    }
+    assert_eq!(killed, lineages);
 }

@@ -1,11 +1,13 @@
 //! Starts servers and finds programs.
 
+use std::ffi::OsStr;
 use std::io::{BufRead, BufReader};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use rdd::cluster_protocol::{CredentialsDirectory, Gateway, parse_address};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -38,6 +40,15 @@ pub(crate) fn program(name: &str) -> PathBuf {
         .into()
 }
 
+/// A command of a user with this configuration directory, and no other settings.
+pub(crate) fn as_user(configuration: &Path, program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command
+        .env("XDG_CONFIG_HOME", configuration)
+        .env_remove(CredentialsDirectory::VARIABLE);
+    command
+}
+
 /// Returns the standard output of a command that must succeed.
 pub(crate) fn succeed(command: &mut Command) -> String {
     let output = command.output().unwrap();
@@ -64,7 +75,10 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(command: &mut Command) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        Self::start_in(tempfile::tempdir().unwrap(), command)
+    }
+
+    fn start_in(directory: TempDir, command: &mut Command) -> Self {
         command
             .env("TMPDIR", directory.path())
             .stdout(Stdio::piped());
@@ -74,18 +88,36 @@ impl Server {
         }
     }
 
-    /// Returns a cluster and its address.
+    /// Returns a cluster and its address. Its directory is also its configuration directory.
     pub(crate) fn cluster(listen: &str, executors: &str) -> (Self, String) {
-        let mut server = Self::start(Command::new(SERVER).args([
-            "cluster",
-            "--slots=2",
-            "--listen",
-            listen,
-            "--executors",
-            executors,
-        ]));
+        let directory = tempfile::tempdir().unwrap();
+        let mut command = as_user(directory.path(), SERVER);
+        let mut server = Self::start_in(
+            directory,
+            command.args([
+                "cluster",
+                "--slots=2",
+                "--listen",
+                listen,
+                "--executors",
+                executors,
+            ]),
+        );
         let address = server.first_line();
         (server, address)
+    }
+
+    pub(crate) fn credentials(&self) -> CredentialsDirectory {
+        CredentialsDirectory::explicit(self.directory.path().join("rdd-ballista"))
+    }
+
+    pub(crate) fn connect(&self, address: &str) -> Gateway {
+        Gateway::connect_with(parse_address(address).unwrap(), &self.credentials()).unwrap()
+    }
+
+    /// A command of the user who started this cluster.
+    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        as_user(self.directory.path(), program)
     }
 
     pub(crate) fn first_line(&mut self) -> String {

@@ -33,9 +33,8 @@ impl<T: Data> Rdd<T> {
     ///
     /// # Errors
     ///
-    /// [`JobError`] of the sampling job.
-    #[track_caller]
     /// [`JobError`] of those jobs.
+    #[track_caller]
     pub fn sort_by<K: Key + Ord>(
         &self,
         partitions: usize,

@@ -1,4 +1,5 @@
-//! Starts Ballista's executor.
+//! Starts Ballista's executor. It polls the scheduler for tasks, because the port to which
+//! Ballista 55 would push them cannot have TLS.
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
@@ -6,21 +7,40 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use arrow_flight::flight_service_server::FlightServiceServer;
+use ballista_core::BALLISTA_PROTOCOL_VERSION;
 use ballista_core::registry::BallistaFunctionRegistry;
-use ballista_executor::executor_process::{ExecutorProcessConfig, start_executor_process};
-use rdd::cluster_protocol::{Gateway, Request, Status, parse_address};
+use ballista_core::serde::protobuf::ExecutorRegistration;
+use ballista_core::serde::protobuf::scheduler_grpc_client::SchedulerGrpcClient;
+use ballista_core::serde::scheduler::{
+    ExecutorOperatingSystemSpecification, ExecutorSpecification,
+};
+use ballista_core::serde::{BallistaCodec, BallistaLogicalExtensionCodec};
+use ballista_core::utils::default_config_producer;
+use ballista_executor::execution_loop::poll_loop;
+use ballista_executor::executor::Executor;
+use ballista_executor::flight_service::BallistaFlightService;
+use ballista_executor::health::ExecutorHealth;
+use ballista_executor::metrics::LoggingMetricsCollector;
+use datafusion::execution::runtime_env::RuntimeEnv;
+use rdd::cluster_protocol::{
+    CredentialsDirectory, Gateway, NO_TLS_WARNING, Request, Status, parse_address,
+};
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+use tonic::transport::server::TcpIncoming;
 
 use crate::flight::BlockFiles;
 use crate::plan::Codec;
 use crate::workers::Workers;
-use crate::{listen, next_port, slots};
+use crate::{listen, slots, tls};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The address that `rdd-ballista cluster` printed.
     #[arg(value_name = "ballista://HOST:PORT")]
     address: String,
-    /// Port on which other executors fetch blocks. The next is used too; 0 selects free ones.
+    /// Port on which other executors fetch blocks; 0 selects a free one.
     #[arg(long, default_value_t = 0)]
     port: u16,
     /// Concurrent tasks [default: the number of processors].
@@ -28,55 +48,106 @@ pub(crate) struct Args {
     slots: Option<NonZeroU16>,
 }
 
-pub(crate) async fn serve(args: &Args, directory: &Path) -> Result<()> {
+pub(crate) async fn serve(
+    args: &Args,
+    directory: &Path,
+    credentials: &CredentialsDirectory,
+) -> Result<()> {
     let address = parse_address(&args.address)?;
-    let mut gateway = Gateway::connect(address)?;
+    let mut gateway = Gateway::connect_with(address, credentials)?;
+    let credentials = gateway.credentials().cloned();
+    if credentials.is_none() {
+        eprintln!("rdd-ballista: warning: {NO_TLS_WARNING}");
+    }
     let status: Status = gateway.call(&Request::Status)?;
     let (own_ip, scheduler_ip) = gateway.addresses()?;
-    let port = reserve_port(SocketAddr::new(own_ip, args.port)).await?;
-    let grpc_port = reserve_port(SocketAddr::new(own_ip, next_port(args.port)?)).await?;
-    let files = BlockFiles::new(SocketAddr::new(own_ip, port), directory);
-    let workers = Arc::new(Workers::new(address, files));
+    let scheduler = SocketAddr::new(scheduler_ip, status.scheduler_port);
+    let channel = tls::endpoint(scheduler, credentials.as_ref())?
+        .connect()
+        .await;
+    let channel = channel
+        .with_context(|| format!("cannot connect to the scheduler's second port, {scheduler}"))?;
+
+    let listener = listen(SocketAddr::new(own_ip, args.port))?;
+    let own = listener.local_addr()?;
+    let executor = new_executor(own, directory, slots(args.slots, 1))?;
+    let flight = tls::server(credentials.as_ref())?
+        .add_service(FlightServiceServer::new(BallistaFlightService::new(
+            executor.work_dir.clone(),
+        )))
+        .serve_with_incoming(TcpIncoming::from(listener));
+    let files = BlockFiles::new(own, directory, credentials);
+    let workers = Arc::new(Workers::new(
+        address,
+        gateway.credentials_directory(),
+        files,
+    ));
+    let has_tasks = watch_tasks(workers.connect()?);
+    gateway.call::<()>(&Request::Register(executor.metadata.id.clone()))?;
+    let codec: BallistaCodec = BallistaCodec::new(
+        Arc::new(BallistaLogicalExtensionCodec::default()),
+        Arc::new(Codec::new(Some(workers))),
+    );
+    let client = SchedulerGrpcClient::new(channel);
+    let tasks = poll_loop(
+        client,
+        Arc::new(executor),
+        codec,
+        Some(has_tasks),
+        None,
+        ExecutorHealth::new(),
+    );
+    let scheduler_ended = spawn_blocking(move || gateway.call::<()>(&Request::AwaitEnd));
+    tokio::select! {
+        result = tasks => Ok(result?),
+        result = flight => Ok(result?),
+        _ = scheduler_ended => Ok(()),
+    }
+}
+
+/// Signals new tasks, which an idle executor would otherwise only find at its next poll.
+fn watch_tasks(mut gateway: Gateway) -> Arc<Notify> {
+    let receiver = Arc::new(Notify::new());
+    let (sender, mut seen) = (receiver.clone(), 0);
+    spawn_blocking(move || {
+        while let Ok(number) = gateway.call(&Request::AwaitTasks(seen)) {
+            seen = number;
+            sender.notify_one();
+        }
+    });
+    receiver
+}
+
+fn new_executor(address: SocketAddr, directory: &Path, slots: usize) -> Result<Executor> {
+    let registration = ExecutorRegistration {
+        id: uuid::Uuid::new_v4().to_string(),
+        host: Some(url_host(address.ip())),
+        port: address.port().into(),
+        // The scheduler sends only cancellations there, and ignores their failure.
+        grpc_port: address.port().into(),
+        specification: Some(
+            ExecutorSpecification::default()
+                .with_vcores(slots.try_into()?)
+                .into(),
+        ),
+        os_info: Some(ExecutorOperatingSystemSpecification::default().into()),
+        ballista_protocol_version: BALLISTA_PROTOCOL_VERSION,
+    };
     // Ballista copies the registry for each task, and no plan calls a function.
     let mut functions = BallistaFunctionRegistry::default();
     functions.scalar_functions.clear();
     functions.aggregate_functions.clear();
     functions.window_functions.clear();
-    let config = ExecutorProcessConfig {
-        bind_host: url_host(own_ip),
-        external_host: Some(url_host(own_ip)),
-        port,
-        grpc_port,
-        scheduler_host: url_host(scheduler_ip),
-        scheduler_port: status.scheduler_port,
-        vcores: slots(args.slots, 1),
-        work_dir: Some(
-            directory
-                .to_str()
-                .context("--directory must be UTF-8")?
-                .to_owned(),
-        ),
-        executor_heartbeat_interval_seconds: 1,
-        override_function_registry: Some(Arc::new(functions)),
-        override_physical_codec: Some(Arc::new(Codec::new(Some(workers)))),
-        ..ExecutorProcessConfig::default()
-    };
-    let scheduler_ended =
-        tokio::task::spawn_blocking(move || gateway.call::<()>(&Request::AwaitEnd));
-    tokio::select! {
-        result = start_executor_process(Arc::new(config)) => Ok(result?),
-        _ = scheduler_ended => Ok(()),
-    }
-}
-
-/// Ballista binds its ports itself, and cannot use port 0. A closed connection leaves the port in
-/// `TIME_WAIT`, so that the kernel assigns it to no other socket in the meantime.
-async fn reserve_port(address: SocketAddr) -> Result<u16> {
-    let listener = listen(address)?;
-    let address = listener.local_addr()?;
-    let _client = tokio::net::TcpStream::connect(address).await?;
-    listener.accept().await?;
-    Ok(address.port())
+    let (runtime, config) = (Arc::new(RuntimeEnv::default()), default_config_producer());
+    Ok(Executor::with_default_execution_engine(
+        registration,
+        directory.to_str().context("--directory must be UTF-8")?,
+        Arc::new(move |_| Ok(runtime.clone())),
+        Arc::new(move || config.clone()),
+        Arc::new(functions),
+        Arc::new(LoggingMetricsCollector::default()),
+        slots,
+    ))
 }
 
 pub(crate) fn url_host(ip: IpAddr) -> String {

@@ -15,13 +15,13 @@ use ballista_core::execution_plans::create_shuffle_path;
 use ballista_core::serde::protobuf;
 use ballista_core::serde::scheduler::{Action, ByteRange, ShuffleFileKind, ShuffleLayout};
 use prost::Message;
-use rdd::cluster_protocol::Location;
+use rdd::cluster_protocol::{Credentials, Location};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use crate::locked;
 use crate::scheduler::EXECUTOR_TIMEOUT;
+use crate::{locked, tls};
 
 /// Ballista sends messages of up to 8 MiB.
 const MESSAGE_BYTES: u32 = 16 << 20;
@@ -31,15 +31,21 @@ pub(crate) struct BlockFiles {
     /// This executor's Arrow Flight address.
     pub(crate) address: String,
     directory: PathBuf,
+    credentials: Option<Credentials>,
     runtime: Handle,
     channels: Mutex<HashMap<String, Channel>>,
 }
 
 impl BlockFiles {
-    pub(crate) fn new(address: SocketAddr, directory: &Path) -> Self {
+    pub(crate) fn new(
+        address: SocketAddr,
+        directory: &Path,
+        credentials: Option<Credentials>,
+    ) -> Self {
         Self {
             address: address.to_string(),
             directory: directory.to_owned(),
+            credentials,
             runtime: Handle::current(),
             channels: Mutex::default(),
         }
@@ -109,7 +115,7 @@ impl BlockFiles {
         if let Some(channel) = channels.get(executor) {
             return Ok(channel.clone());
         }
-        let channel = Endpoint::from_shared(format!("http://{executor}"))?
+        let channel = tls::endpoint(executor.parse()?, self.credentials.as_ref())?
             .max_frame_size(1 << 20)
             .initial_stream_window_size(MESSAGE_BYTES)
             .initial_connection_window_size(4 * MESSAGE_BYTES)

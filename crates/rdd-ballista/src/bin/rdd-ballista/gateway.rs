@@ -1,19 +1,19 @@
 //! The gateway: submits the stages of programs to Ballista, and keeps the blobs of their sessions.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, Write};
-use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use rdd::cluster_protocol::{Blob, ByteBuf, Request, greet, receive, send};
+use rdd::cluster_protocol::{Blob, ByteBuf, Connection, Credentials, Request, receive, send};
 use serde::Serialize;
 use tempfile::{NamedTempFile, TempDir};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 use crate::plan::Submission;
 use crate::scheduler::Scheduler;
@@ -21,6 +21,7 @@ use crate::{locked, private_directory, random_number};
 
 struct Gateway {
     scheduler: Arc<Scheduler>,
+    credentials: Option<Credentials>,
     runtime: Handle,
     directory: PathBuf,
     sessions: Mutex<HashMap<u64, Arc<Session>>>,
@@ -29,6 +30,8 @@ struct Gateway {
 struct Session {
     number: u64,
     directory: TempDir,
+    /// The partitions of each running submission that have no report yet.
+    unreported: watch::Sender<HashMap<u64, HashSet<u64>>>,
     ended: OnceLock<()>,
 }
 
@@ -38,22 +41,33 @@ impl Session {
     }
 }
 
-pub(crate) async fn serve(listener: TcpListener, scheduler: Arc<Scheduler>, directory: PathBuf) {
+pub(crate) async fn serve(
+    listener: TcpListener,
+    scheduler: Arc<Scheduler>,
+    directory: PathBuf,
+    credentials: Option<Credentials>,
+) {
     let gateway = Arc::new(Gateway {
         scheduler,
+        credentials,
         runtime: Handle::current(),
         directory,
         sessions: Mutex::default(),
     });
     loop {
         let started = listener.accept().await.and_then(|(stream, _)| {
-            let mut connection = Connection {
-                gateway: gateway.clone(),
-                stream: stream.into_std()?,
-                session: None,
-                is_owner: false,
-            };
-            thread::Builder::new().spawn(move || connection.serve())
+            let (gateway, socket) = (gateway.clone(), stream.into_std()?);
+            socket.set_nonblocking(false)?;
+            thread::Builder::new().spawn(move || {
+                let mut client = Client {
+                    stream: Connection::accept(socket, gateway.credentials.as_ref())?,
+                    gateway,
+                    session: None,
+                    is_owner: false,
+                    executor: None,
+                };
+                client.serve()
+            })
         });
         if let Err(error) = started {
             eprintln!("rdd-ballista: cannot accept a connection: {error}");
@@ -62,19 +76,19 @@ pub(crate) async fn serve(listener: TcpListener, scheduler: Arc<Scheduler>, dire
     }
 }
 
-struct Connection {
+struct Client {
     gateway: Arc<Gateway>,
-    stream: TcpStream,
+    stream: Connection,
     session: Option<Arc<Session>>,
     /// Whether the session ends with this connection.
     is_owner: bool,
+    /// The ID of the executor that ends with this connection.
+    executor: Option<String>,
 }
 
-impl Connection {
+impl Client {
     /// Serves until the peer disconnects or sends an invalid message.
     fn serve(&mut self) -> io::Result<()> {
-        self.stream.set_nonblocking(false)?;
-        greet(&self.stream)?;
         loop {
             let request = receive(&mut self.stream)?;
             if let Err(error) = self.handle(request) {
@@ -91,6 +105,7 @@ impl Connection {
                 let session = Arc::new(Session {
                     number,
                     directory: private_directory(&self.gateway.directory)?,
+                    unreported: watch::Sender::default(),
                     ended: OnceLock::new(),
                 });
                 locked(&self.gateway.sessions).insert(number, session.clone());
@@ -114,6 +129,12 @@ impl Connection {
                 let mut file = NamedTempFile::new_in(&session.directory)?;
                 file.write_all(&bytes)?;
                 file.persist(session.path(blob))?;
+                if let Blob::Report(number, partition) = blob {
+                    session.unreported.send_if_modified(|all| {
+                        all.get_mut(&number)
+                            .is_some_and(|partitions| partitions.remove(&partition))
+                    });
+                }
                 self.reply(())
             }
             Request::Get(blob) => {
@@ -123,11 +144,30 @@ impl Connection {
                 ))
             }
             Request::Run(number, partitions) => self.reply(self.run(number, &partitions)?),
+            Request::Register(executor) => {
+                self.executor = Some(executor);
+                self.reply(())
+            }
+            Request::AwaitTasks(seen) => {
+                let wakeups = self
+                    .gateway
+                    .runtime
+                    .block_on(self.gateway.scheduler.await_tasks(seen));
+                self.reply(wakeups)
+            }
+            Request::IsPending(number, partition) => {
+                let unreported = self.session()?.unreported.borrow();
+                let is_pending = unreported
+                    .get(&number)
+                    .is_some_and(|all| all.contains(&partition));
+                drop(unreported);
+                self.reply(is_pending)
+            }
             Request::AwaitEnd => {
                 match &self.session {
                     Some(session) if !self.is_owner => *session.ended.wait(),
                     // An executor waits for the end of this process, unless it disconnects first.
-                    _ => _ = self.stream.peek(&mut [0])?,
+                    _ => _ = self.stream.socket().peek(&mut [0])?,
                 }
                 self.reply(())
             }
@@ -145,16 +185,28 @@ impl Connection {
         let abandoned = || {
             !self
                 .stream
+                .socket()
                 .peek(&mut [0])
                 .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
         };
-        self.stream.set_nonblocking(true)?;
+        self.stream.socket().set_nonblocking(true)?;
         let run = self
             .gateway
             .scheduler
             .run(submission, partitions, &abandoned);
-        let result = self.gateway.runtime.block_on(run);
-        self.stream.set_nonblocking(false)?;
+        let unreported = &session.unreported;
+        unreported.send_modify(|all| _ = all.insert(number, partitions.iter().copied().collect()));
+        let mut changes = unreported.subscribe();
+        // Ballista only learns of the last task's end at its executor's next poll.
+        let reported = changes.wait_for(|all| all.get(&number).is_none_or(HashSet::is_empty));
+        let result = self.gateway.runtime.block_on(async {
+            tokio::select! {
+                result = run => result,
+                _ = reported => Ok(()),
+            }
+        });
+        unreported.send_modify(|all| _ = all.remove(&number));
+        self.stream.socket().set_nonblocking(false)?;
         result?;
         fs::remove_file(session.path(Blob::Stage(number)))?;
         let take_report = |partition: &u64| {
@@ -169,16 +221,21 @@ impl Connection {
         self.session.as_deref().context("the program has ended")
     }
 
-    fn reply(&self, value: impl Serialize) -> Result<()> {
-        Ok(send(&mut &self.stream, &Ok::<_, String>(value))?)
+    fn reply(&mut self, value: impl Serialize) -> Result<()> {
+        Ok(send(&mut self.stream, &Ok::<_, String>(value))?)
     }
 }
 
-impl Drop for Connection {
+impl Drop for Client {
     fn drop(&mut self) {
         if let Some(session) = self.session.as_ref().filter(|_| self.is_owner) {
             locked(&self.gateway.sessions).remove(&session.number);
             session.ended.get_or_init(|| ());
+        }
+        if let Some(executor) = self.executor.take() {
+            self.gateway
+                .runtime
+                .block_on(self.gateway.scheduler.remove_executor(executor));
         }
     }
 }

@@ -6,6 +6,7 @@ mod flight;
 mod gateway;
 mod plan;
 mod scheduler;
+mod tls;
 mod workers;
 
 use std::ffi::OsString;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use rdd::cluster_protocol::ADDRESS_VARIABLE;
+use rdd::cluster_protocol::{ADDRESS_VARIABLE, CredentialsDirectory};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
@@ -28,7 +29,8 @@ use crate::scheduler::Scheduler;
 
 /// Run programs of rdd on Apache DataFusion Ballista.
 ///
-/// Anyone who reaches these servers can run programs as this user: use a trusted network.
+/// All ports use mutual TLS. Before a cluster accepts other hosts, issue their `credentials`;
+/// without any, it has no TLS.
 #[derive(Parser)]
 #[command(version)]
 struct Args {
@@ -37,6 +39,10 @@ struct Args {
     /// Where to keep programs and blocks [default: the temporary directory].
     #[arg(long, global = true)]
     directory: Option<PathBuf>,
+    /// This host's TLS credentials; naming them requires TLS [default: $RDD_CREDENTIALS, or
+    /// ~/.config/rdd-ballista].
+    #[arg(long, global = true, value_name = "DIRECTORY")]
+    credentials: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -45,6 +51,12 @@ enum Role {
     Cluster(ClusterArgs),
     /// Add an executor to a cluster. It ends with the scheduler.
     Executor(executor::Args),
+    /// Issue credentials for another host or user, and require TLS from then on.
+    Credentials {
+        /// A new directory. Copy it to ~/.config/rdd-ballista on the other host.
+        #[arg(value_name = "DIRECTORY")]
+        target: PathBuf,
+    },
 }
 
 #[derive(clap::Args)]
@@ -73,15 +85,20 @@ fn main() -> ExitCode {
 fn run(args: Args) -> Result<ExitCode> {
     let parent = args.directory.unwrap_or_else(std::env::temp_dir);
     let directory = private_directory(&parent)?;
+    let credentials = args.credentials.map_or_else(
+        CredentialsDirectory::from_env,
+        CredentialsDirectory::explicit,
+    );
     let runtime = tokio::runtime::Runtime::new()?;
     let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let serve = async {
             match &args.role {
-                Role::Cluster(args) => cluster(args, directory.path()).await,
-                Role::Executor(args) => executor::serve(args, directory.path())
+                Role::Cluster(args) => cluster(args, directory.path(), &credentials).await,
+                Role::Executor(args) => executor::serve(args, directory.path(), &credentials)
                     .await
                     .map(|()| ExitCode::SUCCESS),
+                Role::Credentials { target } => issue_credentials(&credentials, target),
             }
         };
         tokio::select! {
@@ -95,7 +112,20 @@ fn run(args: Args) -> Result<ExitCode> {
     result
 }
 
-async fn cluster(args: &ClusterArgs, directory: &Path) -> Result<ExitCode> {
+fn issue_credentials(own: &CredentialsDirectory, target: &Path) -> Result<ExitCode> {
+    tls::issue(own, target)?;
+    cli_output::println!(
+        "Move {} to ~/.config/rdd-ballista on the other host. Restart clusters that have no TLS.",
+        target.display()
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn cluster(
+    args: &ClusterArgs,
+    directory: &Path,
+    credentials: &CredentialsDirectory,
+) -> Result<ExitCode> {
     if args.listen.ip().is_unspecified() {
         bail!(
             "other hosts cannot connect to {}: pass this host's address to --listen",
@@ -103,20 +133,25 @@ async fn cluster(args: &ClusterArgs, directory: &Path) -> Result<ExitCode> {
         );
     }
     let listener = listen(args.listen)?;
+    let credentials = tls::scheduler_credentials(credentials, args.listen, directory)?;
+    let variable = credentials
+        .as_ref()
+        .map(|own| (CredentialsDirectory::VARIABLE, &own.directory));
     let address = format!("ballista://{}", listener.local_addr()?);
     let scheduler_address = SocketAddr::new(args.listen.ip(), next_port(args.listen.port())?);
-    let scheduler = Scheduler::start(listen(scheduler_address)?).await?;
+    let scheduler = Scheduler::start(listen(scheduler_address)?, credentials.as_ref()).await?;
     tokio::spawn(gateway::serve(
         listener,
         scheduler.clone(),
         directory.to_owned(),
+        credentials.clone(),
     ));
     let mut executors = Vec::new();
     for _ in 0..args.executors {
         let slots = slots(args.slots, args.executors).to_string();
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["executor", &address, "--slots", &slots]);
-        command.arg("--directory").arg(directory);
+        command.arg("--directory").arg(directory).envs(variable);
         command.stdin(Stdio::null()).kill_on_drop(true);
         executors.push(command.spawn().context("cannot start an executor")?);
     }
@@ -133,14 +168,17 @@ async fn cluster(args: &ClusterArgs, directory: &Path) -> Result<ExitCode> {
         return std::future::pending().await;
     };
     let mut command = Command::new(program);
-    command.args(arguments).env(ADDRESS_VARIABLE, address);
+    command
+        .args(arguments)
+        .env(ADDRESS_VARIABLE, address)
+        .envs(variable);
     let status = command.kill_on_drop(true).status().await;
     let status = status.with_context(|| format!("cannot run {}", program.display()))?;
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Connections inherit the options. Ballista's scheduler does not disable Nagle's algorithm itself.
+/// Connections inherit the options. tonic does not set them on a listener that it is given.
 fn listen(address: SocketAddr) -> Result<TcpListener> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()

@@ -4,19 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use ballista_core::config::BALLISTA_SCHEDULER_MAX_PARTITIONS_PER_TASK;
+use ballista_core::config::{BALLISTA_SCHEDULER_MAX_PARTITIONS_PER_TASK, TaskSchedulingPolicy};
 use ballista_core::extension::SessionConfigExt;
-use ballista_core::serde::protobuf::job_status;
+use ballista_core::serde::protobuf::scheduler_grpc_server::{SchedulerGrpc, SchedulerGrpcServer};
+use ballista_core::serde::protobuf::{ExecutorStoppedParams, job_status};
 use ballista_scheduler::cluster::BallistaCluster;
-use ballista_scheduler::config::{SchedulerConfig, TaskDistributionPolicy};
-use ballista_scheduler::scheduler_process::{create_scheduler, start_grpc_service_with_listener};
+use ballista_scheduler::config::SchedulerConfig;
+use ballista_scheduler::scheduler_process::create_scheduler;
 use ballista_scheduler::scheduler_server::SchedulerServer;
 use datafusion::prelude::{SessionConfig, SessionContext};
 use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
-use rdd::cluster_protocol::Status;
+use rdd::cluster_protocol::{Credentials, Status};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tonic::transport::server::TcpIncoming;
 
 use crate::plan::{Codec, Submission};
+use crate::tls;
 
 /// An executor that sends no heartbeat for this long counts as dead.
 pub(crate) const EXECUTOR_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,16 +32,25 @@ pub(crate) struct Scheduler {
     cluster: BallistaCluster,
     session: Arc<SessionContext>,
     port: u16,
+    /// Counts the times that tasks became available.
+    wakeups: watch::Sender<u64>,
 }
 
 impl Scheduler {
-    pub(crate) async fn start(listener: TcpListener) -> Result<Arc<Self>> {
+    pub(crate) async fn start(
+        listener: TcpListener,
+        credentials: Option<&Credentials>,
+    ) -> Result<Arc<Self>> {
         let address = listener.local_addr()?;
+        let wakeups = watch::Sender::new(0);
+        let on_work = wakeups.clone();
         let config = Arc::new(SchedulerConfig {
             bind_host: address.ip().to_string(),
             bind_port: address.port(),
             external_host: crate::executor::url_host(address.ip()),
-            task_distribution: TaskDistributionPolicy::RoundRobin,
+            scheduling_policy: TaskSchedulingPolicy::PullStaged,
+            on_work_available: Some(Arc::new(move |_| on_work.send_modify(|count| *count += 1))),
+            executor_termination_grace_period: 0,
             executor_timeout_seconds: EXECUTOR_TIMEOUT.as_secs(),
             expire_dead_executor_interval_seconds: 1,
             finished_job_data_clean_up_interval_seconds: 60,
@@ -47,7 +60,9 @@ impl Scheduler {
         });
         let cluster = BallistaCluster::new_from_config(&config).await?;
         let server = create_scheduler(cluster.clone(), config).await?;
-        tokio::spawn(start_grpc_service_with_listener(listener, server.clone()));
+        let service =
+            tls::server(credentials)?.add_service(SchedulerGrpcServer::new(server.clone()));
+        tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
         // With several partitions per task, slots would idle until the slowest is done.
         let session = SessionConfig::new_with_ballista()
             .with_ballista_adaptive_query_planner(false)
@@ -57,6 +72,7 @@ impl Scheduler {
             cluster,
             session: Arc::new(SessionContext::new_with_config(session)),
             port: address.port(),
+            wakeups,
         }))
     }
 
@@ -78,6 +94,31 @@ impl Scheduler {
             status.slots += executor.specification.vcores as usize;
         }
         status
+    }
+
+    /// Waits until the number of wakeups is not `seen`, or for a timeout; returns it.
+    pub(crate) async fn await_tasks(&self, seen: u64) -> u64 {
+        let mut wakeups = self.wakeups.subscribe();
+        // The timeout ends the connection's thread if its executor is gone.
+        let _ =
+            tokio::time::timeout(EXECUTOR_TIMEOUT, wakeups.wait_for(|count| *count != seen)).await;
+        *wakeups.borrow()
+    }
+
+    /// Removes an executor without waiting for its heartbeats to time out.
+    pub(crate) async fn remove_executor(&self, executor_id: String) {
+        // A poll that is still in transit would register the executor again.
+        const SETTLE: Duration = Duration::from_millis(50);
+        tokio::time::sleep(SETTLE).await;
+        let reason = "its connection to the gateway closed".to_owned();
+        let request = tonic::Request::new(ExecutorStoppedParams {
+            executor_id,
+            reason,
+        });
+        // If this fails or comes too early, the timeout and the regular polls do the same.
+        let _ = self.server.executor_stopped(request).await;
+        tokio::time::sleep(SETTLE).await;
+        self.wakeups.send_modify(|count| *count += 1);
     }
 
     /// Runs one task per partition. Stops waiting for them if `abandoned` returns true.

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read, Seek, SeekFrom};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::net::Shutdown;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use rdd::cluster_protocol::{
-    Blob, Gateway, Invocation, Location, Request, WORKER_VARIABLE, WorkerRequest, WorkerSetup,
-    from_bytes, receive, send, to_bytes,
+    Blob, CredentialsDirectory, Gateway, Invocation, Location, Request, WORKER_VARIABLE,
+    WorkerRequest, WorkerSetup, from_bytes, receive, send, to_bytes,
 };
 use tempfile::NamedTempFile;
 
@@ -28,6 +28,7 @@ use crate::{locked, private_directory, random_number};
 #[derive(Debug)]
 pub(crate) struct Workers {
     gateway: String,
+    credentials: CredentialsDirectory,
     files: BlockFiles,
     /// Also held while a program is written or started: a child that inherited the open file would
     /// make its start fail with `ETXTBSY`.
@@ -39,6 +40,7 @@ struct Session {
     number: u64,
     directory: PathBuf,
     invocation: Invocation,
+    gateway: Mutex<Gateway>,
     idle: Mutex<Vec<Worker>>,
     /// The connections to all workers, to interrupt their tasks when the session ends.
     streams: Mutex<Vec<Weak<UnixStream>>>,
@@ -59,12 +61,17 @@ struct Worker {
 }
 
 impl Workers {
-    pub(crate) fn new(gateway: &str, files: BlockFiles) -> Self {
+    pub(crate) fn new(gateway: &str, credentials: CredentialsDirectory, files: BlockFiles) -> Self {
         Self {
             gateway: gateway.to_owned(),
+            credentials,
             files,
             sessions: Mutex::default(),
         }
+    }
+
+    pub(crate) fn connect(&self) -> io::Result<Gateway> {
+        Gateway::connect_with(&self.gateway, &self.credentials)
     }
 
     /// Runs a task. Its failure goes to the driver, since Ballista would abort the whole stage.
@@ -73,11 +80,14 @@ impl Workers {
             return;
         };
         let message = format!("executor {}: {error:#}", self.files.address);
-        let reported =
-            Gateway::attach(&self.gateway, submission.session).and_then(|mut gateway| {
-                let report = to_bytes(&Err::<(), _>(&message))?;
-                gateway.put(Blob::Report(submission.number, partition), report)
-            });
+        let reported = self.connect().and_then(|gateway| {
+            // No report is needed if the program has ended.
+            let Ok(mut gateway) = gateway.in_session(submission.session) else {
+                return Ok(());
+            };
+            let report = to_bytes(&Err::<(), _>(&message))?;
+            gateway.put(Blob::Report(submission.number, partition), report)
+        });
         if let Err(error) = reported {
             eprintln!("rdd-ballista: {message} (not reported: {error})");
         }
@@ -85,6 +95,12 @@ impl Workers {
 
     fn try_run(self: &Arc<Self>, submission: Submission, partition: u64) -> Result<()> {
         let session = self.session(submission.session)?;
+        // Ballista also repeats the finished tasks of a lost executor. The driver decides that.
+        if !locked(&session.gateway)
+            .call::<bool>(&Request::IsPending(submission.number, partition))?
+        {
+            return Ok(());
+        }
         let idle = locked(&session.idle).pop();
         let mut worker = idle.map_or_else(|| self.start_worker(&session), Ok)?;
         let (mut stream, mut downloads) = (&*worker.stream, None);
@@ -135,11 +151,12 @@ impl Workers {
         if let Some(session) = sessions.get(&number) {
             return Ok(session.clone());
         }
-        let mut gateway = Gateway::attach(&self.gateway, number)?;
+        let mut gateway = self.connect()?.in_session(number)?;
         let session = Arc::new(Session {
             number,
             directory: self.files.directory(number),
             invocation: from_bytes(&gateway.get(Blob::Invocation)?)?,
+            gateway: Mutex::new(self.connect()?.in_session(number)?),
             idle: Mutex::default(),
             streams: Mutex::default(),
         });
@@ -168,7 +185,7 @@ impl Workers {
         listener.set_nonblocking(true)?;
         let mut process = {
             let _sessions = locked(&self.sessions);
-            Process::start(session, &socket)?
+            Process::start(session, &socket, self.credentials.path.as_deref())?
         };
         loop {
             thread::sleep(Duration::from_millis(2));
@@ -213,7 +230,7 @@ struct Process {
 }
 
 impl Process {
-    fn start(session: &Session, socket: &Path) -> Result<Self> {
+    fn start(session: &Session, socket: &Path, credentials: Option<&Path>) -> Result<Self> {
         let invocation = &session.invocation;
         let stderr = tempfile::tempfile_in(&session.directory)?;
         let mut command = Command::new(session.directory.join(PROGRAM));
@@ -225,6 +242,7 @@ impl Process {
         }
         let child = command
             .envs(invocation.variables.iter().cloned())
+            .envs(credentials.map(|path| (CredentialsDirectory::VARIABLE, path)))
             .env(WORKER_VARIABLE, socket)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
