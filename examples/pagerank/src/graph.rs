@@ -2,6 +2,8 @@
 
 use rdd::{Context, Rdd};
 
+/// Each page with the pages that it links to.
+pub(crate) type Links = Rdd<(u64, Vec<u64>)>;
 /// A number for each page.
 pub(crate) type Ranks = Rdd<(u64, f64)>;
 
@@ -10,7 +12,7 @@ pub(crate) const PAGES: u64 = 100_000;
 
 /// All pages with their links. There are `edges` links; pages with low numbers get many more of
 /// them.
-pub(crate) fn generated(context: &Context, edges: u64) -> Rdd<(u64, Vec<u64>)> {
+pub(crate) fn generated(context: &Context, edges: u64) -> Links {
     let parts = 4;
     let links = context.generate(parts, move |p| {
         let p = p as u64;
@@ -36,13 +38,13 @@ pub(crate) fn generated(context: &Context, edges: u64) -> Rdd<(u64, Vec<u64>)> {
 const NOWHERE: u64 = u64::MAX;
 
 /// The ranks after `iterations` iterations, starting with 1 for each page.
-pub(crate) fn ranks(links: &Rdd<(u64, Vec<u64>)>, iterations: u32) -> Ranks {
+pub(crate) fn ranks(links: &Links, iterations: u32) -> Ranks {
     (0..iterations).fold(links.map_values(|_| 1.0), |ranks, _| round(links, &ranks).1)
 }
 
 /// The contributions to each page, and its new rank: a link is followed with probability 0.85.
 /// Every page in `links` gets a rank, even if no page links to it.
-pub(crate) fn round(links: &Rdd<(u64, Vec<u64>)>, ranks: &Ranks) -> (Ranks, Ranks) {
+pub(crate) fn round(links: &Links, ranks: &Ranks) -> (Ranks, Ranks) {
     let given = links.join(ranks, 4).flat_map(|(page, (to, rank))| {
         let share = rank / to.len() as f64;
         let linked = to.into_iter().map(move |page| (page, share));

@@ -1,11 +1,13 @@
 //! PageRank with lineage: first four pages whose ranks can be checked by hand, then a generated
-//! graph, optionally with failures.
+//! graph or an edge list, optionally with failures.
 
 #[macro_use]
 extern crate cli_output;
 
+mod edge_list;
 mod graph;
 
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +24,9 @@ use rdd::{
 /// Rank pages by the pages that link to them.
 #[derive(Clone, Debug, Parser)]
 struct Args {
+    /// Rank this edge list: a file, directory or pattern with two page numbers in each line.
+    #[arg(long, value_name = "PATH", conflicts_with = "edges")]
+    input: Option<PathBuf>,
     /// Number of links in the generated graph.
     #[arg(long, default_value_t = 1_000_000)]
     edges: u64,
@@ -73,11 +78,7 @@ fn main() -> ExitCode {
     // In a worker process, this runs tasks and does not return.
     let program = args.clone();
     rdd::serve_if_worker(move |context| {
-        let last = graph::ranks(
-            &graph::generated(context, program.edges),
-            program.iterations,
-        );
-        rdd::collect_job(&last)
+        rdd::collect_job(&ranks(context, &program).expect("the driver has listed the input"))
     });
     match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
@@ -155,10 +156,20 @@ fn executor(args: &Args) -> Result<(Context, Counters)> {
     ))
 }
 
+fn ranks(context: &Context, args: &Args) -> Result<graph::Ranks> {
+    let links = match &args.input {
+        Some(path) => edge_list::read(context, path)?,
+        None => graph::generated(context, args.edges),
+    };
+    Ok(graph::ranks(&links, args.iterations))
+}
+
 fn run(args: &Args) -> Result<()> {
-    four_pages()?;
+    if args.input.is_none() {
+        four_pages()?;
+    }
     let (context, counts) = executor(args)?;
-    let ranks = graph::ranks(&graph::generated(&context, args.edges), args.iterations);
+    let ranks = ranks(&context, args)?;
     if args.dot {
         println!("{}", ranks.lineage().to_dot());
     }
@@ -166,6 +177,7 @@ fn run(args: &Args) -> Result<()> {
     let began = Instant::now();
     let mut ranked = with_progress(tasks, || counts().finished, || ranks.collect())?;
     let seconds = began.elapsed().as_secs_f64();
+    ensure!(!ranked.is_empty(), "the edge list has no links");
     ranked.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
     let total: f64 = ranked.iter().map(|(_, rank)| rank).sum();
     let best: Vec<String> = ranked

@@ -37,3 +37,35 @@ fn errors_set_exit_code() {
         .output();
     assert_eq!(without_server.unwrap().status.code(), Some(2));
 }
+
+#[test]
+fn edge_lists_are_ranked_or_their_bad_line_is_named() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let input = [
+        "--input",
+        file.path().to_str().unwrap(),
+        "--iterations",
+        "1",
+    ];
+    for (text, cluster) in [
+        ("# FromNodeId\tToNodeId\n1\t2\n1\t3\n2\t3\n", "local"),
+        (
+            "\u{feff}Source,Target\r\n1,2\r\n\r\n1,3\r\n1,3\r\n2,3",
+            "processes",
+        ),
+    ] {
+        std::fs::write(&file, text).unwrap();
+        let printed = succeed(PROGRAM, &[&input[..], &["--cluster", cluster]].concat());
+        assert!(
+            printed.contains("best 3 (1.425), 2 (0.575), 1 (0.150)"),
+            "{printed}"
+        );
+    }
+    std::fs::write(&file, "1 2\n2 3 0.5\n").unwrap();
+    let output = std::process::Command::new(PROGRAM)
+        .args(input)
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("line 2: \"2 3 0.5\""));
+    assert_eq!(output.status.code(), Some(1));
+}
