@@ -44,15 +44,19 @@ install_python_packages() {
   "$python_environment/bin/pip" install --quiet --disable-pip-version-check "$@"
 }
 
+# Installs the program $1 from conda-forge's package $2. Fails without micromamba.
+install_conda_program() {
+  command -v "$1" > /dev/null && return
+  echo "installing $2"
+  command -v micromamba > /dev/null &&
+    micromamba create --yes --quiet --prefix "$tools/$2" --channel conda-forge "$2" &&
+    mkdir -p "$tools/bin" &&
+    ln -sf "$tools/$2/bin/$1" "$tools/bin/"
+}
+
 # conda-forge's build is tried first: building one of these tools takes minutes.
 install_cargo_tool() {
-  command -v "$1" > /dev/null && return
-  echo "installing $1"
-  if command -v micromamba > /dev/null &&
-    micromamba create --yes --quiet --prefix "$tools/$1" --channel conda-forge "$1"; then
-    mkdir -p "$tools/bin"
-    ln -sf "$tools/$1/bin/$1" "$tools/bin/"
-  else
+  if ! install_conda_program "$1" "$1"; then
     CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --quiet --debug --root "$tools" "$1"
   fi
 }

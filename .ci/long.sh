@@ -2,8 +2,8 @@
 # The slow suites. Each shard installs its own peers, so shards can run on separate machines.
 
 shards=(slow seeds libraries nested toolchains tools dpdk pyspark selftests threads kafka parquet
-  ballista semver benches iommu peer_benches features alone platforms msrv outside publish packages
-  libafl)
+  s3 ballista semver benches iommu peer_benches features alone platforms msrv outside publish
+  packages libafl)
 
 # Long tests that need large peers have shards of their own.
 toolchain_tests='test(/^direct::toolchains::/)'
@@ -96,10 +96,19 @@ step_kafka() {
 
 # Also the other optional storage formats and backends.
 step_parquet() {
-  cargo test --profile system -p rdd --features csv,object-store,parquet --lib --test all \
-    -- sources objects
+  cargo test --profile system -p rdd -p blocking-store --features csv,object-store,parquet \
+    -- sources object datasets parquet settings blocking
   cargo test --profile system -p chandy-lamport --features object-store --test all -- object_stores
   cargo test --profile system -p vm-snapshot --features lz4 --test all
+}
+
+step_s3() {
+  local test=(cargo test --profile system -p rdd --features "parquet,s3" --test all)
+  install_programs cc:gcc curl
+  install_conda_program weed seaweedfs ||
+    fail "SeaweedFS is missing: install micromamba, or put weed in PATH"
+  "${test[@]}" --no-run
+  .ci/with-s3 "${test[@]}" -- --ignored long_s3
 }
 
 step_sources() {

@@ -43,6 +43,7 @@ jobs:
           - selftests
           - threads
           - kafka parquet
+          - s3
           - ballista
           - semver publish
           - benches iommu peer_benches
@@ -56,4 +57,6 @@ jobs:
           # `semver` compares with an earlier commit.
           fetch-depth: 0
       - *prepare
+      - if: matrix.shards == 's3'
+        uses: mamba-org/setup-micromamba@v2
       - run: .ci/run long ${{ matrix.shards }}

@@ -33,8 +33,8 @@ impl Objects {
         }
     }
 
-    /// The objects below a URL such as `file:///data`. Schemes other than `file` and `memory`
-    /// depend on the features of `object_store`. Settings are read only from the store's own
+    /// The objects below a URL such as `file:///data`. The scheme `s3` needs the feature `s3`, and
+    /// other clouds their features of `object_store`. Settings are read only from the store's own
     /// environment variables: `AWS_ACCESS_KEY_ID` and all others with the prefix `AWS_` for `s3`,
     /// `GOOGLE_` for `gs`, `AZURE_` for `az`.
     ///

@@ -25,11 +25,23 @@ pub(crate) struct ParquetInput {
 
 impl ParquetInput {
     pub(crate) fn open(file: &InputFile) -> io::Result<Self> {
+        Self::open_with(file, ArrowReaderOptions::new())
+    }
+
+    /// Ignores the Arrow types that a writer recorded, such as time zones: timestamps are in UTC.
+    pub(crate) fn with_plain_types(file: &InputFile) -> io::Result<Self> {
+        Self::open_with(
+            file,
+            ArrowReaderOptions::new().with_skip_arrow_metadata(true),
+        )
+    }
+
+    fn open_with(file: &InputFile, options: ArrowReaderOptions) -> io::Result<Self> {
         if file.version.length.is_none() {
             // An unreadable file has no length: report the cause.
             file.open(0)?;
         }
-        let metadata = ArrowReaderMetadata::load(&Chunks::new(file), ArrowReaderOptions::new())?;
+        let metadata = ArrowReaderMetadata::load(&Chunks::new(file), options)?;
         Ok(Self {
             file: file.clone(),
             metadata,

@@ -188,7 +188,7 @@ fn for_each_batch(
     f: BatchReader<'_>,
 ) -> Result<(), Halt> {
     let failed = |error| split.file.error(error);
-    let input = ParquetInput::open(split.file).map_err(failed)?;
+    let input = ParquetInput::with_plain_types(split.file).map_err(failed)?;
     let selected = select_columns(split, row_type, &input.column_names()).map_err(failed)?;
     let (columns, names): (Vec<_>, Vec<_>) = selected.into_iter().unzip();
     // Row groups count as equal shares of the file, and belong to the split with their middle.

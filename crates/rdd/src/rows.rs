@@ -192,3 +192,7 @@ impl Context {
         })
     }
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/files.md")]
+struct Manual;

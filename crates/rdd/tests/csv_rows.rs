@@ -33,6 +33,7 @@ fn columns_are_found_by_name_in_ordinary_files() {
         "\u{feff}town;cents\r\nKöln;5\r\n;\r\n",
         "\n,\n Town ,CENTS\n\n  \nKöln, 5 \n",
         "\"town\"\t\"cents\"\r\"Köln\"\t\"5\"\r",
+        "cents, \"note\", town\n5, \"a, b\", Köln\n",
         "sep=|\ntown|cents||\nKöln|5.0||\n",
         "a, b, c, d;town;cents\n5\" disk;Köln;5\n",
     ];
@@ -167,7 +168,7 @@ fn splits_agree_with_the_rows_that_were_written() {
         &["1,2\n"],
         &["\"", ",", "\r\n", "ä", "text"],
     ];
-    for seed in 0..24 {
+    for seed in 0..test_support::sized(8, 40) {
         let mut random = fastrand::Rng::with_seed(seed as u64);
         let alphabet = alphabets[seed % 4];
         let mut cell = || -> String {
@@ -189,7 +190,7 @@ fn splits_agree_with_the_rows_that_were_written() {
         let mut text = format!("a,b\n{}", lines.join(["\n", "\r\n"][seed / 4 % 2])).into_bytes();
         let read =
             |text: &[u8], partitions| read_with(&[text], &CsvFormat::default(), partitions).ok();
-        assert!(read(&text, 2 + seed) == Some(rows), "seed {seed}");
+        assert!(read(&text, 9 + seed) == Some(rows), "seed {seed}");
         for _ in 0..2 {
             text.insert(random.usize(4..text.len()), b'"');
             assert!(

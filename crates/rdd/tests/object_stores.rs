@@ -63,6 +63,7 @@ fn stores_hold_committed_datasets() {
     check_store(&in_directory(&tempfile::tempdir().unwrap()));
 }
 
+#[cfg(feature = "s3")]
 #[test]
 #[ignore = "`.ci/run s3` starts the store"]
 fn long_s3_holds_committed_datasets() {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use rdd::arrow_array::{ArrayRef, Int32Array, RecordBatch, StringArray};
+use rdd::arrow_array::{ArrayRef, Int32Array, RecordBatch, StringArray, TimestampMillisecondArray};
 use rdd::parquet::arrow::ArrowWriter;
 use rdd::parquet::basic::{BrotliLevel, Compression, GzipLevel, ZstdLevel};
 use rdd::parquet::file::properties::WriterProperties;
@@ -18,6 +18,9 @@ fn file(names: &[&str], compression: Compression) -> Vec<u8> {
     let column = |name: &str| -> ArrayRef {
         match name {
             "town" => Arc::new(StringArray::from(vec!["a"; 100])),
+            "time" => Arc::new(
+                TimestampMillisecondArray::from(vec![0; 100]).with_timezone("Europe/Berlin"),
+            ),
             _ => Arc::new(Int32Array::from_iter(
                 (1..=100).map(|n| (n != 57).then_some(n)),
             )),
@@ -96,6 +99,16 @@ fn columns_are_never_confused() {
             .count(),
         "00: ",
     );
+}
+
+#[test]
+fn timestamps_with_a_zone_are_read_in_utc() {
+    let directory = numbered_files(&[file(&["time"], Compression::SNAPPY)]);
+    let rows = Context::local(1)
+        .unwrap()
+        .read_parquet::<(String,)>(&directory)
+        .unwrap();
+    assert_eq!(rows.take(1).unwrap()[0].0, "1970-01-01T00:00:00Z");
 }
 
 #[test]

@@ -91,7 +91,16 @@ mod csv {
                 .with_comment(b'#')
                 .with_terminator(b'~')
         };
-        assert_eq!(read(&["a;b~#;/\n1;\"~2;/~!/x/~"], dialect).unwrap(), "12");
+        assert!(
+            read(&["a;b~#note~1;2~"], dialect)
+                .unwrap_err()
+                .contains("comments")
+        );
+        assert_eq!(
+            read(&["a,b\n#,\"\n1,2\n"], |plain| plain.with_comment(b'#')).unwrap(),
+            "1"
+        );
+        assert_eq!(read(&["a;b~1;\"~2;/~!/x/~"], dialect).unwrap(), "12");
         assert!(
             read(&["a;b~1;/x!/~2;y~"], dialect)
                 .unwrap_err()

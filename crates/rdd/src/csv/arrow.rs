@@ -248,6 +248,13 @@ impl Read for QuoteChecker {
                 State::Quoted if byte == quote => State::AfterQuote,
                 State::Quoted if Some(byte) == escape => State::AfterEscape,
                 State::Quoted | State::AfterEscape => State::Quoted,
+                // With another terminator, Arrow takes the rest of the file for the comment.
+                State::Comment if terminator.is_some_and(|byte| byte != b'\n') => {
+                    return error(
+                        self.line,
+                        "comments need lines that end in LF: convert the file",
+                    );
+                }
                 State::Comment if byte == b'\n' => State::RecordStart,
                 State::Comment => State::Comment,
                 State::RecordStart if Some(byte) == comment => State::Comment,

@@ -206,6 +206,12 @@ impl<'de> MapAccess<'de> for Row<'_> {
 impl<'de> SeqAccess<'de> for Row<'_> {
     type Error = RowError;
 
+    // The default is not inlined, and returns each cell through memory.
+    #[inline(always)]
+    fn next_element<V: serde::Deserialize<'de>>(&mut self) -> Result<Option<V>, RowError> {
+        self.next_element_seed(std::marker::PhantomData)
+    }
+
     #[inline(always)]
     fn next_element_seed<V: DeserializeSeed<'de>>(
         &mut self,

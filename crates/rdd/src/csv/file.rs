@@ -44,29 +44,32 @@ impl<'a> CsvFile<'a> {
             .filter(|byte| Some(*byte) != format.quote)
             .map(|delimiter| {
                 let max_row_bytes = format.max_row_bytes.unwrap_or(DEFAULT_MAX_ROW_BYTES);
-                let tokenizer = Tokenizer {
+                let mut tokenizer = Tokenizer {
+                    skips_spaces: false,
                     delimiter,
                     quote: format.quote,
                     max_row_bytes,
                 };
-                (tokenizer, first_row(&text, start, tokenizer, format.header))
+                let mut row = first_row(&text, start, tokenizer, format.header);
+                if format.header && matches!(&row, Ok(Some(row)) if row.is_spaced) {
+                    tokenizer.skips_spaces = true;
+                    row = first_row(&text, start, tokenizer, true);
+                }
+                (tokenizer, row)
             });
         // Of equal candidates, `max_by_key` returns the last.
         let best = candidates.rev().max_by_key(|(_, row)| match row {
             Err(ScanError::Syntax(..)) => (0, None),
-            Ok(row) => (
-                1,
-                row.as_ref().map(|(cells, _)| fit(cells, format, row_type)),
-            ),
+            Ok(row) => (1, row.as_ref().map(|row| fit(&row.cells, format, row_type))),
             Err(ScanError::Io(_)) => (2, None),
         });
         let (tokenizer, row) = best.expect("a declared delimiter is not the quote");
         let row = row.map_err(|error| scan_error(&text, error))?;
-        Ok(row.map(|(first_row, end)| Self {
+        Ok(row.map(|row| Self {
             text,
             tokenizer,
-            first_row,
-            data_start: if format.header { end } else { start },
+            first_row: row.cells,
+            data_start: if format.header { row.end } else { start },
         }))
     }
 
@@ -218,13 +221,20 @@ fn skip_preamble(text: &TextInput<'_>, format: &CsvFormat) -> io::Result<(u64, O
     })
 }
 
-/// The trimmed cells of the first row that is not blank, and the offset of its end.
+struct FirstRow {
+    cells: Vec<String>,
+    end: u64,
+    /// A space follows each delimiter, as in `town, cents`.
+    is_spaced: bool,
+}
+
+/// The first row that is not blank.
 fn first_row(
     text: &TextInput<'_>,
     start: u64,
     tokenizer: Tokenizer,
     is_header: bool,
-) -> Result<Option<(Vec<String>, u64)>, ScanError> {
+) -> Result<Option<FirstRow>, ScanError> {
     let cells = |record: &Record<'_>| {
         if !is_header {
             // Only their number matters, and the row may be a bad one.
@@ -256,7 +266,16 @@ fn first_row(
             return ControlFlow::Continue(());
         }
         let cells = cells(record).map_err(|message| ScanError::Syntax(record.offset, message));
-        ControlFlow::Break(cells.map(|cells| (cells, record.end())))
+        let is_spaced = record.fields.len() > 1
+            && record.fields[1..].iter().all(|field| {
+                field.quoting == Quoting::None
+                    && record.bytes[field.start..field.end].starts_with(b" ")
+            });
+        ControlFlow::Break(cells.map(|cells| FirstRow {
+            cells,
+            end: record.end(),
+            is_spaced,
+        }))
     });
     row?.transpose()
 }

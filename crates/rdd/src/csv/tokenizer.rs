@@ -14,6 +14,8 @@ use crate::text_input::READ_BYTES;
 pub(super) struct Tokenizer {
     pub(super) delimiter: u8,
     pub(super) quote: Option<u8>,
+    /// Spaces at the start of a field are not part of it.
+    pub(super) skips_spaces: bool,
     pub(super) max_row_bytes: usize,
 }
 
@@ -93,8 +95,8 @@ impl Tokenizer {
         mut f: impl FnMut(&Record<'_>) -> ControlFlow<B>,
     ) -> Result<Option<B>, ScanError> {
         let (mut buffer, mut fields) = (Vec::new(), Vec::new());
-        // The first read is small, as it often is for a header only.
-        let (mut filled, mut size) = (0, 4096);
+        // Reads start small, as they often are for a header or a boundary only.
+        let (mut filled, mut size) = (0, 512);
         loop {
             buffer.resize(size, 0);
             filled += fill(input, &mut buffer[filled..]).map_err(ScanError::Io)?;
@@ -138,7 +140,12 @@ impl Tokenizer {
                 }
                 _ if is_last => return Err(ScanError::Syntax(offset, OPEN_QUOTE)),
                 // An incomplete record is scanned again, so the buffer doubles.
-                _ => size = filled + filled.min(self.max_row_bytes - filled).max(READ_BYTES),
+                _ => {
+                    size = filled
+                        + filled
+                            .min(self.max_row_bytes - filled)
+                            .max(READ_BYTES.min(4 * size))
+                }
             }
         }
     }
@@ -152,6 +159,9 @@ impl Tokenizer {
         // Bit `i` of `mask` is set if an unused delimiter or LF is at `base + i`.
         let (mut base, mut mask) = (0, self.separators(lines));
         loop {
+            while self.skips_spaces && lines.get(start) == Some(&b' ') {
+                start += 1;
+            }
             let first = *lines.get(start)?;
             let mut quoted = None;
             if Some(first) == self.quote {
