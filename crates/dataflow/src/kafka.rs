@@ -1,14 +1,18 @@
 //! Kafka: topics as sources, and partitions as outputs.
 
+mod identity;
 mod output;
 mod topic;
 
 pub use output::KafkaOutput;
 pub use topic::KafkaTopic;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rdkafka::ClientConfig;
+use rdkafka::consumer::BaseConsumer;
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use rdkafka::message::BorrowedMessage;
 
 /// A consumer needs the name of a group, although it does not join one. A name in `config` is kept,
 /// as the brokers' rules may permit no other.
@@ -16,6 +20,31 @@ fn use_group(config: &mut ClientConfig) {
     if config.get("group.id").is_none() {
         config.set("group.id", "dataflow");
     }
+}
+
+/// Waits for a message or a lasting error, such as the end of a partition.
+fn next_message(consumer: &BaseConsumer) -> KafkaResult<BorrowedMessage<'_>> {
+    let deadline = Instant::now() + BROKER_TIMEOUT;
+    loop {
+        match consumer.poll(BROKER_TIMEOUT) {
+            Some(Err(error)) if is_temporary(&error) && Instant::now() < deadline => {}
+            result => return result.unwrap_or(Err(KafkaError::NoMessageReceived)),
+        }
+    }
+}
+
+/// Whether librdkafka retries by itself, or the error only concerns the group, which is not joined.
+fn is_temporary(error: &KafkaError) -> bool {
+    matches!(
+        error,
+        KafkaError::MessageConsumption(
+            RDKafkaErrorCode::AllBrokersDown
+                | RDKafkaErrorCode::BrokerTransportFailure
+                | RDKafkaErrorCode::OperationTimedOut
+                | RDKafkaErrorCode::Resolve
+                | RDKafkaErrorCode::GroupAuthorizationFailed
+        )
+    )
 }
 
 /// The time limit for a broker's answer.

@@ -75,7 +75,7 @@ pub use runtime::{BatchReport, MicroBatch};
 pub use runtime::{Continuous, Durable, DurableReport, Replicated, ReplicatedReport, Report};
 #[cfg(any(feature = "threads", feature = "micro-batch"))]
 pub use runtime::{Ended, Stopper};
-pub use sink::{Output, Shared};
+pub use sink::{CommitPoint, Output, Shared};
 pub use skew::{HeavyKeys, Weight};
 pub use source::{Generator, Source};
 pub use stream::Stream;

@@ -6,7 +6,7 @@ use crc32fast::Hasher;
 use serde::{Deserialize, Serialize};
 
 use crate::message::{from_bytes, to_bytes};
-use crate::{Output, TaskError};
+use crate::{CommitPoint, Output, TaskError};
 
 /// The part of one sink task.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -99,6 +99,27 @@ impl OutputState {
         written.map_err(TaskError::io("writing the output"))?;
         self.advance(bytes);
         Ok(())
+    }
+
+    /// Where the output may end: before each prepared transaction, or after the last.
+    pub(crate) fn commit_points(&self) -> Vec<CommitPoint> {
+        let mut state = Self {
+            committed: self.committed,
+            checksum: self.checksum,
+            ..Self::default()
+        };
+        let transactions = [&[][..]]
+            .into_iter()
+            .chain(self.prepared.iter().map(Vec::as_slice));
+        transactions
+            .map(|bytes| {
+                state.advance(bytes);
+                CommitPoint {
+                    length: state.committed,
+                    checksum: state.checksum,
+                }
+            })
+            .collect()
     }
 
     /// Reads the whole output.

@@ -52,6 +52,26 @@ pub trait Output: Send {
     fn read_back(&mut self, _offset: u64, _buffer: &mut [u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
+
+    /// Called before a job resumes, for outputs that cannot remove bytes: such an output must end
+    /// at one of `points`. `is_rollback` is set if the snapshot may not be the output's latest.
+    ///
+    /// # Errors
+    ///
+    /// An I/O error, or an output that ends elsewhere. No output of the job is changed then.
+    fn check_resumption(&mut self, _points: &[CommitPoint], _is_rollback: bool) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The end of an output after a commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CommitPoint {
+    /// The output's length in bytes.
+    pub length: u64,
+    /// A running CRC-32 of the output, which later bytes continue.
+    pub checksum: u32,
 }
 
 /// Bytes in memory that other code can read.

@@ -169,6 +169,11 @@ impl Committer {
     ) -> Result<(), TaskError> {
         let output = retired.as_mut().unwrap_or(&mut self.output);
         let location = output.output_location();
+        // Snapshots without locations, of earlier releases, all look like rollbacks.
+        let is_rollback = compares && state.location.is_some();
+        output
+            .check_resumption(&state.commit_points(), is_rollback)
+            .map_err(TaskError::io(RESUMING))?;
         let contents = compares.then(|| state.compare(&mut **output)).transpose();
         let contents = contents.map_err(TaskError::io(RESUMING))?;
         if contents == Some(Contents::CommittedDiffer) {

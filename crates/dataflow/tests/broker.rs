@@ -4,10 +4,12 @@
 
 use std::error::Error;
 use std::ffi::CString;
+use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use crate::outputs::read_until;
+use chandy_lamport::{Directory, KeyGroups, savepoint};
 use dataflow::rdkafka::ClientConfig;
 use dataflow::rdkafka::bindings::{
     rd_kafka_handle_mock_cluster, rd_kafka_mock_partition_delete_records,
@@ -16,7 +18,9 @@ use dataflow::rdkafka::config::RDKafkaLogLevel;
 use dataflow::rdkafka::message::{BorrowedMessage, Message};
 use dataflow::rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use dataflow::rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
-use dataflow::{KafkaTopic, Poll, Source, TaskError};
+use dataflow::{
+    Continuous, KafkaOutput, KafkaTopic, Output, Poll, Program, Source, Stopper, TaskError,
+};
 
 const TOPIC: &str = "lines";
 
@@ -98,19 +102,19 @@ fn deleted_transaction_marker_is_tolerated() {
     broker.transaction(&["a", "b", "c"]);
     let mut topic = broker.follow();
     assert_eq!(read(&mut topic).unwrap(), ["a", "b", "c"]);
-    // The next offset of partition 0 is 4, without an end marker.
+    // The next offset of partition 0 is 4, without an end, in the format that names no topic.
     let cursor = [1, 0, 8, 0, 1];
-    while topic.cursor() != cursor {
+    while !topic.cursor().starts_with(&cursor[..4]) {
         assert_eq!(read(&mut topic).unwrap(), [""; 0]);
     }
     // The cursor format of earlier releases.
     let old = [1, 0, 6, 0];
     broker.delete_before(4);
-    for cursor in [&cursor[..], &old] {
+    for cursor in [&topic.cursor()[..], &cursor, &old] {
         assert_eq!(read(&mut again(&broker, cursor)).unwrap(), [""; 0]);
     }
     broker.transaction(&["d"]);
-    for cursor in [&cursor[..], &old] {
+    for cursor in [&topic.cursor()[..], &cursor, &old] {
         assert_eq!(read(&mut again(&broker, cursor)).unwrap(), ["d"]);
     }
 }
@@ -129,6 +133,50 @@ fn deleted_unread_messages_fail_by_default() {
     assert!(why.contains("KafkaTopic::skip_deleted"), "{why}");
     let mut topic = again(&broker, &cursor).skip_deleted();
     assert_eq!(read(&mut topic).unwrap(), ["c"]);
+}
+
+#[test]
+fn a_cursor_of_another_topic_is_refused() {
+    let broker = Broker::new();
+    broker.transaction(&["a", "b", "c"]);
+    let mut topic = broker.follow();
+    assert_eq!(read(&mut topic).unwrap(), ["a", "b", "c"]);
+    let cursor = topic.cursor();
+    let error = KafkaTopic::follow(&broker.config, "other", text).seek(&cursor);
+    assert!(
+        format!("{error:?}").contains("offsets of topic lines"),
+        "{error:?}"
+    );
+
+    // In place of "c" is another message, the same text at a later time, or a transaction marker.
+    for first in [&["x", "y", "z"][..], &["a", "b", "c"], &["x", "y"]] {
+        let recreated = Broker::new();
+        recreated.transaction(first);
+        recreated.transaction(&["d", "e"]);
+        let error = read(&mut again(&recreated, &cursor).skip_deleted());
+        assert!(format!("{error:?}").contains("other messages"), "{error:?}");
+    }
+    broker.transaction(&["d"]);
+    for retained_from in [0, 2, 3] {
+        broker.delete_before(retained_from);
+        assert_eq!(read(&mut again(&broker, &cursor)).unwrap(), ["d"]);
+    }
+}
+
+/// With a long wait at each full queue, this would take 1,000 such waits.
+#[test]
+fn a_commit_may_exceed_the_queue_of_the_producer() {
+    let broker = Broker::new();
+    let mut config = broker.config.clone();
+    config
+        .set("queue.buffering.max.messages", "2")
+        .set("linger.ms", "0");
+    let lines: Vec<_> = (0..2_000).map(|n| n.to_string()).collect();
+    KafkaOutput::new(&config, TOPIC, 0)
+        .write_at(0, (lines.join("\n") + "\n").as_bytes())
+        .unwrap();
+    let mut topic = KafkaTopic::of(&broker.config, TOPIC, text as Text);
+    assert_eq!(read_until(&mut topic, Poll::Ended).unwrap(), lines);
 }
 
 #[test]
@@ -169,6 +217,95 @@ fn every_compression_is_read() {
             [&line[..]; 3]
         );
     }
+}
+
+/// Runs a job that copies `input` to the output, with this prefix, and snapshots in `directory`.
+fn copy(
+    input: &Broker,
+    output: &Broker,
+    prefix: &'static str,
+    directory: &Path,
+    allows_expired: bool,
+) -> Result<(), String> {
+    let (from, to) = (input.config.clone(), output.config.clone());
+    let program = Program::new(KeyGroups::new(1).unwrap());
+    let open = move |_| {
+        let output = KafkaOutput::new(&to, TOPIC, 0);
+        if allows_expired {
+            output.allow_expired()
+        } else {
+            output
+        }
+    };
+    program
+        .source("lines", 1, 64, move |_| {
+            KafkaTopic::so_far(&from, TOPIC, text)
+        })
+        .sink(open, move |line: &String, bytes| {
+            bytes.extend(format!("{prefix}{line}\n").bytes())
+        });
+    let result = Continuous::new().run(
+        &program.job(),
+        Directory::open(directory).unwrap(),
+        &Stopper::default(),
+    );
+    result.map(drop).map_err(|error| format!("{error:?}"))
+}
+
+#[test]
+fn a_rollback_gives_each_line_once_or_is_refused() {
+    let (input, output, directory) = (Broker::new(), Broker::new(), tempfile::tempdir().unwrap());
+    let storage = || Directory::open(directory.path()).unwrap();
+    for line in ["a", "b"] {
+        input.transaction(&[line]);
+        copy(&input, &output, "1", directory.path(), false).unwrap();
+        savepoint::create(&mut storage(), line).unwrap();
+    }
+    let resume = |name, output, allows_expired| {
+        savepoint::restore(&mut storage(), name).unwrap();
+        copy(&input, output, "1", directory.path(), allows_expired)
+    };
+    assert!(
+        resume("a", &output, false)
+            .unwrap_err()
+            .contains("cannot roll back")
+    );
+
+    // Another history has as many bytes as the savepoint.
+    let other = Broker::new();
+    copy(
+        &input,
+        &other,
+        "2",
+        tempfile::tempdir().unwrap().path(),
+        false,
+    )
+    .unwrap();
+    assert!(
+        resume("b", &other, false)
+            .unwrap_err()
+            .contains("cannot roll back")
+    );
+
+    input.transaction(&["c"]);
+    resume("b", &output, false).unwrap();
+    let lines = || {
+        read_until(
+            &mut KafkaTopic::of(&output.config, TOPIC, text as Text),
+            Poll::Ended,
+        )
+        .unwrap()
+    };
+    assert_eq!(lines(), ["1a", "1b", "1c"]);
+
+    output.delete_before(6);
+    assert!(
+        resume("b", &output, false)
+            .unwrap_err()
+            .contains("allow_expired")
+    );
+    resume("b", &output, true).unwrap();
+    assert_eq!(lines().last().unwrap(), "1c");
 }
 
 /// Collects the log messages of librdkafka.

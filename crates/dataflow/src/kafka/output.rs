@@ -1,5 +1,6 @@
 //! Partitions as outputs: each write is a transaction.
 
+use std::time::Duration;
 use std::{fmt, io};
 
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -9,22 +10,80 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::util::Timeout;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-use super::{BROKER_TIMEOUT, use_group};
-use crate::Output;
+use super::{BROKER_TIMEOUT, next_message, use_group};
+use crate::{CommitPoint, Output};
 
 /// A partition that receives each line of a sink as a message, exactly once for `read_committed`
 /// consumers.
 ///
-/// The header `end` of each message holds the offset of its line's end in the whole output of the
-/// sink (8 bytes, little-endian), so that the last message shows how much was written. No other
+/// Each message has the length of the sink's output up to its line's end in the header `end`
+/// (8 bytes, little-endian), and its CRC-32 in `crc`. So the last message shows what was written,
+/// and a snapshot that does not match it is refused: messages cannot be rolled back. No other
 /// producer may write to the partition. A later producer with the same `transactional.id`, which is
 /// derived from topic and partition if `config` has none, fences off this one.
 pub struct KafkaOutput {
     config: ClientConfig,
     topic: String,
     partition: i32,
-    /// Created at the first write, with the length of the output before that, if it is known.
-    producer: Option<(BaseProducer, Option<u64>)>,
+    allows_expired: bool,
+    /// Created at the first use. The end is `None` while the broker has deleted all messages.
+    producer: Option<(BaseProducer, Option<End>)>,
+}
+
+/// The end of the committed output.
+#[derive(Clone, Copy)]
+struct End {
+    length: u64,
+    /// Messages of earlier releases have none.
+    checksum: Option<u32>,
+}
+
+impl End {
+    fn at(length: u64) -> Self {
+        Self {
+            length,
+            checksum: (length == 0).then_some(0),
+        }
+    }
+
+    /// `None` for a message of another program.
+    fn of(message: &impl Message) -> Option<Self> {
+        let header = |key| {
+            message
+                .headers()?
+                .iter()
+                .find(|header| header.key == key)?
+                .value
+        };
+        let checksum = header(CHECKSUM).and_then(|bytes| bytes.try_into().ok());
+        Some(Self {
+            length: u64::from_le_bytes(header(END)?.try_into().ok()?),
+            checksum: checksum.map(u32::from_le_bytes),
+        })
+    }
+
+    /// Moves past `line`, and returns the headers of its message.
+    fn advance(&mut self, line: &[u8]) -> OwnedHeaders {
+        self.length += line.len() as u64;
+        let headers = OwnedHeaders::new().insert(Header {
+            key: END,
+            value: Some(&self.length.to_le_bytes()),
+        });
+        let Some(checksum) = &mut self.checksum else {
+            return headers;
+        };
+        let mut hasher = crc32fast::Hasher::new_with_initial(*checksum);
+        hasher.update(line);
+        *checksum = hasher.finalize();
+        headers.insert(Header {
+            key: CHECKSUM,
+            value: Some(&checksum.to_le_bytes()),
+        })
+    }
+
+    fn matches(self, point: &CommitPoint) -> bool {
+        self.length == point.length && self.checksum.is_none_or(|own| own == point.checksum)
+    }
 }
 
 impl KafkaOutput {
@@ -35,26 +94,38 @@ impl KafkaOutput {
             config: config.clone(),
             topic: topic.into(),
             partition,
+            allows_expired: false,
             producer: None,
         }
     }
 
-    fn take(&mut self) -> io::Result<(BaseProducer, Option<u64>)> {
+    /// Resumes from a savepoint even if the broker has deleted all messages. Lines that were
+    /// written after the savepoint are then sent again. By default this is refused.
+    #[must_use]
+    pub fn allow_expired(self) -> Self {
+        Self {
+            allows_expired: true,
+            ..self
+        }
+    }
+
+    fn take(&mut self) -> io::Result<(BaseProducer, Option<End>)> {
         match self.producer.take() {
             Some(open) => Ok(open),
             None => self.open().map_err(io::Error::other),
         }
     }
 
-    fn misplaced(&self, written: u64, length: u64) -> io::Error {
+    fn diverged(&self, written: u64, length: u64) -> io::Error {
         let text = format!(
-            "{self:?} has {length} bytes of lines, and this job has written {written}: somebody else writes there too, the topic \
-             was made anew, or this is not the folder of snapshots that belongs to it"
+            "{self:?} has {length} bytes of lines, which are not the {written} of this snapshot, \
+             and Kafka cannot roll back: resume the latest snapshot, or write to a new topic with \
+             Job::allow_new_outputs"
         );
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 
-    fn open(&self) -> KafkaResult<(BaseProducer, Option<u64>)> {
+    fn open(&self) -> KafkaResult<(BaseProducer, Option<End>)> {
         let mut config = self.config.clone();
         if config.get("transactional.id").is_none() {
             config.set(
@@ -65,20 +136,21 @@ impl KafkaOutput {
         let producer: BaseProducer = config.create()?;
         // From here on, writes of earlier producers are rejected.
         producer.init_transactions(BROKER_TIMEOUT)?;
-        Ok((producer, self.length()?))
+        Ok((producer, self.committed_end()?))
     }
 
     /// The end of the last committed line. Transaction markers and aborted messages may follow it.
     /// `None` if the broker has deleted all messages.
-    fn length(&self) -> KafkaResult<Option<u64>> {
+    fn committed_end(&self) -> KafkaResult<Option<End>> {
         let mut config = self.config.clone();
         use_group(&mut config);
         config.set("enable.auto.commit", "false");
         config.set("enable.partition.eof", "true");
+        config.set("isolation.level", "read_committed");
         let consumer: BaseConsumer = config.create()?;
         let (first, end) =
             consumer.fetch_watermarks(&self.topic, self.partition, BROKER_TIMEOUT)?;
-        let nothing = (first == 0).then_some(0);
+        let nothing = (first == 0).then(|| End::at(0));
         if first == end {
             return Ok(nothing);
         }
@@ -93,50 +165,42 @@ impl KafkaOutput {
     }
 
     /// The `end` of the last message at this offset or later.
-    fn last_end(&self, consumer: &BaseConsumer, begin: i64) -> KafkaResult<Option<u64>> {
+    fn last_end(&self, consumer: &BaseConsumer, begin: i64) -> KafkaResult<Option<End>> {
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(&self.topic, self.partition, Offset::Offset(begin))?;
         consumer.assign(&list)?;
         let mut last = None;
         loop {
-            match consumer.poll(BROKER_TIMEOUT) {
-                Some(Ok(message)) => {
-                    let headers = message.headers().into_iter().flat_map(Headers::iter);
-                    let end = headers.filter(|header| header.key == END);
-                    let end = end
-                        .filter_map(|header| header.value?.try_into().ok())
-                        .next();
-                    let foreign = || KafkaError::MessageConsumption(RDKafkaErrorCode::BadMessage);
-                    last = Some(u64::from_le_bytes(end.ok_or_else(foreign)?));
+            match next_message(consumer) {
+                Ok(message) => {
+                    let foreign = KafkaError::MessageConsumption(RDKafkaErrorCode::BadMessage);
+                    last = Some(End::of(&message).ok_or(foreign)?);
                 }
-                Some(Err(KafkaError::PartitionEOF(_))) => return Ok(last),
-                Some(Err(error)) => return Err(error),
-                None => return Err(KafkaError::NoMessageReceived),
+                Err(KafkaError::PartitionEOF(_)) => return Ok(last),
+                Err(error) => return Err(error),
             }
         }
     }
 
-    /// Sends lines that belong at `offset`.
-    fn send(&self, producer: &BaseProducer, mut offset: u64, bytes: &[u8]) -> KafkaResult<()> {
+    /// Appends lines in one transaction.
+    fn send(&self, producer: &BaseProducer, end: &mut End, bytes: &[u8]) -> KafkaResult<()> {
         producer.begin_transaction()?;
         for line in bytes.split_inclusive(|byte| *byte == b'\n') {
-            offset += u64::try_from(line.len()).unwrap_or(0);
-            let end = offset.to_le_bytes();
-            let headers = OwnedHeaders::new().insert(Header {
-                key: END,
-                value: Some(&end),
-            });
             let mut record = BaseRecord::<(), _>::to(&self.topic)
                 .partition(self.partition)
                 .payload(line.strip_suffix(b"\n").unwrap_or(line))
-                .headers(headers);
+                .headers(end.advance(line));
             while let Err((error, back)) = producer.send(record) {
                 if error.rdkafka_error_code() != Some(RDKafkaErrorCode::QueueFull) {
                     return Err(error);
                 }
-                producer.poll(BROKER_TIMEOUT);
+                producer.poll(DELIVERY_POLL);
                 record = back;
             }
+        }
+        // The commit would wait for deliveries too, but in steps of 100 ms.
+        while producer.in_flight_count() > 0 {
+            producer.poll(DELIVERY_POLL);
         }
         // A time limit shorter than the rest of the transaction's own could end the call while the
         // commit continues in the background.
@@ -152,32 +216,58 @@ impl KafkaOutput {
 
 impl Output for KafkaOutput {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let (producer, length) = self.take()?;
-        let end = offset + u64::try_from(bytes.len()).unwrap_or(0);
+        let (producer, end) = self.take()?;
         // If all messages were deleted, the length is taken from the job's snapshot.
-        let length = length.unwrap_or(offset);
-        if end > length {
-            if offset != length {
-                return Err(self.misplaced(offset, length));
+        let mut end = end.unwrap_or_else(|| End::at(offset));
+        if offset + bytes.len() as u64 > end.length {
+            if offset != end.length {
+                return Err(self.diverged(offset, end.length));
             }
             // After an error, the next producer checks whether the transaction was committed.
-            self.send(&producer, offset, bytes)
+            self.send(&producer, &mut end, bytes)
                 .map_err(io::Error::other)?;
         }
-        self.producer = Some((producer, Some(end.max(length))));
+        self.producer = Some((producer, Some(end)));
         Ok(())
     }
 
     /// Committed messages cannot be removed.
     fn truncate(&mut self, length: u64) -> io::Result<()> {
-        let (producer, there) = self.take()?;
-        let there = there.unwrap_or(length);
-        self.producer = Some((producer, Some(there)));
-        if there == length {
+        let (producer, end) = self.take()?;
+        let end = end.unwrap_or_else(|| End::at(length));
+        self.producer = Some((producer, Some(end)));
+        if end.length == length {
             Ok(())
         } else {
-            Err(self.misplaced(length, there))
+            Err(self.diverged(length, end.length))
         }
+    }
+
+    fn output_location(&self) -> Option<String> {
+        Some(format!("kafka:{}/{}", self.topic, self.partition))
+    }
+
+    fn check_resumption(&mut self, points: &[CommitPoint], is_rollback: bool) -> io::Result<()> {
+        let (producer, end) = self.take()?;
+        if end.is_none() && is_rollback && !self.allows_expired {
+            return Err(io::Error::other(format!(
+                "all messages of {self:?} were deleted, so lines after the savepoint may have \
+                 been sent already: accept that with KafkaOutput::allow_expired"
+            )));
+        }
+        let Some(point) = points
+            .iter()
+            .find(|point| end.is_none_or(|end| end.matches(point)))
+        else {
+            let written = points.last().map_or(0, |point| point.length);
+            return Err(self.diverged(written, end.map_or(0, |end| end.length)));
+        };
+        let end = End {
+            length: point.length,
+            checksum: Some(point.checksum),
+        };
+        self.producer = Some((producer, Some(end)));
+        Ok(())
     }
 }
 
@@ -187,4 +277,8 @@ impl fmt::Debug for KafkaOutput {
     }
 }
 
+/// `BaseProducer::poll` always takes its whole timeout, even if all messages are delivered sooner.
+const DELIVERY_POLL: Duration = Duration::from_millis(2);
+
 const END: &str = "end";
+const CHECKSUM: &str = "crc";

@@ -13,14 +13,16 @@ use rdkafka::message::{BorrowedMessage, Message};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use serde::{Deserialize, Serialize};
 
-use super::{BROKER_TIMEOUT, use_group};
+use super::identity::{self, History, Resumed};
+use super::{BROKER_TIMEOUT, is_temporary, use_group};
 use crate::message::{from_bytes, to_bytes};
 use crate::{Poll, Source, TaskError};
 
 /// The messages of a topic, in order within each partition.
 ///
 /// The job's snapshots store the position. Offsets committed by consumer groups are neither read
-/// nor written, and no group is joined: each task reads its partitions as long as it runs.
+/// nor written, and no group is joined: each task reads its partitions as long as it runs. A
+/// position in another topic, or in an earlier one of the same name, is refused.
 pub struct KafkaTopic<F> {
     config: ClientConfig,
     topic: String,
@@ -30,9 +32,10 @@ pub struct KafkaTopic<F> {
     /// Messages that were deleted before they were read are not an error.
     skip_deleted: bool,
     decode: F,
-    places: BTreeMap<i32, Place>,
+    positions: BTreeMap<i32, Position>,
+    histories: BTreeMap<i32, History>,
     /// The offsets come from a release that did not count transaction markers.
-    are_old: bool,
+    omits_markers: bool,
     reader: Option<Reader>,
     /// The partition that was read last.
     last: i32,
@@ -66,7 +69,7 @@ struct Reader {
 
 /// The position in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Place {
+struct Position {
     /// The next offset.
     next: i64,
     /// The offset at which to stop.
@@ -84,8 +87,9 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
             until: Until::End,
             skip_deleted: false,
             decode,
-            places: BTreeMap::new(),
-            are_old: false,
+            positions: BTreeMap::new(),
+            histories: BTreeMap::new(),
+            omits_markers: false,
             reader: None,
             last: 0,
         }
@@ -145,10 +149,12 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
             for _ in 0..reader.queues.len() {
                 let (partition, queue) = &reader.queues[reader.turn];
                 reader.turn = (reader.turn + 1) % reader.queues.len();
-                let Some(place) = self.places.get_mut(partition) else {
+                let Some(position) = self.positions.get_mut(partition) else {
                     continue;
                 };
-                while records.len() < max && !place.has_ended() && !reader.done.contains(partition)
+                while records.len() < max
+                    && !position.has_ended()
+                    && !reader.done.contains(partition)
                 {
                     let is_silent = reader.silent.contains_key(partition);
                     match queue.poll(if is_silent {
@@ -157,19 +163,25 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
                         Duration::ZERO
                     }) {
                         None => break,
-                        Some(Ok(message)) => match place.end {
+                        Some(Ok(message)) => match position.end {
                             // This message is past the end offset; the last offset in range was a
                             // transaction marker.
-                            Some(end) if message.offset() >= end => place.next = end,
+                            Some(end) if message.offset() >= end => position.next = end,
                             _ => {
-                                place.next = message.offset() + 1;
+                                position.next = message.offset() + 1;
+                                let read = History::of(&message);
+                                self.histories
+                                    .entry(*partition)
+                                    .or_insert(read)
+                                    .extend(read);
                                 records.push((self.decode)(&message));
                             }
                         },
                         // The last offsets may be transaction markers rather than messages.
                         Some(Err(KafkaError::PartitionEOF(_))) => {
-                            let reached = position(&reader.consumer, &self.topic, *partition)?;
-                            place.next = place.next.max(reached).max(place.end.unwrap_or(0));
+                            let reached = next_offset(&reader.consumer, &self.topic, *partition)?;
+                            position.next =
+                                position.next.max(reached).max(position.end.unwrap_or(0));
                             if self.until == Until::Now {
                                 reader.done.insert(*partition);
                             }
@@ -199,31 +211,44 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
         use_group(&mut config);
         let consumer: BaseConsumer = config.create()?;
         let (mut list, mut silent) = (TopicPartitionList::new(), BTreeMap::new());
+        let mut resumed = Vec::new();
         for partition in self.partitions(&consumer)? {
             let (first, end) = consumer.fetch_watermarks(&self.topic, partition, BROKER_TIMEOUT)?;
-            let beginning = || Place {
+            let beginning = || Position {
                 next: first,
                 end: (self.until == Until::End).then_some(end),
             };
-            let place = self.places.entry(partition).or_insert_with(beginning);
-            let is_end = self.are_old && place.next + 1 == first;
-            if is_end || (place.next < first && self.skip_deleted) {
-                place.next = first;
+            let position = self.positions.entry(partition).or_insert_with(beginning);
+            let is_end = self.omits_markers && position.next + 1 == first;
+            if is_end || (position.next < first && self.skip_deleted) {
+                position.next = first;
             }
-            if !(first..=end).contains(&place.next) {
+            if !(first..=end).contains(&position.next) {
                 return Err(KafkaError::Seek(format!(
-                    "partition {partition} has offsets {first} to {end}, and was read to {}: messages were deleted before they were \
-                     read, which KafkaTopic::skip_deleted passes over, or the topic was made anew",
-                    place.next
+                    "partition {partition} has offsets {first} to {end}, and was read to {}: the \
+                     topic was recreated, or unread messages were deleted, which \
+                     KafkaTopic::skip_deleted permits",
+                    position.next
                 )));
             }
-            if !place.has_ended() {
-                let next = Offset::Offset(place.next);
+            if let Some(&history) = self.histories.get(&partition)
+                && first < position.next
+            {
+                resumed.push(Resumed {
+                    partition,
+                    history,
+                    first,
+                    next: position.next,
+                });
+            }
+            if !position.has_ended() {
+                let next = Offset::Offset(position.next);
                 list.add_partition_offset(&self.topic, partition, next)?;
-                silent.insert(partition, place.next < end);
+                silent.insert(partition, position.next < end);
             }
         }
-        self.are_old = false;
+        identity::verify(&config, &self.topic, resumed)?;
+        self.omits_markers = false;
         consumer.assign(&list)?;
         // Prevents messages before each partition has its queue.
         consumer.pause(&list)?;
@@ -252,7 +277,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
         let all: Vec<_> = partitions
             .map(rdkafka::metadata::MetadataPartition::id)
             .collect();
-        if all.is_empty() || self.places.keys().any(|read| !all.contains(read)) {
+        if all.is_empty() || self.positions.keys().any(|read| !all.contains(read)) {
             return Err(KafkaError::MetadataFetch(
                 RDKafkaErrorCode::UnknownTopicOrPartition,
             ));
@@ -272,8 +297,9 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Send> Source for KafkaTopic<F> {
         taken.map_err(|error| TaskError::io(what())(io::Error::other(error)))?;
         let done = self.reader.as_ref().map(|reader| &reader.done);
         let is_done = |partition| done.is_some_and(|done| done.contains(partition));
-        let mut places = self.places.iter();
-        let ended = places.all(|(partition, place)| place.has_ended() || is_done(partition));
+        let mut positions = self.positions.iter();
+        let ended =
+            positions.all(|(partition, position)| position.has_ended() || is_done(partition));
         Ok(match (records.is_empty(), ended) {
             (false, _) => Poll::Emitted,
             (true, false) => Poll::Idle,
@@ -282,9 +308,10 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Send> Source for KafkaTopic<F> {
     }
 
     fn cursor(&self) -> Vec<u8> {
-        let mut cursor = to_bytes(&self.places);
-        if !self.are_old {
-            cursor.push(COUNTS_ENDS);
+        let mut cursor = to_bytes(&self.positions);
+        if !self.omits_markers {
+            cursor.push(HAS_IDENTITY);
+            cursor.extend(to_bytes(&(&self.topic, &self.histories)));
         }
         cursor
     }
@@ -294,12 +321,28 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Send> Source for KafkaTopic<F> {
     }
 
     fn seek(&mut self, cursor: &[u8]) -> Result<(), TaskError> {
-        self.are_old = from_bytes::<BTreeMap<i32, Place>>(cursor).is_ok();
-        let places = cursor.strip_suffix(&[COUNTS_ENDS]);
-        self.places = from_bytes(places.filter(|_| !self.are_old).unwrap_or(cursor))?;
+        let (positions, rest): (BTreeMap<i32, Position>, _) =
+            postcard::take_from_bytes(cursor).map_err(|_| TaskError::Snapshot)?;
+        let (topic, histories) = match rest {
+            [] | [COUNTS_MARKERS] => (self.topic.clone(), BTreeMap::new()),
+            [HAS_IDENTITY, identity @ ..] => from_bytes(identity)?,
+            _ => return Err(TaskError::Snapshot),
+        };
+        if topic != self.topic && !positions.is_empty() {
+            let cause = io::Error::other(format!(
+                "the snapshot has offsets of topic {topic}: read that, or start the job anew"
+            ));
+            return Err(TaskError::io(format!("reading topic {}", self.topic))(
+                cause,
+            ));
+        }
+        (self.positions, self.histories, self.omits_markers) =
+            (positions, histories, rest.is_empty());
         if self.until != Until::End {
             // Discard the end offsets of the earlier run.
-            self.places.values_mut().for_each(|place| place.end = None);
+            self.positions
+                .values_mut()
+                .for_each(|position| position.end = None);
         }
         self.reader = None;
         Ok(())
@@ -314,7 +357,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Send> Source for KafkaTopic<F> {
     }
 }
 
-impl Place {
+impl Position {
     fn has_ended(&self) -> bool {
         self.end.is_some_and(|end| self.next >= end)
     }
@@ -322,33 +365,19 @@ impl Place {
 
 impl<F> fmt::Debug for KafkaTopic<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "topic {} at {:?}", self.topic, self.places)
+        write!(f, "topic {} at {:?}", self.topic, self.positions)
     }
 }
 
 /// The next offset of a partition, after the messages and transaction markers that were taken from
 /// its queue.
-fn position(consumer: &BaseConsumer, topic: &str, partition: i32) -> KafkaResult<i64> {
+fn next_offset(consumer: &BaseConsumer, topic: &str, partition: i32) -> KafkaResult<i64> {
     let positions = consumer.position()?;
     let own = positions.find_partition(topic, partition);
     Ok(match own.map(|own| own.offset()) {
         Some(Offset::Offset(next)) => next,
         _ => 0,
     })
-}
-
-/// Whether librdkafka retries by itself, or the error only concerns the group, which is not joined.
-fn is_temporary(error: &KafkaError) -> bool {
-    matches!(
-        error,
-        KafkaError::MessageConsumption(
-            RDKafkaErrorCode::AllBrokersDown
-                | RDKafkaErrorCode::BrokerTransportFailure
-                | RDKafkaErrorCode::OperationTimedOut
-                | RDKafkaErrorCode::Resolve
-                | RDKafkaErrorCode::GroupAuthorizationFailed
-        )
-    )
 }
 
 /// Settings without which messages could be lost or skipped.
@@ -362,7 +391,9 @@ const OWN_CONFIG: &[(&str, &str)] = &[
 
 /// Marks a cursor whose offsets count transaction markers, too. Cursors of earlier releases lack
 /// this byte.
-const COUNTS_ENDS: u8 = 1;
+const COUNTS_MARKERS: u8 = 1;
+/// Like [`COUNTS_MARKERS`], and followed by the topic's name and each partition's [`History`].
+const HAS_IDENTITY: u8 = 2;
 
 /// How long a read waits for one partition before it tries the next.
 const POLL_TIMEOUT: Duration = Duration::from_millis(5);

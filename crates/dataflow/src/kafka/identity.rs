@@ -1,0 +1,138 @@
+//! Recognizes the topic that a cursor belongs to.
+//!
+//! Offsets mean nothing in a topic that was created or filled anew. `rdkafka` does not expose topic
+//! IDs, and they would miss a log that was truncated and refilled. So a cursor describes the
+//! messages that were read, and a restored source compares one of them in each partition.
+
+use std::collections::BTreeMap;
+
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::{KafkaError, KafkaResult};
+use rdkafka::message::{BorrowedMessage, Message};
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+use serde::{Deserialize, Serialize};
+
+use super::next_message;
+
+/// A summary of the messages that were read from one partition.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct History {
+    first_offset: i64,
+    last_offset: i64,
+    last_digest: u32,
+    max_timestamp: i64,
+}
+
+impl History {
+    pub(super) fn of(message: &BorrowedMessage<'_>) -> Self {
+        let timestamp = message.timestamp().to_millis().unwrap_or(-1);
+        let mut digest = crc32fast::Hasher::new();
+        for bytes in [
+            Some(&timestamp.to_le_bytes()[..]),
+            message.key(),
+            message.payload(),
+        ] {
+            digest.update(bytes.unwrap_or_default());
+        }
+        Self {
+            first_offset: message.offset(),
+            last_offset: message.offset(),
+            last_digest: digest.finalize(),
+            max_timestamp: timestamp,
+        }
+    }
+
+    pub(super) fn extend(&mut self, later: Self) {
+        *self = Self {
+            first_offset: self.first_offset,
+            max_timestamp: self.max_timestamp.max(later.max_timestamp),
+            ..later
+        };
+    }
+
+    /// Whether a partition that was read up to `next` can contain `message`.
+    fn admits(&self, message: &Self, next: i64) -> bool {
+        match message.last_offset {
+            offset if offset >= next => true,
+            offset if offset > self.last_offset => false,
+            offset if offset == self.last_offset => message.last_digest == self.last_digest,
+            _ => message.max_timestamp <= self.max_timestamp,
+        }
+    }
+}
+
+/// A restored position in a partition.
+pub(super) struct Resumed {
+    pub(super) partition: i32,
+    pub(super) history: History,
+    /// The broker's first offset.
+    pub(super) first: i64,
+    pub(super) next: i64,
+}
+
+/// Fails if a partition has other messages than those that were read from it.
+pub(super) fn verify(
+    config: &ClientConfig,
+    topic: &str,
+    mut pending: Vec<Resumed>,
+) -> KafkaResult<()> {
+    // Retention or compaction may have removed the last message. Then the oldest one decides.
+    let probes: [fn(&History) -> i64; 2] = [|read| read.last_offset, |read| read.first_offset];
+    for probe in probes {
+        if pending.is_empty() {
+            break;
+        }
+        let offsets = pending.iter().map(|resumed| {
+            (
+                resumed.partition,
+                probe(&resumed.history).max(resumed.first),
+            )
+        });
+        let found = first_messages(config, topic, offsets)?;
+        for Resumed {
+            partition,
+            history,
+            next,
+            ..
+        } in &pending
+        {
+            if found[partition].is_some_and(|message| !history.admits(&message, *next)) {
+                return Err(KafkaError::Seek(format!(
+                    "partition {partition} has other messages than those that were read, so the \
+                     topic was recreated or is on another cluster: start the job anew"
+                )));
+            }
+        }
+        pending.retain(|resumed| {
+            found[&resumed.partition]
+                .is_none_or(|message| message.last_offset != resumed.history.last_offset)
+        });
+    }
+    Ok(())
+}
+
+/// For each `(partition, offset)`, the first message from there on, if any.
+fn first_messages(
+    config: &ClientConfig,
+    topic: &str,
+    offsets: impl Iterator<Item = (i32, i64)>,
+) -> KafkaResult<BTreeMap<i32, Option<History>>> {
+    let consumer: BaseConsumer = config.create()?;
+    let (mut list, mut found) = (TopicPartitionList::new(), BTreeMap::new());
+    for (partition, offset) in offsets {
+        list.add_partition_offset(topic, partition, Offset::Offset(offset))?;
+    }
+    consumer.assign(&list)?;
+    while found.len() < list.count() {
+        let (partition, message) = match next_message(&consumer) {
+            Ok(message) => (message.partition(), Some(History::of(&message))),
+            Err(KafkaError::PartitionEOF(partition)) => (partition, None),
+            Err(error) => return Err(error),
+        };
+        found.entry(partition).or_insert(message);
+        let mut done = TopicPartitionList::new();
+        done.add_partition(topic, partition);
+        consumer.pause(&done)?;
+    }
+    Ok(found)
+}
