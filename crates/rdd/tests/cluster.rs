@@ -233,3 +233,24 @@ fn independent_stages_run_at_the_same_time() {
     });
     assert_eq!(left.union(&right).collect(), Ok(vec![0, 1]));
 }
+
+#[test]
+fn workers_use_the_files_and_formats_of_the_driver() {
+    // Each process has another directory, and another text for null.
+    let (context, directory) = (context(), tempfile::tempdir().unwrap());
+    let (path, format) = (
+        directory.path().join("rows"),
+        rdd::CsvFormat::default().null(&format!("n{}", id())),
+    );
+    let rows = context.parallelize([Some(1), None, Some(-1), Some(2)], 2);
+    rows.save_as_csv_with(&path, &format).unwrap();
+    assert!(rows.save_as_csv(&path).is_err());
+    let bad = rdd::BadRows::new(&context);
+    let options = rdd::ReadOptions::default()
+        .partitions(3)
+        .skip_bad_rows(&bad);
+    let rows = context.read_csv_with::<Option<u8>>(&path, &format, &options);
+    context.on_driver(|| std::fs::write(path.join("later"), "_c0\n9\n").unwrap());
+    assert_eq!(rows.unwrap().collect().unwrap(), [Some(1), None, Some(2)]);
+    assert_eq!(bad.count(), 1);
+}

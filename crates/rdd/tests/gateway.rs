@@ -214,3 +214,11 @@ fn captured_values_are_sent_or_refused() {
     run("vocabulary_is_sent_or_refused", false);
     run("arguments_of_actions_are_sent_and_closures_checked", false);
 }
+
+#[test]
+fn only_the_driver_lists_and_commits_files() {
+    assert_eq!(
+        run("workers_use_the_files_and_formats_of_the_driver", false),
+        2 + 3
+    );
+}
