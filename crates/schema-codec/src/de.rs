@@ -1,5 +1,7 @@
 //! Reads a value by its stored schema, into the type that the program has now.
 
+use alloc::vec::Vec;
+
 use serde::Deserializer;
 use serde::de::value::SeqDeserializer;
 use serde::de::{DeserializeOwned, Error as _, Visitor};
@@ -7,7 +9,9 @@ use serde::de::{DeserializeOwned, Error as _, Visitor};
 use crate::access::{Members, Variant};
 use crate::error::Error;
 use crate::graph::{Kind, Node};
+use crate::known_types::{is_unambiguous, keeps_distinct_keys, keeps_duplicates};
 use crate::reader::{EMPTY_VALUES_MAX, IgnoredField, Matching, Reader, Result};
+use crate::value::Value;
 
 /// Reads the next value.
 pub(crate) fn deserialize<T: DeserializeOwned>(
@@ -64,6 +68,16 @@ impl<'a, 'de> Stored<'a, 'de> {
         Ok(value)
     }
 
+    /// Reads a set of scalars. Searching for duplicates is much cheaper than encoding it again.
+    fn set<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        let Self { reader, node } = self;
+        let start = reader.rest;
+        let set = Stored { reader, node }.sequence(visitor)?;
+        (reader.rest, reader.has_set) = (start, true);
+        reader.may_lose |= has_duplicates(reader, node)?;
+        Ok(set)
+    }
+
     fn any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match self.node.kind {
             Kind::Option => self.deserialize_option(visitor),
@@ -98,6 +112,18 @@ fn mismatch(stored: Kind, wanted: Kind) -> Error {
     ))
 }
 
+/// Reads a sequence; returns whether two elements have the same encoding.
+fn has_duplicates<'de>(reader: &mut Reader<'de>, node: &'de Node) -> Result<bool> {
+    let (mut members, mut elements) = (Members::new(reader, node)?, Vec::with_capacity(16));
+    while let Some(member) = members.next()? {
+        let start = members.reader.rest;
+        Value::parse(members.reader, member.node)?;
+        elements.push(&start[..start.len() - members.reader.rest.len()]);
+    }
+    elements.sort_unstable();
+    Ok(elements.windows(2).any(|pair| pair[0] == pair[1]))
+}
+
 /// Notes the stored fields that a struct does not declare. `fields` includes its aliases.
 fn note_ignored<'de>(reader: &mut Reader<'de>, node: &'de Node, fields: &[&str]) -> Result<()> {
     let stored = || node.members.iter().map(|member| &*member.name);
@@ -117,25 +143,6 @@ fn note_ignored<'de>(reader: &mut Reader<'de>, node: &'de Node, fields: &[&str])
     // The default of a skipped field may be another value than the one that was skipped.
     reader.may_lose = true;
     Ok(())
-}
-
-/// Whether a collection is known to keep all elements that it is given.
-#[inline]
-fn keeps_duplicates<T>() -> bool {
-    let name = core::any::type_name::<T>();
-    name.starts_with("alloc::vec::") || name.starts_with("alloc::collections::vec_deque::")
-}
-
-/// Whether a map is known to distinguish all keys that were stored as different.
-#[inline]
-fn keeps_distinct_keys<T>() -> bool {
-    let name = core::any::type_name::<T>();
-    let parameters = name
-        .strip_prefix("std::collections::hash::map::HashMap<")
-        .or_else(|| name.strip_prefix("alloc::collections::btree::map::BTreeMap<"));
-    let key = parameters.and_then(|parameters| parameters.split(',').next());
-    // Only primitive types have names without a path.
-    key.is_some_and(|key| key == "alloc::string::String" || key.chars().all(char::is_alphanumeric))
 }
 
 macro_rules! scalars {
@@ -178,7 +185,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let Self { reader, node } = self;
         (reader.may_differ, reader.may_lose) = (true, true);
-        reader.is_buffered |= reader.skip_depth == 0;
+        reader.is_buffered |= reader.skip_depth == 0 && !is_unambiguous::<V::Value>();
         // A damaged schema can contain a cycle that consumes no bytes.
         if reader.any_depth >= ANY_DEPTH_MAX {
             return Err(Error::new("it is nested too deeply"));
@@ -218,6 +225,12 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
 
     #[inline]
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if self.node.kind == Kind::Sequence
+            && !self.reader.tagged
+            && keeps_distinct_keys::<V::Value>()
+        {
+            return self.set(visitor);
+        }
         self.reader.may_lose |= !keeps_duplicates::<V::Value>();
         // Handwritten implementations often write bytes and read a `Vec<u8>`.
         if self.node.kind == Kind::Bytes {

@@ -87,7 +87,8 @@ impl<'de> Decoder<'de> {
         self.reader.rest = rest;
         self.reader.tagged = *unflagged == 0 && self.reader.flag().map_err(locate)?;
         let value = read(self).map_err(locate)?;
-        self.is_positional = self.reader.has_matched_whole_type() && !self.reader.may_lose;
+        self.is_positional =
+            self.reader.has_matched_whole_type() && !self.reader.may_lose && !self.reader.has_set;
         (*rest, *unflagged) = (self.reader.rest, unflagged.saturating_sub(1));
         Ok(value)
     }
@@ -106,7 +107,7 @@ impl<'de> Decoder<'de> {
     ) -> Result<T, SchemaError> {
         let (before, flag) = (*rest, usize::from(*unflagged == 0));
         let key = self.read(rest, unflagged)?;
-        if self.reader.may_differ || self.reader.may_lose {
+        if self.reader.may_differ || self.reader.may_lose || self.reader.has_set {
             let stored = &before[flag..before.len() - rest.len()];
             if !self
                 .round_trip

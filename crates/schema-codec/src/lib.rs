@@ -12,6 +12,7 @@ mod decoder;
 mod encoder;
 mod error;
 mod graph;
+mod known_types;
 mod positional;
 mod reader;
 mod round_trip;

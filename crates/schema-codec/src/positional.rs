@@ -6,7 +6,8 @@ use core::fmt::Error as NeedsSchema;
 
 use serde::{Serialize, Serializer, ser};
 
-use crate::writer::{exact_length, is_hash_table, slice, varint, zigzag};
+use crate::known_types::is_hash_table;
+use crate::writer::{exact_length, slice, varint, zigzag};
 
 type Result<T = ()> = core::result::Result<T, NeedsSchema>;
 

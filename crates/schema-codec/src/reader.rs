@@ -33,6 +33,8 @@ pub(crate) struct Reader<'de> {
     pub(crate) matching: Matching,
     /// The last value may have been read without error but with loss.
     pub(crate) may_lose: bool,
+    /// The type contains a set, which each value must be checked against.
+    pub(crate) has_set: bool,
     pub(crate) ignored: Vec<IgnoredField<'de>>,
     /// The stored string at this address is replaced by one that names no variant.
     pub(crate) garbled: Option<&'de str>,
@@ -66,6 +68,7 @@ impl<'de> Reader<'de> {
             schema,
             matching: Matching::ByName,
             may_lose: false,
+            has_set: false,
             ignored: Vec::new(),
             garbled: None,
             any_depth: 0,

@@ -11,8 +11,9 @@ use serde::{Serialize, Serializer, ser};
 
 use crate::error::Error;
 use crate::graph::{Kind, Schema};
+use crate::known_types::is_hash_table;
 use crate::writer::{
-    KNOWN, Result, SORT_KEY, Writer, exact_length, is_hash_table, needs_tags, slice, varint, zigzag,
+    KNOWN, Result, SORT_KEY, Writer, exact_length, needs_tags, slice, varint, zigzag,
 };
 
 /// Appends a value. After an error, `out` may contain a part of it.

@@ -13,14 +13,6 @@ pub(crate) const KNOWN: usize = usize::MAX;
 /// Stands for every node while a sort key is written, which must not depend on the schema.
 pub(crate) const SORT_KEY: usize = usize::MAX - 1;
 
-/// Whether the order in which `I` iterates differs between processes. serde offers only the name of
-/// the type for that; optimized builds evaluate this at compile time.
-#[inline]
-pub(crate) fn is_hash_table<I>() -> bool {
-    let name = core::any::type_name::<I>();
-    name.starts_with("&std::collections::hash") || name.starts_with("&hashbrown::")
-}
-
 #[inline]
 pub(crate) fn exact_length(iterator: &impl Iterator) -> Option<usize> {
     let (least, most) = iterator.size_hint();
