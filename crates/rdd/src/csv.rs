@@ -177,7 +177,7 @@ fn read_split<T: Data>(
         &split.range,
         &mut |record| match columns.deserialize(record, &mut scratch) {
             Ok(row) => rows.push(row, record.bytes.len()),
-            // Spreadsheets write empty rows as `,,`. They count only if the type can represent them.
+            // Spreadsheets write empty rows as `,,`. They count only if the type accepts them.
             Err(_) if record.is_blank() => Ok(()),
             Err(RowError::Value(message)) => {
                 rows.reject(&|| file.text.error_at(record.offset, &message))

@@ -189,7 +189,7 @@ impl Walk<'_> {
                 self.ancestors.pop();
             }
             Entry::DanglingLink => {
-                eprintln!("rdd: skipped {}, a dangling symbolic link", path.display())
+                eprintln!("rdd: skipped {}, a dangling symbolic link", path.display());
             }
             _ if selection == Selection::Below => {}
             Entry::File(version) => self.files.push((path, version)),

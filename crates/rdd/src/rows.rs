@@ -136,13 +136,16 @@ pub(crate) struct FileSplit<'a> {
 }
 
 impl Context {
-    pub(crate) fn read_rows<T: Data>(
+    pub(crate) fn read_rows<T: Data, F>(
         &self,
         operator: &'static str,
         location: &Location,
         options: &ReadOptions,
-        read: impl Fn(&FileSplit<'_>, &mut RowSink<'_, T>) -> Result<(), Halt> + Send + Sync + 'static,
-    ) -> io::Result<Rdd<T>> {
+        read: F,
+    ) -> io::Result<Rdd<T>>
+    where
+        F: Fn(&FileSplit<'_>, &mut RowSink<'_, T>) -> Result<(), Halt> + Send + Sync + 'static,
+    {
         let listing = Listing::of_driver(self, location)
             .map_err(|error| with_path(&location.path, &error))?;
         let (partitions, skips) = self.options_of_driver(options, listing.bytes());

@@ -147,8 +147,8 @@ fn read_split<T: Data>(
     out.flush()
 }
 
-/// Like [`read_split`], for readers that need no ownership: the memory of a batch's lines is reused for
-/// the next.
+/// Like [`read_split`], for readers that need no ownership: the memory of a batch's lines is
+/// reused for the next.
 fn read_split_ref(
     listing: &DeferredListing,
     (p, of): (usize, usize),

@@ -43,7 +43,7 @@ impl Context {
             let listing = Listing::of_driver(self, &location);
             match &listing {
                 Ok(listing) => {
-                    partitions.extend((0..listing.files.len()).map(|file| (index, file..file + 1)))
+                    partitions.extend((0..listing.files.len()).map(|file| (index, file..file + 1)));
                 }
                 Err(_) => partitions.push((index, 0..usize::MAX)),
             }

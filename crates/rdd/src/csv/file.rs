@@ -108,8 +108,8 @@ impl<'a> CsvFile<'a> {
     pub(super) fn header_error(&self, message: &str) -> io::Error {
         let cells = format!("{:?}", self.first_row);
         invalid_data(format!(
-            "{message}; the first row is {cells:.300}: adapt the type, or set CsvFormat::delimiter, \
-             header or skip_lines"
+            "{message}; the first row is {cells:.300}: adapt the type, or set \
+             CsvFormat::delimiter, header or skip_lines"
         ))
     }
 

@@ -139,14 +139,11 @@ impl Tokenizer {
                     return Err(ScanError::Syntax(offset, TOO_LONG));
                 }
                 _ if is_last => return Err(ScanError::Syntax(offset, OPEN_QUOTE)),
-                // An incomplete record is scanned again, so the buffer doubles.
-                _ => {
-                    size = filled
-                        + filled
-                            .min(self.max_row_bytes - filled)
-                            .max(READ_BYTES.min(4 * size))
-                }
+                _ => {}
             }
+            // An incomplete record is scanned again, so the buffer doubles.
+            let growth = filled.min(self.max_row_bytes - filled);
+            size = filled + growth.max(READ_BYTES.min(4 * size));
         }
     }
 
