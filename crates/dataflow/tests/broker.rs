@@ -242,7 +242,7 @@ fn copy(
             KafkaTopic::so_far(&from, TOPIC, text)
         })
         .sink(open, move |line: &String, bytes| {
-            bytes.extend(format!("{prefix}{line}\n").bytes())
+            bytes.extend(format!("{prefix}{line}\n").bytes());
         });
     let result = Continuous::new().run(
         &program.job(),
