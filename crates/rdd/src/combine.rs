@@ -1,22 +1,25 @@
 //! Combining by key: in a table if it fits, otherwise in runs sorted by hash.
 
 use std::borrow::Borrow;
-use std::collections::hash_map::Entry;
-use std::hash::Hash;
+use std::hash::{BuildHasher, Hash};
 use std::mem::needs_drop;
 
-use rustc_hash::FxHashMap;
+use hashbrown::HashTable;
+use rustc_hash::FxBuildHasher;
 
 use crate::batch::{BATCH, Batcher};
 use crate::data::{Data, Key, key_hash};
 use crate::rdd::Sink;
 use crate::run_file::Runs;
-use crate::size::deep_size;
+use crate::size::{deep_size, prefetch};
 use crate::task::{Halt, TaskContext, TaskError};
+
+/// Number of short strings whose table fits into the second-level cache.
+const CACHED_KEYS: usize = 6 << 10;
 
 /// Combines values by key.
 pub(crate) struct Combiner<'a, K, C> {
-    table: FxHashMap<K, C>,
+    table: HashTable<(K, C)>,
     /// Estimated memory of the table. Between measurements, states grow by their values' size.
     bytes: usize,
     limit: usize,
@@ -45,10 +48,7 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
             .map(|directory| Runs::new(limit, directory));
         let entry = size_of::<(K, C)>().max(1);
         Self {
-            table: FxHashMap::with_capacity_and_hasher(
-                expected.min(limit / entry / 4),
-                rustc_hash::FxBuildHasher,
-            ),
+            table: HashTable::with_capacity(expected.min(limit / entry / 4)),
             bytes: 0,
             limit,
             overhead: if runs.is_some() { entry + 16 } else { 0 },
@@ -69,17 +69,13 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
         create: &impl Fn(V) -> C,
         add: &impl Fn(&mut C, V),
     ) -> Result<(), Halt> {
-        match self.table.entry(key) {
-            Entry::Occupied(mut entry) => {
-                let growth = Self::growth(&value);
-                add(entry.get_mut(), value);
-                self.updated(growth)
-            }
-            Entry::Vacant(entry) => {
-                let bytes = deep_size(entry.key()) + deep_size(entry.insert(create(value)));
-                self.inserted(bytes)
-            }
+        let hash = FxBuildHasher.hash_one(&key);
+        if let Some((_, state)) = self.table.find_mut(hash, |entry| entry.0 == key) {
+            let growth = Self::growth(&value);
+            add(state, value);
+            return self.updated(growth);
         }
+        self.insert(hash, key, create(value))
     }
 
     /// Like [`Self::add`], but copies the key only if it is new.
@@ -94,15 +90,25 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
         K: Borrow<Q> + for<'q> From<&'q Q>,
         Q: Hash + Eq + ?Sized,
     {
-        if let Some(sum) = self.table.get_mut(key) {
+        let hash = FxBuildHasher.hash_one(key);
+        if let Some((_, sum)) = self.table.find_mut(hash, |entry| entry.0.borrow() == key) {
             let growth = Self::growth(&value);
             add(sum, value);
             return self.updated(growth);
         }
-        let (key, state) = (K::from(key), create(value));
-        let bytes = deep_size(&key) + deep_size(&state);
-        self.table.insert(key, state);
-        self.inserted(bytes)
+        self.insert(hash, K::from(key), create(value))
+    }
+
+    /// Loads the keys that adding `batch` will compare, if the table exceeds the processor's cache.
+    #[inline]
+    pub(crate) fn prefetch<V>(&self, batch: &[(K, V)]) {
+        if const { needs_drop::<K>() } && self.table.len() > CACHED_KEYS {
+            let mut candidates = [None; 32];
+            for (candidate, (key, _)) in candidates.iter_mut().zip(batch) {
+                *candidate = self.table.find(FxBuildHasher.hash_one(key), |_| true);
+            }
+            prefetch(candidates.iter().flatten().map(|entry| &entry.0));
+        }
     }
 
     #[inline]
@@ -115,8 +121,10 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
     }
 
     #[inline]
-    fn inserted(&mut self, bytes: usize) -> Result<(), Halt> {
-        self.bytes += bytes + self.overhead;
+    fn insert(&mut self, hash: u64, key: K, state: C) -> Result<(), Halt> {
+        self.bytes += deep_size(&key) + deep_size(&state) + self.overhead;
+        self.table
+            .insert_unique(hash, (key, state), |entry| FxBuildHasher.hash_one(&entry.0));
         if self.bytes > self.limit {
             self.measure()
         } else {
@@ -169,7 +177,7 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
             return sink(self.table.drain().collect());
         }
         self.spill()?;
-        self.table = FxHashMap::default();
+        self.table = HashTable::new();
         let runs = self.runs.as_mut().expect("a run was just written");
         // Keys with the same hash are adjacent in the merge, and are then compared.
         let (mut same, mut same_hash) = (Vec::<(K, C)>::new(), 0);

@@ -4,26 +4,21 @@
 //! (a Grace hash join), and the smaller side of each bucket becomes the table. Where splitting does
 //! not help, because one key is large on both sides, a block nested loop remains.
 
-use std::hash::BuildHasher;
 use std::mem::{needs_drop, take};
 
-use hashbrown::HashTable;
-use rustc_hash::FxBuildHasher;
-
-use crate::batch::{CowBatch, each_owned};
+use crate::batch::{BATCH, Batcher, CowBatch, batch_of, each_owned};
 use crate::block_writer::BlockWriter;
 use crate::data::{Data, Key, key_hash};
+use crate::join_table::{END, JoinTable};
 use crate::map_side::scaled;
 use crate::output::Output;
-use crate::rdd::CowSink;
+use crate::rdd::{CowSink, Sink};
 use crate::shuffle::OpenBlock;
-use crate::size::{deep_size, prefetch};
+use crate::size::deep_size;
 use crate::task::{Halt, TaskContext};
 
 /// Number of buckets into which both sides are split at once.
 const BUCKETS: usize = 32;
-/// The end of a list of values.
-const END: u32 = u32::MAX;
 
 /// The sides whose pairs are also output if they have no match.
 #[derive(Clone, Copy)]
@@ -48,14 +43,15 @@ type Input<'a, T> = &'a dyn Fn(CowSink<'_, T>) -> Result<(), Halt>;
 /// Receives a key with its left and right value.
 type Emit<'a, K, V, W> = &'a mut dyn FnMut(K, Option<V>, Option<W>) -> Result<(), Halt>;
 
-/// Reads each side once, and emits the matches and the `unmatched` pairs. Equal keys need not be
-/// identical: a match has the key of its left pair.
-pub(crate) fn hash_join<K: Key, V: Data, W: Data>(
+/// Reads each side once, and outputs `row` of the matches and the `unmatched` pairs. Equal keys need
+/// not be identical: a match has the key of its left pair.
+pub(crate) fn hash_join<K: Key, V: Data, W: Data, U: Data>(
     left: Input<'_, (K, V)>,
     right: Input<'_, (K, W)>,
     unmatched: Unmatched,
     task: &TaskContext<'_>,
-    mut emit: impl FnMut(K, Option<V>, Option<W>) -> Result<(), Halt>,
+    row: &impl Fn(Option<V>, Option<W>) -> Option<U>,
+    sink: Sink<'_, (K, U)>,
 ) -> Result<(), Halt> {
     let join = Join {
         task,
@@ -78,11 +74,47 @@ pub(crate) fn hash_join<K: Key, V: Data, W: Data>(
             Ok(())
         })
     })?;
-    if let Some(splitter) = splitter {
-        let right = splitter.finish()?;
-        return join.buckets(join.split(left, 0)?, right, 0, &mut emit);
+    let table = JoinTable::new(&build.pairs, unmatched.right);
+    if const { !needs_drop::<(K, V, W)>() }
+        && splitter.is_none()
+        && table.has_unique_keys()
+        && !unmatched.right
+    {
+        // Each pair gives at most one row of a fixed size, so a batch needs no checks.
+        return left(&mut |batch| {
+            batch.chunks(batch_of::<(K, U)>()).try_for_each(|pairs| {
+                let mut rows = Vec::with_capacity(pairs.len());
+                for (key, value) in pairs {
+                    let other = build
+                        .pairs
+                        .get(table.head(key) as usize)
+                        .map(|pair| pair.1.clone());
+                    if (other.is_some() || unmatched.left)
+                        && let Some(row) = row(Some(value.clone()), other)
+                    {
+                        rows.push((key.clone(), row));
+                    }
+                }
+                if rows.is_empty() { Ok(()) } else { sink(rows) }
+            })
+        });
     }
-    let mut table = JoinTable::new(&build.pairs, unmatched.right);
+    let mut out = Batcher::new(BATCH, sink);
+    let mut emit = |key, v, w| row(v, w).map_or(Ok(()), |row| out.push((key, row)));
+    match splitter.map(Splitter::finish).transpose()? {
+        Some(right) => join.buckets(join.split(left, 0)?, right, 0, &mut emit)?,
+        None => probe_table(left, table, unmatched, emit)?,
+    }
+    out.flush()
+}
+
+/// Joins with a table of the whole right side. Owned pairs are moved into their last match.
+fn probe_table<K: Key, V: Data, W: Data>(
+    left: Input<'_, (K, V)>,
+    mut table: JoinTable<'_, K, W>,
+    unmatched: Unmatched,
+    mut emit: impl FnMut(K, Option<V>, Option<W>) -> Result<(), Halt>,
+) -> Result<(), Halt> {
     let mut heads = Vec::new();
     left(&mut |batch| {
         table.find_heads(&batch, &mut heads);
@@ -301,95 +333,5 @@ impl<K: Key, V: Data> Splitter<K, V> {
         Ok(buckets
             .map(|(pairs, bytes)| Bucket { pairs, bytes })
             .collect())
-    }
-}
-
-/// An index of pairs: the table has the last position of each key, a linked list the others.
-struct JoinTable<'a, K, W> {
-    pairs: &'a [(K, W)],
-    heads: HashTable<u32>,
-    /// Empty if all keys differ.
-    previous: Vec<u32>,
-    /// Scratch space of [`Self::find_heads`].
-    hashes: Vec<u64>,
-    /// Whether each pair had a match; empty if that is not needed.
-    matched: Vec<bool>,
-}
-
-impl<'a, K: Key, W: Data> JoinTable<'a, K, W> {
-    fn new(pairs: &'a [(K, W)], tracks_matches: bool) -> Self {
-        let mut heads = HashTable::with_capacity(pairs.len());
-        let mut previous = Vec::with_capacity(pairs.len());
-        let key_at = |at: &u32| &pairs[*at as usize].0;
-        for ((key, _), at) in pairs.iter().zip(0..END) {
-            let entry = heads.entry(
-                FxBuildHasher.hash_one(key),
-                |other| key_at(other) == key,
-                |other| FxBuildHasher.hash_one(key_at(other)),
-            );
-            previous.push(std::mem::replace(entry.or_insert(END).get_mut(), at));
-        }
-        if heads.len() == pairs.len() {
-            previous = Vec::new();
-        }
-        let matched = vec![false; if tracks_matches { pairs.len() } else { 0 }];
-        Self {
-            pairs,
-            heads,
-            previous,
-            hashes: Vec::new(),
-            matched,
-        }
-    }
-
-    /// The position of the first match, or [`END`].
-    #[inline]
-    fn head(&self, key: &K) -> u32 {
-        let is_match = |at: &u32| self.pairs[*at as usize].0 == *key;
-        *self
-            .heads
-            .find(FxBuildHasher.hash_one(key), is_match)
-            .unwrap_or(&END)
-    }
-
-    /// [`Self::head`] of each pair. A key with heap data takes a chain of cache misses, so each
-    /// step is done for the whole batch, where they overlap.
-    fn find_heads<V>(&mut self, batch: &[(K, V)], heads: &mut Vec<u32>) {
-        heads.clear();
-        if const { !needs_drop::<K>() } {
-            return heads.extend(batch.iter().map(|(key, _)| self.head(key)));
-        }
-        self.hashes.clear();
-        self.hashes
-            .extend(batch.iter().map(|(key, _)| FxBuildHasher.hash_one(key)));
-        let candidate = |hash: &u64| *self.heads.find(*hash, |_| true).unwrap_or(&END);
-        heads.extend(self.hashes.iter().map(candidate));
-        prefetch(heads.iter().filter_map(|at| self.pairs.get(*at as usize)));
-        for ((key, _), at) in batch.iter().zip(heads) {
-            if self
-                .pairs
-                .get(*at as usize)
-                .is_some_and(|pair| pair.0 != *key)
-            {
-                *at = self.head(key);
-            }
-        }
-    }
-
-    /// Returns the pair at a position, and advances to the next with the same key.
-    #[inline]
-    fn next_match(&mut self, at: &mut u32) -> Option<&'a (K, W)> {
-        let index = *at as usize;
-        let pair = self.pairs.get(index)?;
-        if let Some(matched) = self.matched.get_mut(index) {
-            *matched = true;
-        }
-        *at = *self.previous.get(index).unwrap_or(&END);
-        Some(pair)
-    }
-
-    fn unmatched(&self) -> impl Iterator<Item = &'a (K, W)> {
-        let pairs = self.pairs.iter().zip(&self.matched);
-        pairs.filter_map(|(pair, matched)| (!matched).then_some(pair))
     }
 }

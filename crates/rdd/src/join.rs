@@ -1,6 +1,5 @@
 //! Joins and cogroups: operators on two datasets of pairs with the same partitioner.
 
-use crate::batch::{BATCH, Batcher};
 use crate::combine::Combiner;
 use crate::data::{Data, Key};
 use crate::hash_join::{Unmatched, hash_join};
@@ -125,15 +124,14 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             other,
             partitioner,
             move |left, right, p, task, sink| {
-                let mut out = Batcher::new(BATCH, sink);
                 hash_join(
                     &|sink| left.partition_cow(p, task, sink),
                     &|sink| right.partition_cow(p, task, sink),
                     unmatched,
                     task,
-                    |key, v, w| row(v, w).map_or(Ok(()), |row| out.push((key, row))),
-                )?;
-                out.flush()
+                    &row,
+                    sink,
+                )
             },
         )
     }

@@ -31,6 +31,7 @@ mod hash_join;
 mod heavy;
 mod job;
 mod join;
+mod join_table;
 mod json_lines;
 mod key_sample;
 mod lineage;
@@ -66,6 +67,7 @@ pub mod scheduler;
 mod shuffle;
 mod size;
 mod sort;
+mod sorter;
 mod source;
 mod stats;
 #[cfg(any(feature = "threads", feature = "processes"))]

@@ -157,6 +157,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             move |p, task, sink| {
                 let mut combiner = Combiner::new(task, 0, &merge);
                 parent.partition(p, task, &mut |batch| {
+                    combiner.prefetch(&batch);
                     batch
                         .into_iter()
                         .try_for_each(|(key, value)| combiner.add(key, value, &create, &add))
@@ -231,6 +232,7 @@ impl<T: Data> Rdd<T> {
                 let mut combiner = Combiner::new(task, expected, merge);
                 for piece in 0..pieces(count) {
                     reader.read(piece, task, &mut |batch| {
+                        combiner.prefetch(&batch);
                         each_owned(batch, |(key, state)| {
                             combiner.add(key, state, &|c| c, &merge)
                         })

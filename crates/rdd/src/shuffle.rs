@@ -1,5 +1,6 @@
 //! Shuffles that move each element to one partition, and the readers of all shuffles.
 
+use std::borrow::Cow;
 use std::mem::needs_drop;
 use std::sync::Arc;
 
@@ -162,6 +163,24 @@ impl<'a, T: Data> PieceReader<'a, T> {
 
     pub(crate) fn length(&self, piece: usize) -> usize {
         self.lengths(piece).sum()
+    }
+
+    /// The chunks of a piece, if it has no other values, is readable, and has at most `limit` bytes.
+    pub(crate) fn encoded(&self, piece: usize, limit: usize) -> Option<Vec<Cow<'_, [u8]>>> {
+        let (mut chunks, mut remaining) = (Vec::new(), limit as u64);
+        for block in &self.blocks {
+            let OpenBlock::Chunked(block) = block else {
+                return None;
+            };
+            for chunk in block.chunks_of(piece) {
+                remaining = remaining.checked_sub(chunk.length)?;
+                chunks.push((block, chunk));
+            }
+        }
+        chunks
+            .into_iter()
+            .map(|(block, chunk)| block.bytes(chunk).ok())
+            .collect()
     }
 
     pub(crate) fn read(

@@ -30,7 +30,9 @@ pub(crate) fn total_size<T: Serialize>(values: &[T]) -> usize {
 /// Loads `values` and their strings into the processor's cache. No branch depends on the strings,
 /// so their cache misses overlap, unlike those of comparisons and copies.
 #[inline]
-pub(crate) fn prefetch<'a, T: Serialize + 'a>(values: impl Iterator<Item = &'a T>) {
+pub(crate) fn prefetch<'a, T: Serialize + 'a>(values: impl Iterator<Item = &'a T> + Clone) {
+    // The first pass loads the pointers that the second follows.
+    std::hint::black_box(values.clone().map(deep_size).sum::<usize>());
     let bytes = values.map(|value| Measurement::<true>::of(value).bytes);
     std::hint::black_box(bytes.fold(0, usize::wrapping_add));
 }

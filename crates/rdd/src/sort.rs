@@ -2,23 +2,20 @@
 //! sorted on its own, by an external merge sort if it exceeds the budget.
 
 use std::borrow::Cow;
-use std::cmp::Ordering;
 use std::mem::needs_drop;
 use std::sync::Arc;
 
 use crate::abbreviation::Abbreviator;
-use crate::batch::{BATCH, Batcher};
 use crate::data::{Data, Key};
 use crate::job::JobError;
 use crate::key_sample::{KeyOf, KeySample, SAMPLE_PER_PARTITION};
 use crate::lineage::{Dependency, Shuffle};
 use crate::output::Output;
 use crate::partitioner::{Partitioner, PartitionerId, RangePartitioner, SharedPartitioner};
-use crate::rdd::{Rdd, Sink, append};
-use crate::run_file::{Compare, Runs};
+use crate::rdd::{Rdd, Sink};
 use crate::shuffle::PieceReader;
-use crate::size::total_size;
-use crate::task::{Halt, TaskContext};
+use crate::sorter::{Sorter, directed, sort_by_key, sort_encoded};
+use crate::task::TaskContext;
 
 /// Number of ranges, over all partitions, for elements with heap data. Their allocations are read
 /// and freed in random order, which is fast only while a range fits into the processor's cache.
@@ -77,6 +74,11 @@ impl<T: Data> Rdd<T> {
             let compare = |a: &T, b: &T| directed(key(a).cmp(&key(b)), descending);
             let reader = PieceReader::<T>::open(&shuffle, p, task)?;
             for piece in 0..ranges.pieces {
+                if const { needs_drop::<T>() }
+                    && sort_encoded(&reader, piece, &key, descending, task, sink)?
+                {
+                    continue;
+                }
                 let mut sorter = Sorter::new(task, reader.length(piece), &sort);
                 reader.read(piece, task, &mut |batch| sorter.add(batch.into_owned()))?;
                 sorter.finish(&compare, sink)?;
@@ -254,117 +256,5 @@ impl<K: Key + Ord> Ranges<K> {
             end = numbers.partition_point(|bound| *bound <= number);
         }
         self.buckets[start + self.bounds[start..end].partition_point(|bound| bound < key)]
-    }
-}
-
-/// A stable sort that writes a run whenever its buffer is full.
-struct Sorter<'a, T> {
-    buffer: Vec<T>,
-    bytes: usize,
-    limit: usize,
-    runs: Runs,
-    sort: &'a dyn Fn(&mut [T]),
-}
-
-impl<'a, T: Data> Sorter<'a, T> {
-    fn new(task: &TaskContext<'_>, expected: usize, sort: &'a dyn Fn(&mut [T])) -> Self {
-        let (limit, directory) = task.spill_policy();
-        Self {
-            buffer: Vec::with_capacity(expected.min(limit / 2 / size_of::<T>().max(1))),
-            bytes: 0,
-            // The remaining third of the limit is for scratch space or cached keys.
-            limit: limit / 3 * 2,
-            runs: Runs::new(limit, directory),
-            sort,
-        }
-    }
-
-    fn add(&mut self, batch: Vec<T>) -> Result<(), Halt> {
-        self.bytes += total_size(&batch);
-        append(&mut self.buffer, batch);
-        if self.bytes > self.limit {
-            (self.sort)(&mut self.buffer);
-            self.runs.add(&self.buffer)?;
-            self.buffer.clear();
-            self.bytes = 0;
-        }
-        Ok(())
-    }
-
-    fn finish(mut self, compare: Compare<'_, T>, sink: Sink<'_, T>) -> Result<(), Halt> {
-        (self.sort)(&mut self.buffer);
-        if self.runs.is_empty() {
-            return if self.buffer.is_empty() {
-                Ok(())
-            } else {
-                sink(self.buffer)
-            };
-        }
-        self.runs.add(&self.buffer)?;
-        drop(self.buffer);
-        let mut out = Batcher::new(BATCH, sink);
-        self.runs.merge(compare, &mut |value| out.push(value))?;
-        out.flush()
-    }
-}
-
-fn directed(order: Ordering, descending: bool) -> Ordering {
-    if descending { order.reverse() } else { order }
-}
-
-/// A stable sort. Keys with heap data are computed once, since each call of `key` may allocate.
-fn sort_by_key<T, K: Key + Ord>(
-    values: &mut [T],
-    key: impl Fn(&T) -> Cow<'_, K>,
-    descending: bool,
-) {
-    if const { needs_drop::<K>() } {
-        let order = sorted_order(&Vec::from_iter(values.iter().map(key)), descending);
-        permute(values, order);
-    } else {
-        // Reversing twice keeps equal elements in order, and needs no second copy of the sort.
-        if descending {
-            values.reverse();
-        }
-        values.sort_by(|a, b| key(a).cmp(&key(b)));
-        if descending {
-            values.reverse();
-        }
-    }
-}
-
-/// Returns the abbreviation and the index of each key, in stable order.
-fn sorted_order<K: Key + Ord>(keys: &[Cow<'_, K>], descending: bool) -> Vec<(u64, usize)> {
-    let mut order: Vec<(u64, usize)> = (0..keys.len()).map(|index| (0, index)).collect();
-    if let Some(abbreviator) = Abbreviator::new(keys.iter().map(|key| &**key)) {
-        let inverted = if descending { u64::MAX } else { 0 };
-        for (entry, key) in order.iter_mut().zip(keys) {
-            entry.0 = abbreviator.abbreviate(&**key) ^ inverted;
-        }
-        sort_abbreviations(&mut order);
-    }
-    for ties in order.chunk_by_mut(|a, b| a.0 == b.0) {
-        ties.sort_by(|a, b| directed(keys[a.1].cmp(&keys[b.1]), descending));
-    }
-    order
-}
-
-/// Not generic, so that it is compiled once.
-fn sort_abbreviations(order: &mut [(u64, usize)]) {
-    order.sort_by_key(|entry| entry.0);
-}
-
-/// Moves the value at `order[i].1` to `i`, cycle by cycle.
-fn permute<T>(values: &mut [T], mut order: Vec<(u64, usize)>) {
-    for start in 0..values.len() {
-        let mut to = start;
-        loop {
-            let from = std::mem::replace(&mut order[to].1, to);
-            if from == start {
-                break;
-            }
-            values.swap(to, from);
-            to = from;
-        }
     }
 }

@@ -147,7 +147,22 @@ fn check_peak(budget: usize, factor: usize, cases: &[(usize, usize)]) {
 }
 
 #[test]
-fn joins_with_a_hot_key_stay_within_twice_the_budget() {
+fn outer_joins_stream_a_hot_key() {
+    within_twice(16 << 20, |context| {
+        // Both sides are small, but their product has 100 MB.
+        let rows = context.generate(1, |_| (0..50).map(|_| (0u8, "x".repeat(20_000))));
+        assert_eq!(rows.left_outer_join(&rows, 2).count(), Ok(2_500));
+        assert_eq!(rows.right_outer_join(&rows, 2).count(), Ok(2_500));
+        assert_eq!(rows.full_outer_join(&rows, 2).count(), Ok(2_500));
+        let large = context.generate(2, |_| (0..900).map(|_| (0u8, "x".repeat(20_000))));
+        let small = context.parallelize([(0, ()), (1, ())], 1);
+        assert_eq!(small.full_outer_join(&large, 2).count(), Ok(1_801));
+    });
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_all_joins_with_a_hot_key_stay_within_twice_the_budget() {
     within_twice(16 << 20, |context| {
         // 48 MB on key 0, and a row on key 1 that has no match.
         let large = context.generate(2, |p| {
@@ -168,11 +183,6 @@ fn joins_with_a_hot_key_stay_within_twice_the_budget() {
             ];
             assert_eq!(counts, [4_798, 4_798, 4_799, 4_799, 4_800, 1, 1, 1].map(Ok));
         }
-        // Both sides are small, but their product has 100 MB.
-        let rows = context.generate(1, |_| (0..50).map(|_| (0u8, "x".repeat(20_000))));
-        assert_eq!(rows.left_outer_join(&rows, 2).count(), Ok(2_500));
-        assert_eq!(rows.right_outer_join(&rows, 2).count(), Ok(2_500));
-        assert_eq!(rows.full_outer_join(&rows, 2).count(), Ok(2_500));
     });
 }
 
