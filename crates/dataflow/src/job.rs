@@ -1,7 +1,7 @@
 //! A program as tasks and channels.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use chandy_lamport::{Channel, Edge, KeyGroups, Task as TaskId};
 use schema_codec::SchemaError;
@@ -76,7 +76,13 @@ pub struct Ports {
     pub(crate) allows_new_outputs: bool,
     /// The end of the sources does not end event time.
     pub(crate) pauses: bool,
+    /// The numbers of the operator and of the subtask.
+    task: (u32, u32),
+    writers: Writers,
 }
+
+/// The task that writes to each location, among a job's tasks in this process.
+type Writers = Arc<Mutex<BTreeMap<String, (u32, u32)>>>;
 
 /// The channels to one operator.
 #[derive(Clone, Copy, Debug)]
@@ -89,6 +95,12 @@ struct Outgoing {
 }
 
 impl Ports {
+    /// Registers this task as the writer of an output; returns `false` if another task is.
+    pub(crate) fn claim(&self, location: &str) -> bool {
+        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        *writers.entry(location.into()).or_insert(self.task) == self.task
+    }
+
     /// The channels to this input of an operator: the first one, and their number.
     pub(crate) fn to(&self, vertex: usize, input: usize) -> (Channel, u32) {
         self.find(|output| output.to == (vertex, input))
@@ -148,7 +160,7 @@ impl Job {
             let operator = Operator::next(&job.described, &vertex.name, sources[own], kind);
             job.described.push(operator);
         }
-        let mut first_task = Vec::new();
+        let (mut first_task, writers) = (Vec::new(), Writers::default());
         for (vertex, operator) in job.vertices.iter().zip(0..) {
             first_task.push(job.tasks.len());
             job.tasks.extend((0..vertex.tasks).map(|subtask| Site {
@@ -157,6 +169,8 @@ impl Job {
                 outputs: Vec::new(),
                 ports: Ports {
                     operator: vertex.name.clone(),
+                    task: (operator, subtask),
+                    writers: writers.clone(),
                     ..Ports::default()
                 },
             }));
@@ -278,6 +292,12 @@ impl Job {
     /// [`Vertex::state`] of each operator.
     pub(crate) fn parameters(&self) -> impl Iterator<Item = Option<String>> {
         self.vertices.iter().map(|vertex| vertex.state.clone())
+    }
+
+    /// For each operator, those from which its inputs come.
+    pub(crate) fn upstream(&self) -> impl Iterator<Item = Vec<usize>> {
+        let senders = |vertex: &Vertex| vertex.inputs.iter().map(|input| input.from).collect();
+        self.vertices.iter().map(senders)
     }
 
     /// The name and the number of tasks of each operator, in the order of their numbers.

@@ -1,7 +1,7 @@
 //! The description of a job in its snapshots: the operators, then a version and the rest.
 
 use crate::message::{from_bytes, to_bytes};
-use crate::operators::Operator;
+use crate::operators::{Operator, OperatorName};
 use crate::output_history::UsedOutput;
 use crate::{Job, TaskError};
 
@@ -13,6 +13,8 @@ pub(crate) struct Notes {
     pub(crate) parameters: Vec<Option<String>>,
     /// By operator.
     pub(crate) parallelism: Vec<u32>,
+    /// By operator: those that send to it, in the order of its watermarks.
+    pub(crate) inputs: Vec<Vec<usize>>,
     /// Outputs of earlier deployments that no task continues.
     pub(crate) detached: Vec<UsedOutput>,
 }
@@ -23,8 +25,24 @@ impl Notes {
             operators: job.described().to_vec(),
             parameters: job.parameters().collect(),
             parallelism: job.parallelism().into_values().collect(),
+            inputs: job.upstream().collect(),
             detached: Vec::new(),
         }
+    }
+
+    /// The operators that send to this one, with their numbers of tasks, if they were recorded.
+    pub(crate) fn senders(&self, operator: &OperatorName) -> Option<Vec<(OperatorName, u32)>> {
+        let index = self
+            .operators
+            .iter()
+            .position(|other| other.full_name() == *operator)?;
+        let sender = |&from: &usize| {
+            Some((
+                self.operators.get(from)?.full_name(),
+                *self.parallelism.get(from)?,
+            ))
+        };
+        self.inputs.get(index)?.iter().map(sender).collect()
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
@@ -33,6 +51,7 @@ impl Notes {
             VERSION,
             &self.parameters,
             &self.parallelism,
+            &self.inputs,
             &self.detached,
         ))
     }
@@ -43,7 +62,7 @@ impl Notes {
         }
         let operators =
             schema_codec::take_positional(&mut bytes).map_err(|_| TaskError::Snapshot)?;
-        let (parameters, parallelism, detached) = match bytes {
+        let (parameters, parallelism, inputs, detached) = match bytes {
             [] => Default::default(),
             [VERSION, rest @ ..] => from_bytes(rest)?,
             _ => return Err(TaskError::Snapshot),
@@ -52,6 +71,7 @@ impl Notes {
             operators,
             parameters,
             parallelism,
+            inputs,
             detached,
         })
     }

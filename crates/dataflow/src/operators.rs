@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::notes::Notes;
 use crate::restore_error::RestoreError;
+use crate::watermarks::least;
 use crate::{Job, TaskError};
 
 /// The description of an operator in the notes of a snapshot.
@@ -43,9 +44,12 @@ impl Operator {
         }
     }
 
+    pub(crate) fn full_name(&self) -> OperatorName {
+        OperatorName(self.name.clone(), self.number)
+    }
+
     pub(crate) fn sink_name(&self) -> Option<OperatorName> {
-        self.writes
-            .then(|| OperatorName(self.name.clone(), self.number))
+        self.writes.then(|| self.full_name())
     }
 
     fn is(&self, other: &Self) -> bool {
@@ -102,7 +106,7 @@ pub(crate) fn check_parameters(job: &Job, notes: &Notes) -> Result<(), RestoreEr
 /// State that no operator continues with, or that cannot be distributed as the job requires.
 pub(crate) fn fit(job: &Job, manifest: &Manifest, notes: &Notes) -> Result<Manifest, TaskError> {
     let now = job.described();
-    let (fitted, same) = if notes.operators.is_empty() {
+    let (mut fitted, same) = if notes.operators.is_empty() {
         check_kinds(now, manifest)?;
         (manifest.clone(), true)
     } else if notes.operators == now {
@@ -118,7 +122,33 @@ pub(crate) fn fit(job: &Job, manifest: &Manifest, notes: &Notes) -> Result<Manif
     if !same_tasks && fitted.parts.iter().any(in_flight) {
         return Err(RestoreError::UnderWay.into());
     }
+    // Without recorded inputs, any change of the job may have moved them.
+    if !same_tasks || !notes.inputs.is_empty() {
+        fit_watermarks(job, notes, &mut fitted)?;
+    }
     Ok(fitted)
+}
+
+/// Watermarks are stored by position. If an operator's inputs have changed, all resume at the
+/// slowest: a slow input with the watermark of a fast one would have its records dropped as late.
+fn fit_watermarks(job: &Job, stored: &Notes, manifest: &mut Manifest) -> Result<(), TaskError> {
+    let current = Notes::of(job);
+    for (task, part) in &mut manifest.parts {
+        let operator = current
+            .operators
+            .get(index(task.operator))
+            .ok_or(TaskError::Snapshot)?;
+        let name = operator.full_name();
+        if operator.reads(&current.operators) || stored.senders(&name) == current.senders(&name) {
+            continue;
+        }
+        if !part.channels.is_empty() {
+            return Err(RestoreError::UnderWay.into());
+        }
+        let slowest = least(&part.cursor)?.to_le_bytes();
+        part.cursor = slowest.repeat(part.cursor.len() / slowest.len());
+    }
+    Ok(())
 }
 
 /// Without names, operators are identified by their positions: they must at least be of the same

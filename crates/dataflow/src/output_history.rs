@@ -85,6 +85,8 @@ impl OutputHistory {
             let Some(name) = described.sink_name() else {
                 continue;
             };
+            // Even without outputs, a state tells a task that the job is not starting anew.
+            sinks.extend((0..tasks).map(|subtask| (TaskId { operator, subtask }, Vec::new())));
             for state in self.take(&name, tasks)? {
                 let subtask = state.subtask % tasks;
                 sinks

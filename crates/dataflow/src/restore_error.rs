@@ -145,6 +145,9 @@ pub enum RestoreError {
         /// The output's location, or else the index of its task.
         output: String,
     },
+    /// Two tasks have opened the output at this location, and would truncate each other's records.
+    #[error("several tasks write to {0}: give each task of each sink an output of its own")]
+    SharedOutput(String),
 }
 
 impl RestoreError {

@@ -4,6 +4,7 @@
 //! complete. Repeating this after a crash writes the same bytes at the same offset.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::mem::take;
 use std::sync::Arc;
 
@@ -97,6 +98,7 @@ impl Committer {
     }
 
     fn restore(&mut self, from: &Restored<'_>) -> Result<(), TaskError> {
+        self.claim()?;
         let mut has_own = false;
         for bytes in &from.commit {
             let sink = SinkState::from_bytes(bytes, self.state.subtask)?;
@@ -120,16 +122,32 @@ impl Committer {
         }
         if has_own || from.detached {
             Ok(())
+        } else if self.ports.replaces && from.commit.is_empty() {
+            self.check(self.state.clone(), None, false)
         } else {
             self.begin()
         }
     }
 
+    /// Refuses an output of another task. Those that cannot be read back are exempt: Kafka fences
+    /// a second producer itself, and its locations are unique only within one cluster.
+    fn claim(&mut self) -> Result<(), RestoreError> {
+        let Some(location) = self
+            .state
+            .location
+            .as_ref()
+            .filter(|at| !self.ports.claim(at))
+        else {
+            return Ok(());
+        };
+        match self.output.read_back(0, &mut []) {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(()),
+            _ => Err(RestoreError::SharedOutput(location.clone())),
+        }
+    }
+
     /// Starts an output that the snapshot does not know.
     fn begin(&mut self) -> Result<(), TaskError> {
-        if self.ports.replaces {
-            return self.check(self.state.clone(), None, false);
-        }
         self.output.begin().map_err(TaskError::io(RESUMING))
     }
 
@@ -140,7 +158,11 @@ impl Committer {
             if state.is_empty() {
                 return self.begin();
             }
-            if self.ports.allows_new_outputs && self.output.begin().is_ok() {
+            // The default `begin` would empty an output that was moved with its contents.
+            if self.ports.allows_new_outputs
+                && self.output.read_back(0, &mut [0]).is_err()
+                && self.output.begin().is_ok()
+            {
                 return Ok(());
             }
         }

@@ -72,7 +72,7 @@ fn collatz(outputs: &Outputs) -> Job {
 
 /// Ports that were free, on an address that no other test uses: another test might otherwise take a
 /// port before it is bound again.
-fn addresses() -> Vec<SocketAddr> {
+pub(crate) fn addresses() -> Vec<SocketAddr> {
     static RUNS: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
     let own = Ipv4Addr::new(127, RUNS.fetch_add(1, Ordering::Relaxed), high, low);

@@ -1,13 +1,13 @@
 //! Savepoints, rescaling, added outputs, rollbacks and changed parameters.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::time::Duration;
+use std::{fs, io, thread};
 
 use chandy_lamport::{Directory, KeyGroups, savepoint};
 use dataflow::{
-    Continuous, Durable, FileOutput, Generator, Job, MicroBatch, Program, RestoreError, Stopper,
-    Stream, TaskError, Windows,
+    Continuous, Durable, FileOutput, Generator, Job, MicroBatch, Output, Processes, Program,
+    RestoreError, Shared, Stopper, Stream, TaskError, Windows,
 };
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -62,6 +62,7 @@ enum Runtime {
     Continuous,
     MicroBatch,
     Durable,
+    Processes,
 }
 
 struct Deployment(TempDir, Runtime);
@@ -119,10 +120,30 @@ impl Deployment {
     }
 
     fn run(&self, job: &Job) -> Result<(), RestoreError> {
+        self.try_run(job).map_err(|error| refusal(&error))
+    }
+
+    fn try_run(&self, job: &Job) -> Result<(), TaskError> {
         let (mut storage, stopper) = (self.storage(), &Stopper::default());
-        let result = match self.1 {
+        match self.1 {
             Runtime::Continuous => Continuous::new().run(job, storage, stopper).map(drop),
             Runtime::Durable => Durable::new(1).run(job, storage, stopper).map(drop),
+            Runtime::Processes => {
+                let addresses = &crate::processes::addresses()[..2];
+                let run = |own| {
+                    let processes = Processes {
+                        continuous: Continuous::new(),
+                        addresses: addresses.into(),
+                        own,
+                        run: 1,
+                    };
+                    processes.run(job, self.storage(), stopper).map(drop)
+                };
+                thread::scope(|scope| {
+                    let follower = scope.spawn(|| run(1));
+                    run(0).and_then(|()| follower.join().unwrap())
+                })
+            }
             Runtime::MicroBatch => {
                 let context = rdd::Context::local(1).unwrap();
                 let batches = MicroBatch {
@@ -132,8 +153,7 @@ impl Deployment {
                 };
                 batches.run(job, &mut storage, stopper).map(drop)
             }
-        };
-        result.map_err(|error| refusal(&error))
+        }
     }
 
     fn deploy(&self, release: Release) -> Result<(), RestoreError> {
@@ -405,5 +425,141 @@ fn changed_hash_is_refused_until_one_task_has_all_keys() {
             Err(RestoreError::Schema { field, .. }) if field == "key"));
     run(deployment, Key::User, 30, 1).unwrap();
     run(deployment, Key::User, 40, 4).unwrap();
+    assert_eq!(deployment.lines("main"), expected(0..40, 'a'));
+}
+
+#[test]
+fn reordered_inputs_do_not_inherit_each_others_watermarks() {
+    for runtime in [Runtime::Continuous, Runtime::MicroBatch] {
+        let deployment = Deployment::new(runtime);
+        for inputs in [
+            [("fast", 100), ("slow", 5)],
+            [("slow", 5), ("fast", 110)],
+            [("slow", 25), ("fast", 120)],
+        ] {
+            let job = build(|program| {
+                let [first, second] = inputs.map(|(name, end)| {
+                    let open = move |_| Generator::new(0, 1, end, |n| n);
+                    program.source(name, 1, 4, open).event_time(|n| *n, 0)
+                });
+                let keyed = first.union(second).key_by(|_| 0u8);
+                let windows = Windows::tumbling(10);
+                let counts = keyed.window("count", 1, windows, |n| *n, || 0, |sum, _| *sum += 1);
+                let lines = counts.map(|(_, start, count)| format!("{start} {count}"));
+                deployment.write(lines, "main", |task| task);
+            });
+            deployment.run(&job).unwrap();
+        }
+        assert_eq!(deployment.lines("main"), ["0 20", "10 20"], "{runtime:?}");
+    }
+}
+
+#[test]
+fn start_anew_replaces_no_output_if_there_is_a_snapshot() {
+    for runtime in [Runtime::Continuous, Runtime::MicroBatch] {
+        let deployment = Deployment::new(runtime);
+        let job = |end, has_audit| {
+            let job = deployment.job(Release {
+                has_audit,
+                ..release(end, 1)
+            });
+            job.leave_out("audit").start_anew()
+        };
+        deployment.run(&job(10, true)).unwrap();
+        deployment.run(&job(20, false)).unwrap();
+        let result = deployment.try_run(&job(30, true));
+        assert_eq!(deployment.lines("audit"), expected(0..10, 'a'));
+        assert!(result.is_err());
+    }
+}
+
+#[test]
+fn refused_rollback_keeps_the_outputs() {
+    for runtime in [Runtime::Continuous, Runtime::MicroBatch] {
+        let deployment = Deployment::new(runtime);
+        for (name, end) in [("old", 10), ("new", 20)] {
+            deployment.deploy(release(end, 1)).unwrap();
+            deployment.save(name);
+        }
+        deployment.restore("old");
+        let result = deployment.try_run(&build(|program| {
+            let keyed = numbers(program, 30).key_by(|n| n % KEYS);
+            let lines = keyed.stateful("count", 1, String::new, |_, _, _, _| ());
+            deployment.write(lines, "main", |task| task);
+        }));
+        assert_eq!(deployment.lines("main"), expected(0..20, 'a'));
+        assert!(matches!(
+            refusal(&result.unwrap_err()),
+            RestoreError::Schema { .. }
+        ));
+        deployment.restore("new");
+        deployment.deploy(release(30, 1)).unwrap();
+    }
+}
+
+#[test]
+fn moved_output_is_not_taken_for_a_new_one() {
+    /// Has the default `begin`, which truncates.
+    struct Located(Shared, &'static str);
+    impl Output for Located {
+        fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+            self.0.write_at(offset, bytes)
+        }
+        fn truncate(&mut self, length: u64) -> io::Result<()> {
+            self.0.truncate(length)
+        }
+        fn read_back(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+            self.0.read_back(offset, buffer)
+        }
+        fn output_location(&self) -> Option<String> {
+            Some(self.1.into())
+        }
+    }
+    let (deployment, output) = (Deployment::new(Runtime::Continuous), Shared::default());
+    for (location, end) in [("old", 3), ("new", 6)] {
+        let output = output.clone();
+        let job = build(|program| {
+            numbers(program, end).sink(
+                move |_| Located(output.clone(), location),
+                |n, bytes| bytes.extend(n.to_string().bytes()),
+            );
+        });
+        deployment.run(&job.allow_new_outputs()).unwrap();
+    }
+    assert_eq!(output.bytes(), b"012345");
+}
+
+#[test]
+fn two_tasks_cannot_share_a_file() {
+    for runtime in [Runtime::Continuous, Runtime::MicroBatch, Runtime::Durable] {
+        let deployment = Deployment::new(runtime);
+        let job = build(|program| {
+            deployment.write(Deployment::counts(program, release(1, 2)), "main", |_| 0);
+        });
+        assert!(matches!(
+            deployment.run(&job),
+            Err(RestoreError::SharedOutput(_))
+        ));
+    }
+}
+
+#[test]
+fn no_process_truncates_if_another_refuses_the_rollback() {
+    let deployment = Deployment::new(Runtime::Processes);
+    for (name, end) in [("a", 10), ("b", 20), ("c", 30)] {
+        deployment.deploy(release(end, 2)).unwrap();
+        deployment.save(name);
+    }
+    deployment.restore("b");
+    for (name, text) in deployment.files() {
+        let path = deployment.0.path().join(name);
+        fs::remove_file(&path).unwrap();
+        let error = deployment
+            .try_run(&deployment.job(release(40, 2)))
+            .unwrap_err();
+        fs::write(path, text).unwrap();
+        assert_eq!(deployment.lines("main"), expected(0..30, 'a'), "{error:?}");
+    }
+    deployment.deploy(release(40, 3)).unwrap();
     assert_eq!(deployment.lines("main"), expected(0..40, 'a'));
 }

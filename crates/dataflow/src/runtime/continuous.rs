@@ -12,7 +12,7 @@ use chandy_lamport::{
 use super::any_storage::AnyStorage;
 use super::channel::{Pipe, Ring};
 use super::driver::Driver;
-use super::restore::restored;
+use super::restore::{restore_outputs, restored};
 use super::stopper::{Ended, Stopper};
 use super::thread_pool::{Share, ThreadPool};
 use crate::notes::Notes;
@@ -105,7 +105,8 @@ impl Continuous {
         let _lock = storage.lock_for_job().map_err(recovery::failed)?;
         let job = &recovery::begin(job, &storage);
         let mut found = self.recover(job, &storage)?;
-        let tasks = self.tasks(job, &mut storage, found.manifest(), |_| true)?;
+        let mut tasks = self.tasks(job, &mut storage, found.manifest(), |_| true)?;
+        restore_outputs(&mut tasks)?;
         found.clean(job, &mut storage, false)?;
         let rings = job.links().iter().map(|link| self.ring(link.back));
         let share = Share {
@@ -212,8 +213,8 @@ impl Found {
     }
 
     /// Deletes the remains of the job's other snapshots. Called when all tasks are restored: the
-    /// snapshot is then known to belong to the job. After a rollback, followers may not have read
-    /// the other manifests yet, which then stay until the next start.
+    /// snapshot is then known to belong to the job. After a rollback, followers may not have
+    /// emptied their outputs yet, so the other manifests stay until the next start.
     pub(super) fn clean(
         &mut self,
         job: &Job,

@@ -11,7 +11,7 @@ use chandy_lamport::{
 use serde::{Deserialize, Serialize};
 
 use super::stopper::{Ended, Stopper};
-use crate::body::{Emitter, Poll, Read, Restored, cursor_of};
+use crate::body::{Body, Emitter, Poll, Read, Restored, cursor_of};
 use crate::job::Job;
 use crate::notes::Notes;
 use crate::transactional::RESTORED;
@@ -176,6 +176,8 @@ where
                 }
                 kept.transactions
                     .extend(restore.commit.iter().copied().flatten());
+                // State or a cursor must be refused before any output is truncated.
+                load(job, task, kept)?;
             }
         }
         let mut run = Self {
@@ -322,11 +324,11 @@ fn commit_of(kept: &TaskState) -> Vec<&[u8]> {
     made.then_some(&kept.transactions[..]).into_iter().collect()
 }
 
-/// Runs one task of a batch, from plain data only.
-fn run_task(job: &Job, given: &TaskInput) -> Result<TaskOutput, TaskError> {
-    let mut body = job.body(given.task);
-    let source = job.is_source(given.task);
-    let TaskState { cursor, state, .. } = &given.kept;
+/// Restores a task without touching its output.
+fn load(job: &Job, task: usize, kept: &TaskState) -> Result<Box<dyn Body>, TaskError> {
+    let mut body = job.body(task);
+    let source = job.is_source(task);
+    let TaskState { cursor, state, .. } = kept;
     let read = |file| -> Read<'_> { Box::new(move || Ok(Cow::Borrowed(file))) };
     let (cursor, extra) = if source {
         cursor_of(cursor)
@@ -335,12 +337,19 @@ fn run_task(job: &Job, given: &TaskInput) -> Result<TaskOutput, TaskError> {
     };
     let restored = Restored {
         cursors: [cursor].into_iter().filter(|c| !c.is_empty()).collect(),
-        commit: commit_of(&given.kept),
+        commit: commit_of(kept),
         state: state.iter().map(|file| read(&file[..])).collect(),
         extra: extra.to_vec(),
         detached: true,
     };
     body.restore(&restored)?;
+    Ok(body)
+}
+
+/// Runs one task of a batch, from plain data only.
+fn run_task(job: &Job, given: &TaskInput) -> Result<TaskOutput, TaskError> {
+    let mut body = load(job, given.task, &given.kept)?;
+    let source = job.is_source(given.task);
     let mut out = Emitter::default();
     let site = job.site(given.task);
     for (input, message) in &given.messages {

@@ -16,6 +16,7 @@ use super::connection::{Incoming, Outgoing};
 use super::continuous::{Continuous, Report};
 use super::control_link::{ControlLink, FollowerMessage, Hello, LeaderMessage, Purpose};
 use super::driver::Driver;
+use super::restore::restore_outputs;
 use super::snapshot_writer::WriterCommand;
 use super::stopper::{Ended, Stopper};
 use super::thread_pool::{Share, ThreadPool};
@@ -100,7 +101,20 @@ impl Processes {
             let id = found.manifest().map(|manifest| manifest.id);
             line.send(&id).map_err(lost)?;
         }
-        let share = self.share(meeting, &mut storage, found.manifest())?;
+        let mut share = self.share(meeting, &mut storage, found.manifest())?;
+        if found.manifest().is_some() {
+            // No process truncates an output until all have accepted the snapshot.
+            for line in &mut lines {
+                let answer: FollowerMessage = line.receive().map_err(lost)?;
+                if let Some(WorkerEvent::Failed(error)) = answer.into_event() {
+                    return Err(error);
+                }
+            }
+            for line in &mut lines {
+                line.send(&LeaderMessage::Alive).map_err(lost)?;
+            }
+            restore_outputs(&mut share.tasks)?;
+        }
         found.clean(job, &mut storage, true)?;
         let (coordinator, report) = found.begin(self.continuous.schedule(), job);
         thread::scope(|scope| {
@@ -132,7 +146,15 @@ impl Processes {
         let id: Option<u64> = line.receive().map_err(lost)?;
         let manifest = id.map(|id| read_manifest(&storage, SnapshotId(id)));
         let manifest = manifest.transpose()?;
-        let share = self.share(meeting, &mut storage, manifest.as_ref())?;
+        let share = self.share(meeting, &mut storage, manifest.as_ref());
+        let mut share = share.inspect_err(|error| {
+            _ = line.send(&FollowerMessage::Failed(error.with_cause()));
+        })?;
+        if manifest.is_some() {
+            line.send(&FollowerMessage::Alive).map_err(lost)?;
+            line.receive::<LeaderMessage>().map_err(lost)?;
+            restore_outputs(&mut share.tasks)?;
+        }
         let restore = began.elapsed();
         let ended = thread::scope(|scope| {
             let (news_in, news) = mpsc::channel();

@@ -49,9 +49,12 @@ pub(super) fn restored<S: Storage + Send>(
     });
     made.sort_by_key(|(task, _)| *task);
     let made = made.into_iter().map(|(task, new)| Ok((task, new?)));
-    let mut tasks = made.collect::<Result<Vec<_>, TaskError>>()?;
-    for (_, task) in &mut tasks {
-        task.restore_outputs()?;
-    }
-    Ok(tasks)
+    made.collect()
+}
+
+/// Commits and truncates the outputs, once all tasks of the job have accepted the snapshot.
+pub(super) fn restore_outputs(tasks: &mut [(usize, Task)]) -> Result<(), TaskError> {
+    tasks
+        .iter_mut()
+        .try_for_each(|(_, task)| task.restore_outputs())
 }

@@ -130,7 +130,8 @@ pub(super) fn find(
 fn check_unchanged(job: &Job, stored: &Notes) -> Result<(), RestoreError> {
     let current = Notes::of(job);
     let is_rescaled = !stored.parallelism.is_empty() && stored.parallelism != current.parallelism;
-    if is_rescaled || stored.operators != current.operators {
+    let is_reconnected = !stored.inputs.is_empty() && stored.inputs != current.inputs;
+    if is_rescaled || is_reconnected || stored.operators != current.operators {
         return Err(RestoreError::Steps);
     }
     check_parameters(job, stored)
