@@ -28,6 +28,7 @@ fn is_served(address: &str, is_gateway: bool, trusted: &Path, own: Option<&Path>
     let certificate = |path| CertificateDer::from_pem_file(path).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate(trusted.join("ca.crt"))).unwrap();
+    #[expect(deprecated, reason = "the build has only one provider")]
     let builder = rustls::ClientConfig::builder().with_root_certificates(roots);
     let mut config = match own {
         None => builder.with_no_client_auth(),

@@ -80,6 +80,9 @@ impl Env<'_> {
 
     fn read(&self, file: &BlockFile, index: usize) -> io::Result<Block> {
         let range = block_file::range(&file.ends, index).ok_or(io::ErrorKind::InvalidData)?;
+        if range.start == range.end {
+            return Ok(Block::empty());
+        }
         let request = WorkerRequest::Fetch(file.location.clone(), range);
         let reply: Result<(PathBuf, Range<u64>), String> = self.worker.ask_executor(&request)?;
         let (path, range) = reply.map_err(io::Error::other)?;
