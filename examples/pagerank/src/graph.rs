@@ -14,19 +14,21 @@ pub(crate) const PAGES: u64 = 100_000;
 /// them.
 pub(crate) fn generated(context: &Context, edges: u64) -> Links {
     let parts = 4;
-    let links = context.generate(parts, move |p| {
-        let p = p as u64;
-        let mut state = p + 1;
-        let links = (edges * p / 4..edges * (p + 1) / 4).map(move |_| {
-            (
-                random(&mut state) % PAGES,
-                random(&mut state) % (1 << (random(&mut state) % 17)),
-            )
+    let links = context
+        .parallelize(0..4u64, parts)
+        .with(&edges)
+        .flat_map(|edges, p| {
+            let mut state = p + 1;
+            let links = (edges * p / 4..edges * (p + 1) / 4).map(move |_| {
+                (
+                    random(&mut state) % PAGES,
+                    random(&mut state) % (1 << (random(&mut state) % 17)),
+                )
+            });
+            // Pages without links are included.
+            let pages = PAGES * p / 4..PAGES * (p + 1) / 4;
+            links.chain(pages.map(|page| (page, NOWHERE)))
         });
-        // Pages without links are included.
-        let pages = PAGES * p / 4..PAGES * (p + 1) / 4;
-        links.chain(pages.map(|page| (page, NOWHERE)))
-    });
     let all = links.group_by_key(parts);
     let all = all.map_values(|mut to| {
         to.retain(|page| *page != NOWHERE);
