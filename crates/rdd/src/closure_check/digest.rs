@@ -1,5 +1,6 @@
 //! Digests of a closure's results that tolerate the order of hash tables.
 
+use schema_codec::RowEncoder;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
@@ -19,8 +20,13 @@ pub(super) struct ResultDigest {
 
 impl ResultDigest {
     pub(super) fn of<T: Data>(elements: &mut dyn Iterator<Item = T>) -> Option<Self> {
-        let mut digest = Self::default();
+        let (mut digest, mut encoder, mut bytes) = (Self::default(), RowEncoder::new(), Vec::new());
         for element in elements.take(ITEMS_MAX) {
+            bytes.clear();
+            if encoder.append_positional(&element, &mut bytes) {
+                digest.add(&bytes);
+                continue;
+            }
             // Blocks do not sort a flattened hash table. A captured one has one order in each
             // process; a decoded one has another in each call, which shows that it means nothing.
             let copy: Vec<T> = decode(&try_encode(&[element]).ok()?).ok()?;
