@@ -1,4 +1,4 @@
-//! Code shared by the executors.
+//! The executors, and the code that they share.
 
 #![cfg_attr(
     not(all(unix, feature = "cluster")),
@@ -10,9 +10,15 @@
 )]
 
 mod active_job;
+#[cfg(all(unix, feature = "cluster"))]
+pub(crate) mod cluster;
 mod map_outputs;
+#[cfg(feature = "processes")]
+pub(crate) mod processes;
 #[cfg(any(feature = "processes", all(unix, feature = "cluster")))]
 pub(crate) mod remote;
+#[cfg(feature = "threads")]
+pub(crate) mod threads;
 
 use std::io;
 use std::path::Path;
@@ -21,11 +27,11 @@ use std::time::{Duration, Instant};
 
 use twox_hash::XxHash3_64;
 
-use crate::accumulator::locked;
-use crate::job::JobError;
-use crate::output::Output;
+use crate::plan::job::JobError;
 use crate::scheduler::Scheduler;
-use crate::task::TaskError;
+use crate::storage::output::Output;
+use crate::storage::task::TaskError;
+use crate::sync::locked;
 pub(crate) use active_job::{
     AccumulatorUpdates, ActiveJob, Command, Completion, Task, TaskFailure, TaskOutput,
 };

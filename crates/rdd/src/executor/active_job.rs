@@ -9,15 +9,15 @@ use serde::{Deserialize, Serialize};
 
 use super::map_outputs::{IsLost, MapOutput, MapOutputTracker, MapOutputs, combine_digests};
 use super::{ExecutorStats, with_source};
-use crate::accumulator::Counts;
-use crate::block::Block;
 use crate::data::{RddId, ShuffleId};
-use crate::job::{Job, JobError};
-use crate::lineage::Dependency;
+use crate::plan::accumulator::Counts;
+use crate::plan::job::{Job, JobError};
+use crate::plan::lineage::Dependency;
 use crate::scheduler::{
     Action, AttemptId, Event, Failure, Limits, Scheduler, StageId, StagePlan, WorkerId,
 };
-use crate::task::{StorageLevel, TaskError};
+use crate::storage::block::Block;
+use crate::storage::task::{StorageLevel, TaskError};
 
 /// The inputs of a task, fixed at its launch: a rollback never changes them under a running task.
 pub(crate) struct TaskInputs<B> {

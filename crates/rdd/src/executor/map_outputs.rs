@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 
 use twox_hash::XxHash3_64;
 
-use crate::accumulator::locked;
-use crate::context::ContextId;
 use crate::data::ShuffleId;
+use crate::plan::context::ContextId;
 use crate::scheduler::WorkerId;
+use crate::sync::locked;
 
 /// The output of a map task. `B` is the executor's handle of the blocks.
 #[derive(Debug)]

@@ -7,14 +7,14 @@ use serde_bytes::ByteBuf;
 use twox_hash::XxHash3_64;
 
 use super::{AccumulatorUpdates, Completion, TaskFailure, TaskOutput, combine_digests};
-use crate::block::Block;
-use crate::block_file;
-use crate::closure_check::Samples;
 use crate::data::ShuffleId;
-use crate::job::{Job, JobError};
-use crate::output::Output;
+use crate::plan::closure_check::Samples;
+use crate::plan::job::{Job, JobError};
 use crate::scheduler::StageId;
-use crate::task::{TaskEnv, TaskError};
+use crate::storage::block::Block;
+use crate::storage::block_file;
+use crate::storage::output::Output;
+use crate::storage::task::{TaskEnv, TaskError};
 
 /// A successful attempt, as its worker reports it. `B` locates the blocks of a map task.
 #[derive(Debug, Serialize, Deserialize)]

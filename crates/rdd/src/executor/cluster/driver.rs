@@ -1,0 +1,199 @@
+//! The driver's session: uploads the program, and records its steps.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, OnceLock};
+use std::thread::{self, ThreadId};
+use std::{env, fs, io};
+
+use super::protocol::{
+    Blob, ByteBuf, CredentialsDirectory, Gateway, Invocation, NO_TLS_WARNING, Request, Status,
+    to_bytes,
+};
+use super::records::{BlockFile, Stored, Submission, label};
+use super::{ClusterRunner, OTHER_THREAD, Role, stages};
+use crate::data::{RddId, ShuffleId};
+use crate::executor::{MapOutputTracker, executor_error};
+use crate::plan::context::ContextId;
+use crate::plan::job::{Job, JobError};
+use crate::plan::replay::{ReplayLog, ValueSite};
+use crate::storage::block::Block;
+use crate::sync::locked;
+
+pub(super) struct Driver {
+    thread: ThreadId,
+    slots: usize,
+    session: Mutex<Session>,
+    files: StoredFiles,
+    /// Set if a step was not recorded. Workers cannot get past it, so all later actions fail.
+    failure: OnceLock<JobError>,
+}
+
+/// A dataset's context, its ID, and the key of its version.
+type PersistedKey = (ContextId, RddId, RddId);
+
+/// The files on the executors.
+#[derive(Default)]
+pub(super) struct StoredFiles {
+    pub(super) map_outputs: MapOutputTracker<BlockFile>,
+    pub(super) persisted: Mutex<BTreeMap<PersistedKey, BTreeMap<usize, BlockFile>>>,
+}
+
+pub(super) struct Session {
+    address: String,
+    credentials: CredentialsDirectory,
+    number: u64,
+    /// Connections without a running submission. The session ends with the one that opened it, so
+    /// none is ever closed.
+    idle: Vec<Gateway>,
+    pub(super) steps: u64,
+    submissions: u64,
+    pub(super) executors: Vec<String>,
+}
+
+impl Driver {
+    pub(super) fn connect(address: &str) -> io::Result<Self> {
+        let mut gateway = Gateway::connect(address)?;
+        if gateway.credentials().is_none() {
+            eprintln!("rdd: warning: {NO_TLS_WARNING}");
+        }
+        let number = gateway.call(&Request::Open)?;
+        let Status {
+            executors, slots, ..
+        } = gateway.call(&Request::Status)?;
+        // Other variables may hold secrets, and each host has its own credentials.
+        let variables = env::vars_os().filter(|(name, _)| {
+            name.as_encoded_bytes().starts_with(b"RDD_") && name != CredentialsDirectory::VARIABLE
+        });
+        let invocation = Invocation {
+            arguments: env::args_os().collect(),
+            variables: variables.collect(),
+            directory: env::current_dir()?.into(),
+            slots,
+        };
+        gateway.put(Blob::Invocation, to_bytes(&invocation)?)?;
+        gateway.put(Blob::Program, fs::read(env::current_exe()?)?)?;
+        Ok(Self {
+            thread: thread::current().id(),
+            slots,
+            session: Mutex::new(Session {
+                address: address.to_owned(),
+                credentials: gateway.credentials_directory(),
+                number,
+                idle: vec![gateway],
+                steps: 0,
+                submissions: 0,
+                executors,
+            }),
+            files: StoredFiles::default(),
+            failure: OnceLock::new(),
+        })
+    }
+
+    fn check(&self) -> Result<(), JobError> {
+        if thread::current().id() != self.thread {
+            self.failure.get_or_init(|| executor_error(OTHER_THREAD));
+        }
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    fn record(&self, label: &str, bytes: io::Result<Vec<u8>>) {
+        if self.check().is_ok()
+            && let Err(error) = bytes.and_then(|bytes| locked(&self.session).record(label, bytes))
+        {
+            self.failure.get_or_init(|| executor_error(error));
+        }
+    }
+}
+
+impl Session {
+    fn record(&mut self, label: &str, bytes: Vec<u8>) -> io::Result<()> {
+        let step = to_bytes(&(label, ByteBuf::from(bytes)))?;
+        let blob = Blob::Step(self.steps);
+        self.gateway()?.put(blob, step)?;
+        self.steps += 1;
+        Ok(())
+    }
+
+    fn gateway(&mut self) -> io::Result<&mut Gateway> {
+        if self.idle.is_empty() {
+            let gateway = Gateway::connect_with(&self.address, &self.credentials)?;
+            self.idle.push(gateway.in_session(self.number)?);
+        }
+        Ok(&mut self.idle[0])
+    }
+
+    /// Returns the number and connection for [`submit`].
+    pub(super) fn begin_submission(&mut self) -> io::Result<(u64, Gateway)> {
+        self.gateway()?;
+        self.submissions += 1;
+        Ok((self.submissions, self.idle.remove(0)))
+    }
+
+    pub(super) fn end_submission(&mut self, gateway: Gateway) {
+        self.idle.push(gateway);
+    }
+
+    /// Returns how many executors Ballista has removed since the last call.
+    pub(super) fn update_executors(&mut self) -> io::Result<u64> {
+        let status: Status = self.gateway()?.call(&Request::Status)?;
+        let mut lost = std::mem::replace(&mut self.executors, status.executors);
+        lost.retain(|executor| !self.executors.contains(executor));
+        Ok(lost.len() as u64)
+    }
+}
+
+/// Runs tasks; returns the encoded report of each.
+pub(super) fn submit(
+    gateway: &mut Gateway,
+    number: u64,
+    submission: &Submission,
+    partitions: Vec<u64>,
+) -> io::Result<Vec<Option<ByteBuf>>> {
+    gateway.put(Blob::Stage(number), to_bytes(submission)?)?;
+    gateway.call(&Request::Run(number, partitions))
+}
+
+impl ReplayLog for Driver {
+    fn is_worker(&self) -> bool {
+        false
+    }
+
+    fn step(
+        &self,
+        site: ValueSite,
+        make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
+    ) -> Option<Vec<u8>> {
+        let steps = locked(&self.session).steps;
+        let mut bytes = make();
+        if locked(&self.session).steps != steps {
+            bytes = Err(io::Error::other(
+                "the closure of on_driver uses the cluster: move that part out of it",
+            ));
+        }
+        self.record(&site.type_name, bytes);
+        None
+    }
+}
+
+impl Role for Driver {
+    fn slots(&self) -> usize {
+        self.slots
+    }
+
+    fn run(&self, runner: &ClusterRunner, job: &Job) -> Result<Vec<Block>, JobError> {
+        self.check()?;
+        let outcome = stages::run(runner, job, &mut locked(&self.session), &self.files);
+        self.record(&label(runner, job), to_bytes(&outcome));
+        outcome.apply(runner, job)
+    }
+
+    fn remove(&self, context: ContextId, stored: Stored) {
+        match stored {
+            Stored::Shuffle(id) => self.files.map_outputs.remove(Some(context), ShuffleId(id)),
+            Stored::Persisted(id) => {
+                locked(&self.files.persisted)
+                    .retain(|key, _| (key.0, key.1) != (context, RddId(id)));
+            }
+        }
+    }
+}

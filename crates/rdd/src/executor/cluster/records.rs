@@ -1,0 +1,94 @@
+//! The contents of the blobs that driver and workers exchange. The servers do not read them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::ClusterRunner;
+use super::protocol::{ByteBuf, Location};
+use crate::executor::remote::TaskReport;
+use crate::executor::{RunCounters, TaskFailure, executor_error};
+use crate::plan::job::{Job, JobError};
+use crate::storage::block::Block;
+
+/// A shuffle or a persisted dataset, by its number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Stored {
+    Shuffle(u64),
+    Persisted(u64),
+}
+
+/// The output of a map task, or a persisted partition.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct BlockFile {
+    pub(super) location: Location,
+    /// The end of each block in the file.
+    pub(super) ends: Vec<u64>,
+    /// Whether the gateway has a copy.
+    pub(super) has_copy: bool,
+    /// Whether the executor is dead, so that a reader would only wait for a timeout.
+    pub(super) is_lost: bool,
+}
+
+/// Files by the partition of the task that wrote them.
+pub(super) type BlockFiles = BTreeMap<(Stored, usize), BlockFile>;
+
+/// One submission of a stage.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Submission {
+    Stage(Stage),
+    /// An injected fault: the worker deletes its files and exits.
+    LoseWorker,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Stage {
+    /// The step of the action.
+    pub(super) step: u64,
+    pub(super) label: String,
+    /// The stage's number in the job.
+    pub(super) number: usize,
+    pub(super) buffer_bytes: usize,
+    pub(super) inputs: BlockFiles,
+}
+
+/// The outcome of a task whose worker has survived it.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Report {
+    pub(super) outcome: Result<TaskReport<BlockFile>, TaskFailure>,
+    /// The partitions that the task has persisted, by dataset and number.
+    pub(super) persisted: BTreeMap<(u64, usize), BlockFile>,
+    pub(super) fetch_error: Option<String>,
+}
+
+/// The effects of an action on the program.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Outcome {
+    pub(super) results: Result<Vec<ByteBuf>, JobError>,
+    /// The amounts for accumulators, once per task.
+    pub(super) counts: Vec<ByteBuf>,
+    pub(super) counters: RunCounters,
+}
+
+impl Outcome {
+    pub(super) fn apply(self, runner: &ClusterRunner, job: &Job) -> Result<Vec<Block>, JobError> {
+        runner.stats.count(|counts| *counts = self.counters);
+        for counts in self.counts {
+            job.count(&counts).map_err(executor_error)?;
+        }
+        let blocks = self.results?.into_iter();
+        Ok(blocks
+            .map(|bytes| Block::Bytes(bytes.into_vec().into()))
+            .collect())
+    }
+}
+
+/// The label of an action's step.
+pub(super) fn label(runner: &ClusterRunner, job: &Job) -> String {
+    format!(
+        "the action {} on lineage {:016x} of context {}",
+        job.action(),
+        job.fingerprint(),
+        runner.number
+    )
+}

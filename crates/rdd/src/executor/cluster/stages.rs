@@ -1,0 +1,297 @@
+//! Runs a job's scheduler against Ballista.
+//!
+//! Ballista places tasks, so the scheduler sees the cluster as one worker with unlimited slots. The
+//! tasks of a stage that it launches together become one Ballista job, on a connection of their own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+
+use super::ClusterRunner;
+use super::driver::{Session, StoredFiles, submit};
+use super::protocol::{ByteBuf, Gateway, from_bytes};
+use super::records::{BlockFile, BlockFiles, Outcome, Report, Stage, Stored, Submission, label};
+use crate::data::{RddId, ShuffleId};
+use crate::executor::{
+    ActiveJob, Command, Completion, Task, TaskFailure, buffer_bytes, executor_error,
+};
+use crate::plan::job::{Job, JobError};
+use crate::scheduler::{Action, Event, Limits, Scheduler, StageId, WorkerId};
+use crate::storage::block::Block;
+use crate::sync::locked;
+
+/// Bounds the threads and connections of a driver.
+const SUBMISSIONS_MAX: usize = 32;
+
+/// Tasks of one stage, with the same inputs.
+type TaskSet = Vec<Arc<Task<BlockFile>>>;
+/// A submission's number, its connection, and the report of each task.
+type Reply = (u64, Gateway, io::Result<Vec<Option<ByteBuf>>>);
+
+pub(super) fn run(
+    runner: &ClusterRunner,
+    job: &Job,
+    session: &mut Session,
+    files: &StoredFiles,
+) -> Outcome {
+    let active = ActiveJob::new(job, &files.map_outputs, &runner.stats);
+    // Ballista could place a backup task on the slow executor.
+    let limits = Limits {
+        backup_percent: 0,
+        ..Limits::default()
+    };
+    let (sender, replies) = channel();
+    let mut driver = JobDriver {
+        runner,
+        job,
+        scheduler: active.scheduler(limits, 0),
+        active,
+        session,
+        files,
+        queued: Vec::new(),
+        submitted: BTreeMap::new(),
+        sender,
+        unreachable: BTreeSet::new(),
+        fetch_error: None,
+    };
+    driver.record(Event::WorkerJoined {
+        worker: WorkerId(0),
+        slots: usize::MAX,
+        memory_bytes: u64::MAX,
+    });
+    loop {
+        if let Err(error) = driver.schedule() {
+            driver.active.fail(executor_error(error));
+        }
+        // Even a failed job waits for its tasks: a worker cannot return to an earlier action.
+        if driver.submitted.is_empty() {
+            break;
+        }
+        if let Err(error) = driver.accept(replies.recv().expect("the driver holds a sender")) {
+            driver.active.fail(executor_error(error));
+        }
+    }
+    driver.finish()
+}
+
+struct JobDriver<'a> {
+    runner: &'a ClusterRunner,
+    job: &'a Job,
+    active: ActiveJob<'a, BlockFile>,
+    scheduler: Scheduler,
+    session: &'a mut Session,
+    files: &'a StoredFiles,
+    queued: Vec<TaskSet>,
+    submitted: BTreeMap<u64, TaskSet>,
+    sender: Sender<Reply>,
+    /// Executors from which a task of the last reply could not fetch.
+    unreachable: BTreeSet<String>,
+    /// The partition and cause of the last failed fetch.
+    fetch_error: Option<(usize, String)>,
+}
+
+impl JobDriver<'_> {
+    /// Processes an event without launching tasks, since the rest of a reply may invalidate them.
+    fn record(&mut self, event: Event) {
+        let mut actions = Vec::new();
+        self.scheduler.record(event, 0, &mut actions);
+        self.apply(actions);
+    }
+
+    fn apply(&mut self, actions: Vec<Action>) {
+        let mut launched = BTreeMap::<StageId, TaskSet>::new();
+        for action in actions {
+            // A cancelled task runs to its end, and its report is ignored.
+            if let Some(Command::Launch(task)) = self.active.apply(action) {
+                launched.entry(task.stage).or_default().push(task);
+            }
+        }
+        self.queued.extend(launched.into_values());
+    }
+
+    /// Submits the tasks that can run.
+    fn schedule(&mut self) -> io::Result<()> {
+        if self.active.is_over() {
+            return Ok(());
+        }
+        self.drop_lost_files()?;
+        let mut actions = Vec::new();
+        self.scheduler.handle(Event::Tick, 0, &mut actions);
+        self.apply(actions);
+        while !self.active.is_over()
+            && self.submitted.len() < SUBMISSIONS_MAX
+            && let Some(next) = self
+                .queued
+                .iter()
+                .position(|tasks| !self.awaits_persisted(&tasks[0]))
+        {
+            let tasks = self.queued.remove(next);
+            let submission = Submission::Stage(self.describe(&tasks[0]));
+            let partitions = tasks.iter().map(|task| task.partition as u64).collect();
+            let (number, mut gateway) = self.session.begin_submission()?;
+            let sender = self.sender.clone();
+            std::thread::Builder::new().spawn(move || {
+                let reports = submit(&mut gateway, number, &submission, partitions);
+                // The receiver is only gone if the driver has panicked.
+                let _ = sender.send((number, gateway, reports));
+            })?;
+            self.submitted.insert(number, tasks);
+        }
+        Ok(())
+    }
+
+    /// Whether a running stage computes a persisted dataset that this task would compute again.
+    fn awaits_persisted(&self, task: &Task<BlockFile>) -> bool {
+        let persisted = locked(&self.files.persisted);
+        self.job.datasets(task.stage).iter().any(|rdd| {
+            task.inputs.cache_keys.get(&rdd.id).is_some_and(|key| {
+                let stored = persisted.get(&(self.job.context(), rdd.id, *key));
+                let mut running = self
+                    .submitted
+                    .values()
+                    .map(|tasks| &tasks[0].inputs.cache_keys);
+                stored.is_none_or(|files| files.len() < rdd.partitions)
+                    && running.any(|keys| keys.get(&rdd.id) == Some(key))
+            })
+        })
+    }
+
+    fn drop_lost_files(&mut self) -> io::Result<()> {
+        let removed = self.session.update_executors()?;
+        self.runner
+            .stats
+            .count(|counts| counts.workers_lost += removed);
+        let is_dead = |file: &BlockFile| !self.session.executors.contains(&file.location.executor);
+        // After a failed fetch, the executor's other map outputs are probably lost too; finding
+        // each would cost an attempt.
+        let unreachable = std::mem::take(&mut self.unreachable);
+        let is_lost =
+            |_, file: &BlockFile| is_dead(file) || unreachable.contains(&file.location.executor);
+        for (stage, partition) in self.active.lose_outputs(&is_lost) {
+            self.scheduler.lose_output(stage, partition);
+        }
+        for files in locked(&self.files.persisted).values_mut() {
+            files.retain(|_, file| {
+                file.is_lost |= is_dead(file);
+                file.has_copy || !file.is_lost
+            });
+        }
+        Ok(())
+    }
+
+    fn describe(&self, task: &Task<BlockFile>) -> Stage {
+        let mut inputs = BlockFiles::new();
+        for (shuffle, map, file) in task.inputs.map_outputs() {
+            inputs.insert((Stored::Shuffle(shuffle.0), map), file.clone());
+        }
+        let persisted = locked(&self.files.persisted);
+        for (rdd, key) in &task.inputs.cache_keys {
+            let files = persisted.get(&(self.job.context(), *rdd, *key));
+            for (partition, file) in files.into_iter().flatten() {
+                inputs.insert((Stored::Persisted(rdd.0), *partition), file.clone());
+            }
+        }
+        Stage {
+            step: self.session.steps,
+            label: label(self.runner, self.job),
+            number: task.stage.0,
+            buffer_bytes: buffer_bytes(self.runner.options.memory_bytes, 1),
+            inputs,
+        }
+    }
+
+    fn accept(&mut self, (number, gateway, reports): Reply) -> io::Result<()> {
+        let tasks = self.submitted.remove(&number).expect("one reply each");
+        self.session.end_submission(gateway);
+        let mut reports = reports?.into_iter();
+        let before = self.runner.stats.counts().finished;
+        for task in tasks {
+            let report = match reports.next().flatten() {
+                Some(bytes) => from_bytes(&bytes)?,
+                None => Err("the executor sent no report: see its output".to_owned()),
+            };
+            let outcome = report.map_err(TaskFailure::Other);
+            let outcome = outcome.and_then(|report| self.read_report(&task, report));
+            let event = self.active.attempt_ended(task.attempt, outcome);
+            self.record(event);
+        }
+        let finished = before + 1..=self.runner.stats.counts().finished;
+        if self
+            .runner
+            .options
+            .lose_worker_at
+            .is_some_and(|at| finished.contains(&at))
+        {
+            self.runner.stats.count(|counts| counts.workers_lost += 1);
+            let (number, mut gateway) = self.session.begin_submission()?;
+            let result = submit(&mut gateway, number, &Submission::LoseWorker, vec![0]);
+            self.session.end_submission(gateway);
+            result?;
+        }
+        Ok(())
+    }
+
+    fn read_report(
+        &mut self,
+        task: &Task<BlockFile>,
+        report: Report,
+    ) -> Result<Completion<BlockFile>, TaskFailure> {
+        if let Err(TaskFailure::Fetch { shuffle, map }) = report.outcome
+            && let Some(file) = task.inputs.map_output(ShuffleId(shuffle), map)
+        {
+            let executor = &file.location.executor;
+            let cause = report
+                .fetch_error
+                .as_deref()
+                .unwrap_or("a block is damaged");
+            let message = format!("cannot fetch blocks from {executor}: {cause}");
+            self.fetch_error = Some((task.partition, message));
+            // A late report must not discard the outputs that have replaced the lost ones.
+            if self
+                .active
+                .reads_current_output(task, ShuffleId(shuffle), map)
+            {
+                self.unreachable.insert(executor.clone());
+            }
+        }
+        let completion = report.outcome?;
+        if let Err(error) = completion.verify(self.job) {
+            self.active.fail(error);
+        }
+        let mut persisted = locked(&self.files.persisted);
+        for ((rdd, partition), file) in report.persisted {
+            if let Some(key) = task.inputs.cache_keys.get(&RddId(rdd)) {
+                let files = persisted.entry((self.job.context(), RddId(rdd), *key));
+                files.or_default().insert(partition, file);
+            }
+        }
+        Ok(completion.into_completion(0))
+    }
+
+    fn finish(self) -> Outcome {
+        let (results, updates) = self.active.finish();
+        let bytes = |block| match block {
+            Block::Bytes(bytes) => ByteBuf::from(&*bytes),
+            Block::Values(_) => unreachable!("workers encode their results"),
+        };
+        let results = match (results, self.fetch_error) {
+            // `FetchFailures` has no field for the cause, such as a firewall between executors.
+            (Err(JobError::FetchFailures { stage, name, times }), Some((partition, message))) => {
+                Err(JobError::Task {
+                    stage,
+                    name,
+                    partition,
+                    attempt: times,
+                    message,
+                })
+            }
+            (results, _) => results.map(|blocks| blocks.into_iter().map(bytes).collect()),
+        };
+        Outcome {
+            results,
+            counts: updates.into_iter().map(ByteBuf::from).collect(),
+            counters: self.runner.stats.counts(),
+        }
+    }
+}

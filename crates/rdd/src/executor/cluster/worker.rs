@@ -1,0 +1,181 @@
+//! A worker: replays the driver's steps, and stays in an action for as long as it gets its tasks.
+
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, ThreadId};
+
+use serde::de::DeserializeOwned;
+
+use super::protocol::{
+    Blob, ByteBuf, Gateway, Invocation, WorkerRequest, WorkerSetup, from_bytes, read_frame,
+    receive, send, to_bytes,
+};
+use super::records::{Outcome, Stored, Submission, label};
+use super::{ClusterRunner, OTHER_THREAD, Role, worker_task};
+use crate::executor::executor_error;
+use crate::plan::context::ContextId;
+use crate::plan::job::{Job, JobError};
+use crate::plan::replay::{ReplayLog, ValueSite};
+use crate::storage::block::Block;
+use crate::sync::locked;
+
+pub(super) struct Worker {
+    thread: ThreadId,
+    slots: usize,
+    pub(super) directory: PathBuf,
+    pub(super) gateway: Mutex<Gateway>,
+    executor: UnixStream,
+    messages: Mutex<Receiver<Vec<u8>>>,
+    progress: Mutex<Progress>,
+    /// The files that this worker wrote, with their context.
+    pub(super) files: Mutex<Vec<((ContextId, Stored), PathBuf)>>,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The next step to replay.
+    step: u64,
+    /// The submission and partition of a task that belongs to a later step.
+    pending: Option<(u64, u64)>,
+    submission: Option<(u64, Arc<Submission>)>,
+}
+
+impl Worker {
+    pub(super) fn connect(socket: &Path) -> io::Result<Self> {
+        let executor = UnixStream::connect(socket)?;
+        let mut reader = executor.try_clone()?;
+        let setup: WorkerSetup = receive(&mut reader)?;
+        let mut gateway = Gateway::attach(&setup.gateway, setup.session)?;
+        let invocation: Invocation = from_bytes(&gateway.get(Blob::Invocation)?)?;
+        let (sender, messages) = channel();
+        thread::spawn(move || {
+            while read_frame(&mut reader).is_ok_and(|message| sender.send(message).is_ok()) {}
+            // The executor is gone: exit even if a task is running.
+            std::process::exit(0);
+        });
+        Ok(Self {
+            thread: thread::current().id(),
+            slots: invocation.slots,
+            directory: setup.directory,
+            gateway: Mutex::new(gateway),
+            executor,
+            messages: Mutex::new(messages),
+            progress: Mutex::default(),
+            files: Mutex::default(),
+        })
+    }
+
+    pub(super) fn ask_executor<T: DeserializeOwned>(
+        &self,
+        request: &WorkerRequest,
+    ) -> io::Result<T> {
+        send(&mut &self.executor, request)?;
+        from_bytes(&self.next_message()?)
+    }
+
+    fn next_message(&self) -> io::Result<Vec<u8>> {
+        locked(&self.messages).recv().map_err(io::Error::other)
+    }
+
+    /// Runs the tasks of the current step, until one of a later step arrives. Returns the driver's
+    /// record of the step, which exists by then.
+    fn advance(&self, label: &str, action: Option<&Job>) -> io::Result<Vec<u8>> {
+        if thread::current().id() != self.thread {
+            return Err(io::Error::other(OTHER_THREAD));
+        }
+        let mut progress = locked(&self.progress);
+        loop {
+            let (number, partition) = match progress.pending.take() {
+                Some(task) => task,
+                None => from_bytes(&self.next_message()?)?,
+            };
+            let submission = self.submission(&mut progress, number)?;
+            let Submission::Stage(stage) = &*submission else {
+                for (_, path) in locked(&self.files).drain(..) {
+                    std::fs::remove_file(path)?;
+                }
+                return Err(io::Error::other("injected fault"));
+            };
+            if stage.step > progress.step {
+                progress.pending = Some((number, partition));
+                break;
+            }
+            let job = action
+                .filter(|_| stage.step == progress.step && stage.label == label)
+                .ok_or_else(|| diverged(label, &stage.label))?;
+            let index = usize::try_from(partition).map_err(io::Error::other)?;
+            let report = job.with_stack(|| worker_task::run(self, job, stage, index));
+            let report = to_bytes(&report.map_err(|error| error.to_string()))?;
+            locked(&self.gateway).put(Blob::Report(number, partition), report)?;
+            send(&mut &self.executor, &WorkerRequest::Done)?;
+        }
+        let step = locked(&self.gateway).get(Blob::Step(progress.step))?;
+        let (recorded, bytes): (String, ByteBuf) = from_bytes(&step)?;
+        if recorded != label {
+            return Err(diverged(label, &recorded));
+        }
+        progress.step += 1;
+        Ok(bytes.into_vec())
+    }
+
+    fn submission(&self, progress: &mut Progress, number: u64) -> io::Result<Arc<Submission>> {
+        if let Some((cached, submission)) = &progress.submission
+            && *cached == number
+        {
+            return Ok(submission.clone());
+        }
+        let bytes = locked(&self.gateway).get(Blob::Stage(number))?;
+        let submission = Arc::new(from_bytes(&bytes)?);
+        progress.submission = Some((number, Arc::clone(&submission)));
+        Ok(submission)
+    }
+
+    /// The program must not see an error that the driver did not see. The executor reports the
+    /// message as the task's failure.
+    fn advance_or_exit(&self, label: &str, action: Option<&Job>) -> Vec<u8> {
+        self.advance(label, action).unwrap_or_else(|error| {
+            eprintln!("rdd: {error}");
+            std::process::exit(1)
+        })
+    }
+}
+
+fn diverged(here: &str, driver: &str) -> io::Error {
+    io::Error::other(format!(
+        "the program diverged: the worker reached {here}, the driver {driver}; get values that \
+         differ between processes from Context::on_driver"
+    ))
+}
+
+impl ReplayLog for Worker {
+    fn is_worker(&self) -> bool {
+        true
+    }
+
+    fn step(&self, site: ValueSite, _: &mut dyn FnMut() -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
+        Some(self.advance_or_exit(&site.type_name, None))
+    }
+}
+
+impl Role for Worker {
+    fn slots(&self) -> usize {
+        self.slots
+    }
+
+    fn run(&self, runner: &ClusterRunner, job: &Job) -> Result<Vec<Block>, JobError> {
+        let bytes = self.advance_or_exit(&label(runner, job), Some(job));
+        let outcome: Outcome = from_bytes(&bytes).map_err(executor_error)?;
+        outcome.apply(runner, job)
+    }
+
+    /// A worker is never ahead of the driver, so no task needs these files any more.
+    fn remove(&self, context: ContextId, stored: Stored) {
+        for (_, path) in locked(&self.files).extract_if(.., |(key, _)| *key == (context, stored)) {
+            // The executor deletes remaining files with the session.
+            let _ = std::fs::remove_file(path);
+        }
+    }
+}

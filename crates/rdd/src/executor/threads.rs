@@ -1,0 +1,242 @@
+//! An executor within this process, with one thread per worker while a job runs. If jobs share
+//! workers, a thread only runs tasks while its job has that worker.
+
+mod driver;
+mod job_selection;
+mod worker;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU64;
+use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex};
+
+use crate::data::{RddId, ShuffleId};
+use crate::executor::{
+    ActiveJob, ExecutorStats, Faults, MapOutputTracker, NotDeterministic, RunCounters,
+    private_directory,
+};
+use crate::plan::context::{Context, ContextId, Runner};
+use crate::plan::job::{Job, JobError};
+use crate::scheduler::{Limits, Sharing};
+use crate::storage::block::Block;
+use crate::storage::store::{BlockStore, StoredBlock};
+use crate::sync::locked;
+use driver::Driver;
+use job_selection::{JobScheduling, SharedPool};
+use worker::Worker;
+
+/// Options of [`Threads`].
+#[derive(Clone, Debug)]
+pub struct ThreadOptions {
+    /// Number of threads; each runs one task at a time.
+    pub workers: u32,
+    /// Memory budget in bytes for shuffle blocks, persisted partitions and the buffers of tasks,
+    /// with the heap data of their elements; the rest goes to disk.
+    pub memory_bytes: usize,
+    /// Size limit in bytes of each table, sort buffer and shuffle buffer of a task. A third of the
+    /// worker's share of `memory_bytes` applies if that is less.
+    pub table_bytes: usize,
+    /// Directory for temporary files; by default the system's.
+    pub folder: Option<PathBuf>,
+    /// Whether recomputed outputs are compared with the first ones. This requires encoding all
+    /// outputs. Without it, everything derived from a damaged output is recomputed too.
+    /// [`Faults::lose_worker_at`] implies it.
+    pub check_determinism: bool,
+    /// Retry limits, and thresholds for speculative tasks.
+    pub limits: Limits,
+    /// Seed for the choice between equally suitable workers.
+    pub seed: u64,
+    /// Faults to inject.
+    pub faults: Faults,
+}
+
+impl Default for ThreadOptions {
+    /// 2 workers, a budget of 1 GiB, 256 MiB for a table, no faults.
+    fn default() -> Self {
+        Self {
+            workers: 2,
+            memory_bytes: 1 << 30,
+            table_bytes: 256 << 20,
+            folder: None,
+            check_determinism: false,
+            limits: Limits::default(),
+            seed: 0,
+            faults: Faults::default(),
+        }
+    }
+}
+
+/// Runs jobs on threads of this process.
+#[derive(Debug)]
+pub struct Threads {
+    options: ThreadOptions,
+    // Declared before the directory, so that their files are deleted first.
+    map_outputs: MapOutputTracker<MapBlocks>,
+    store: BlockStore,
+    /// The persisted datasets in the store, each with the keys of its versions.
+    persisted: Mutex<BTreeSet<(ContextId, RddId, RddId)>>,
+    stats: ExecutorStats,
+    last_worker: AtomicU64,
+    /// Set if jobs share workers.
+    pool: Option<SharedPool>,
+    directory: tempfile::TempDir,
+}
+
+/// The blocks of a map task, by reduce partition.
+type MapBlocks = Vec<StoredBlock>;
+
+impl Context {
+    /// Creates a context that runs its jobs on this many threads, with the default
+    /// [`ThreadOptions`].
+    ///
+    /// # Errors
+    ///
+    /// If the directory for temporary files cannot be created.
+    pub fn local(workers: u32) -> io::Result<Self> {
+        let threads = Threads::new(ThreadOptions {
+            workers,
+            ..ThreadOptions::default()
+        })?;
+        Ok(Self::new(Arc::new(threads), workers as usize))
+    }
+}
+
+impl Threads {
+    /// Creates an executor and its directory for temporary files. Threads start with each job.
+    ///
+    /// # Errors
+    ///
+    /// If the directory cannot be created.
+    ///
+    /// # Panics
+    ///
+    /// If `workers` is 0.
+    pub fn new(options: ThreadOptions) -> io::Result<Self> {
+        assert!(options.workers > 0, "at least one worker is required");
+        let directory =
+            private_directory(&options.folder.clone().unwrap_or_else(std::env::temp_dir))?;
+        let store = BlockStore::new(directory.path(), options.memory_bytes);
+        let last_worker = AtomicU64::new(u64::from(options.workers));
+        Ok(Self {
+            options,
+            map_outputs: MapOutputTracker::default(),
+            store,
+            persisted: Mutex::default(),
+            stats: ExecutorStats::default(),
+            last_worker,
+            pool: None,
+            directory,
+        })
+    }
+
+    /// Like [`new`](Self::new), but jobs that several threads of the program run at the same time
+    /// share the workers: there are never more running tasks than workers, and `sharing` determines
+    /// which job is next. Slow tasks get no backups.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`new`](Self::new).
+    ///
+    /// # Panics
+    ///
+    /// If `workers` is 0.
+    pub fn shared(options: ThreadOptions, sharing: Sharing) -> io::Result<Self> {
+        let pool = Some(SharedPool::new(sharing, options.workers));
+        Ok(Self {
+            pool,
+            ..Self::new(options)?
+        })
+    }
+
+    /// Number of jobs that currently [share](Self::shared) the workers.
+    pub fn jobs_sharing(&self) -> usize {
+        self.pool.as_ref().map_or(0, SharedPool::jobs)
+    }
+
+    /// The counters since the start.
+    pub fn counts(&self) -> RunCounters {
+        self.stats.counts()
+    }
+
+    /// Size of the blocks in memory, in bytes.
+    pub fn memory_used(&self) -> usize {
+        self.store.used()
+    }
+
+    /// The directory for temporary files.
+    pub fn folder(&self) -> &std::path::Path {
+        self.directory.path()
+    }
+
+    /// Outputs that differed when they were recomputed. Everything derived from the first version
+    /// was recomputed too.
+    pub fn not_deterministic(&self) -> Vec<NotDeterministic> {
+        self.stats.not_deterministic()
+    }
+
+    /// Drops a persisted dataset of one context, or of all.
+    fn remove_persisted(&self, context: Option<ContextId>, rdd: RddId) {
+        locked(&self.persisted).retain(|(owner, id, key)| {
+            let matches = *id == rdd && context.is_none_or(|context| context == *owner);
+            if matches {
+                self.store.unpersist(*key);
+            }
+            !matches
+        });
+    }
+}
+
+impl Runner for Threads {
+    fn run(&self, job: &Job) -> Result<Vec<Block>, JobError> {
+        let (reports, reported) = channel();
+        let active = ActiveJob::new(job, &self.map_outputs, &self.stats);
+        let scheduler = active.scheduler(self.options.limits, self.options.seed);
+        let membership;
+        let scheduling = if let Some(pool) = &self.pool {
+            membership = pool.submit(scheduler, reports.clone());
+            JobScheduling::Shared(&membership)
+        } else {
+            JobScheduling::alone(scheduler)
+        };
+        std::thread::scope(|scope| {
+            let mut driver = Driver::new(self, active, scheduling);
+            for thread in 0..self.options.workers as usize {
+                let (tasks, given) = channel();
+                let reports = reports.clone();
+                let slow = if thread == 0 {
+                    self.options.faults.slow_first_worker
+                } else {
+                    0
+                };
+                let worker = Worker {
+                    threads: self,
+                    job,
+                    thread,
+                    slow,
+                };
+                job.spawn(scope, move || worker.work(&given, &reports))?;
+                driver.threads.push(tasks);
+            }
+            // Returning drops the senders, which ends the workers.
+            driver.drive(&reported)
+        })
+    }
+
+    fn forget_shuffle(&self, shuffle: ShuffleId) {
+        self.map_outputs.remove(None, shuffle);
+    }
+
+    fn unpersist(&self, rdd: RddId) {
+        self.remove_persisted(None, rdd);
+    }
+
+    fn remove_shuffle(&self, context: ContextId, shuffle: ShuffleId) {
+        self.map_outputs.remove(Some(context), shuffle);
+    }
+
+    fn remove_dataset(&self, context: ContextId, rdd: RddId) {
+        self.remove_persisted(Some(context), rdd);
+    }
+}

@@ -1,0 +1,25 @@
+//! Datasets and checkpoints in files and object stores.
+
+pub(crate) mod cell;
+pub(crate) mod checkpoint;
+pub(crate) mod csv;
+pub(crate) mod directory;
+pub(crate) mod file_system;
+pub(crate) mod json_lines;
+pub(crate) mod listing;
+pub(crate) mod local_files;
+#[cfg(feature = "object-store")]
+pub(crate) mod objects;
+#[cfg(feature = "parquet")]
+pub(crate) mod parquet_input;
+pub(crate) mod partition_columns;
+pub(crate) mod pattern;
+#[cfg(feature = "parquet")]
+pub(crate) mod row_groups;
+pub(crate) mod row_type;
+pub(crate) mod rows;
+pub(crate) mod save;
+#[cfg(feature = "parquet")]
+pub(crate) mod save_parquet;
+pub(crate) mod source;
+pub(crate) mod text_input;

@@ -1,0 +1,238 @@
+//! CSV files as datasets of serde types.
+
+#[cfg(feature = "csv")]
+mod arrow;
+mod de;
+mod file;
+mod ser;
+mod tokenizer;
+
+use std::io::{self, ErrorKind, Write};
+
+use serde::{Deserialize, Serialize};
+
+use self::de::Columns;
+use self::file::CsvFile;
+use self::ser::RowWriter;
+use crate::data::Data;
+use crate::files::cell::RowError;
+use crate::files::file_system::{Location, invalid_data};
+use crate::files::row_type::RowType;
+use crate::files::rows::{FileSplit, ReadOptions, RowSink};
+use crate::files::save::cannot_write;
+use crate::plan::context::Context;
+use crate::plan::job::JobError;
+use crate::plan::rdd::Rdd;
+use crate::storage::task::Halt;
+
+/// A dialect of CSV. The default is RFC 4180 with a header.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[must_use]
+pub struct CsvFormat {
+    delimiter: Option<u8>,
+    quote: Option<u8>,
+    header: bool,
+    null: String,
+    skip_lines: usize,
+    max_row_bytes: Option<usize>,
+}
+
+impl Default for CsvFormat {
+    fn default() -> Self {
+        Self {
+            delimiter: None,
+            quote: Some(b'"'),
+            header: true,
+            null: String::new(),
+            skip_lines: 0,
+            max_row_bytes: None,
+        }
+    }
+}
+
+impl CsvFormat {
+    /// Sets the delimiter. By default, a comma is written, and the first row of each input file
+    /// decides between comma, semicolon, tab and `|`.
+    pub fn delimiter(mut self, delimiter: u8) -> Self {
+        self.delimiter = Some(delimiter);
+        self
+    }
+
+    /// Sets the quote character, or turns quoting off.
+    pub fn quote(mut self, quote: Option<u8>) -> Self {
+        self.quote = quote;
+        self
+    }
+
+    /// Sets whether each file starts with column names. Without them, fields are read in order.
+    pub fn header(mut self, header: bool) -> Self {
+        self.header = header;
+        self
+    }
+
+    /// Sets the unquoted text that stands for `None`, such as `NA`. By default an empty cell does,
+    /// so `Some("")` needs this setting.
+    pub fn null(mut self, text: &str) -> Self {
+        self.null = text.to_owned();
+        self
+    }
+
+    /// Skips lines at the start of each input file, such as a title. For reading only.
+    pub fn skip_lines(mut self, lines: usize) -> Self {
+        self.skip_lines = lines;
+        self
+    }
+
+    /// Sets the size limit of a row, 2 MiB by default. A task may read that much beyond each end of
+    /// its split, to find out whether it is within quotes. For reading only.
+    pub fn max_row_bytes(mut self, bytes: usize) -> Self {
+        self.max_row_bytes = Some(bytes);
+        self
+    }
+
+    fn of_driver(&self, context: &Context) -> io::Result<Self> {
+        let format = context.on_driver(|| self.clone());
+        let mut special = vec![b'\r', b'\n'];
+        for byte in [format.delimiter.unwrap_or(b',')]
+            .into_iter()
+            .chain(format.quote)
+        {
+            if !(1..128).contains(&byte) || special.contains(&byte) {
+                let message =
+                    "delimiter and quote must be different ASCII characters, not line ends";
+                return Err(io::Error::new(ErrorKind::InvalidInput, message));
+            }
+            special.push(byte);
+        }
+        if format.null.bytes().any(|byte| special.contains(&byte)) {
+            let message = "the text for null must not contain a delimiter, quote or line end";
+            return Err(io::Error::new(ErrorKind::InvalidInput, message));
+        }
+        Ok(format)
+    }
+}
+
+impl Context {
+    /// The rows of CSV files. A struct takes its columns by name, from each file's header and from
+    /// directories such as `day=1`; a tuple takes them by position. Large files are split. An
+    /// action fails, with file and line, if a row is not a `T`.
+    ///
+    /// ```
+    /// #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    /// struct Sale {
+    ///     town: String,
+    ///     cents: u64,
+    /// }
+    ///
+    /// # let (context, directory) = (rdd::Context::local(2)?, tempfile::tempdir()?);
+    /// # let path = directory.path().join("sales.csv");
+    /// std::fs::write(&path, "id,cents,town\n1,500,Bonn\n2,700,Bonn\n")?;
+    /// let sales = context.read_csv::<Sale>(&path)?;
+    /// let totals = sales.map(|sale| (sale.town, sale.cents)).reduce_by_key(2, |a, b| a + b);
+    /// assert_eq!(totals.collect_as_map()?["Bonn"], 1200);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// If `location` cannot be listed, as for [`Self::text_file`], or has no files.
+    pub fn read_csv<T: Data>(&self, location: impl Into<Location>) -> io::Result<Rdd<T>> {
+        self.read_csv_with(location, &CsvFormat::default(), &ReadOptions::default())
+    }
+
+    /// [`Self::read_csv`] with a dialect and options.
+    ///
+    /// # Errors
+    ///
+    /// If `location` cannot be listed or has no files, or `format` contradicts itself.
+    pub fn read_csv_with<T: Data>(
+        &self,
+        location: impl Into<Location>,
+        format: &CsvFormat,
+        options: &ReadOptions,
+    ) -> io::Result<Rdd<T>> {
+        let format = format.of_driver(self)?;
+        self.read_rows("readCsv", &location.into(), options, move |split, rows| {
+            read_split(split, &format, rows)
+        })
+    }
+}
+
+fn read_split<T: Data>(
+    split: &FileSplit<'_>,
+    format: &CsvFormat,
+    rows: &mut RowSink<'_, T>,
+) -> Result<(), Halt> {
+    let row_type = RowType::of::<T>();
+    let Some(file) = CsvFile::open(split.file, format, row_type)? else {
+        return Ok(());
+    };
+    if format.header && row_type.is_positional() {
+        file.check_column_order(split.listing, format, row_type)?;
+    }
+    let columns =
+        Columns::resolve(&file, format, row_type).map_err(|error| split.file.error(error))?;
+    let mut scratch = String::new();
+    file.for_each_record(
+        &split.range,
+        &mut |record| match columns.deserialize(record, &mut scratch) {
+            Ok(row) => rows.push(row, record.bytes.len()),
+            // Spreadsheets write empty rows as `,,`. They count only if the type accepts them.
+            Err(_) if record.is_blank() => Ok(()),
+            Err(RowError::Value(message)) => {
+                rows.reject(&|| file.text.error_at(record.offset, &message))
+            }
+            Err(RowError::Schema(message)) => {
+                Err(split.file.error(file.header_error(&message)).into())
+            }
+        },
+    )
+}
+
+impl<T: Data> Rdd<T> {
+    /// Like [`Self::save_as_text_file`], to files `part-00000.csv` and so on, each with a header.
+    /// Columns have the names of a struct's fields; those of a tuple are `_c0`, `_c1` and so on.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails, the destination exists, a field holds a collection or a
+    /// struct, or rows differ in their columns.
+    pub fn save_as_csv(&self, location: impl Into<Location>) -> Result<(), JobError> {
+        self.save_as_csv_with(location, &CsvFormat::default())
+    }
+
+    /// [`Self::save_as_csv`] in another dialect.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::save_as_csv`], and if `format` has settings for reading only.
+    pub fn save_as_csv_with(
+        &self,
+        location: impl Into<Location>,
+        format: &CsvFormat,
+    ) -> Result<(), JobError> {
+        let location = location.into();
+        let format = format
+            .of_driver(&self.context)
+            .map_err(|error| cannot_write(&location, &error))?;
+        if format.skip_lines > 0 || format.max_row_bytes.is_some() {
+            let message = "skip_lines and max_row_bytes are for reading: omit them";
+            return Err(cannot_write(&location, &message));
+        }
+        self.save(&location, ".csv", move |rdd, task, part, failed| {
+            let invalid = |error| failed(invalid_data(error));
+            let mut writer = RowWriter::new(&format);
+            rdd.partition_ref(task.partition(), task, &mut |batch| {
+                batch
+                    .iter()
+                    .try_for_each(|row| writer.write(row))
+                    .map_err(invalid)?;
+                part.write_all(&writer.output).map_err(failed)?;
+                writer.output.clear();
+                Ok(())
+            })?;
+            writer.finish(RowType::of::<T>()).map_err(invalid)?;
+            Ok(part.write_all(&writer.output).map_err(failed)?)
+        })
+    }
+}

@@ -1,0 +1,225 @@
+//! Deserializes CSV records.
+
+use std::io;
+
+use serde::Deserializer;
+use serde::de::value::StrDeserializer;
+use serde::de::{DeserializeOwned, DeserializeSeed, Error, MapAccess, SeqAccess, Visitor};
+
+use super::CsvFormat;
+use super::file::CsvFile;
+use super::tokenizer::{Field, Quoting, Record, STRAY_QUOTE};
+use crate::files::cell::{Cell, RowError};
+use crate::files::partition_columns::PartitionColumn;
+use crate::files::row_type::RowType;
+use crate::files::text_input::NOT_UTF8;
+
+/// How the records of one file become values.
+pub(super) struct Columns<'a> {
+    columns: Vec<Column>,
+    /// The number of fields in a record.
+    width: usize,
+    /// The columns are in the type's order, so serde need not compare names in every row.
+    is_ordered: bool,
+    is_scalar: bool,
+    null: &'a str,
+}
+
+struct Column {
+    name: String,
+    source: Source,
+}
+
+enum Source {
+    Field(usize),
+    Directory(PartitionColumn),
+}
+
+impl<'a> Columns<'a> {
+    pub(super) fn resolve(
+        file: &CsvFile<'_>,
+        format: &'a CsvFormat,
+        row_type: RowType,
+    ) -> io::Result<Self> {
+        let (fields, mut partitions) = (
+            row_type.fields(),
+            row_type.partition_columns(file.text.file),
+        );
+        let width = match row_type {
+            RowType::Sequence(Some(length)) => length,
+            RowType::Scalar => 1,
+            _ => file.first_row.len(),
+        };
+        let names: Vec<String> = if format.header {
+            if width != file.first_row.len() {
+                return Err(file.header_error(&format!("the type has {width} columns")));
+            }
+            file.first_row.clone()
+        } else if fields.is_empty() {
+            (0..width).map(|index| format!("_c{index}")).collect()
+        } else {
+            let stored = fields
+                .iter()
+                .filter(|field| partitions.iter().all(|column| column.name != **field));
+            stored.map(|field| (*field).to_owned()).collect()
+        };
+        let selected = row_type.select(&names)?;
+        partitions.retain(|column| selected.iter().all(|(_, name)| *name != column.name));
+        // Otherwise a struct of options would turn any file into rows of `None`.
+        if selected.is_empty() && partitions.len() < fields.len() {
+            return Err(file.header_error(&format!("no column has a name in {fields:?}")));
+        }
+        let stored = selected.into_iter().map(|(index, name)| Column {
+            name,
+            source: Source::Field(index),
+        });
+        let partitions = partitions.into_iter().map(|column| Column {
+            name: column.name.clone(),
+            source: Source::Directory(column),
+        });
+        let mut columns: Vec<_> = stored.chain(partitions).collect();
+        columns.sort_by_key(|column| fields.iter().position(|field| *field == column.name));
+        Ok(Self {
+            is_ordered: row_type.is_positional()
+                || columns.iter().map(|column| &column.name).eq(fields),
+            is_scalar: row_type == RowType::Scalar,
+            columns,
+            width: names.len(),
+            null: &format.null,
+        })
+    }
+
+    #[inline]
+    pub(super) fn deserialize<T: DeserializeOwned>(
+        &self,
+        record: &Record<'_>,
+        scratch: &mut String,
+    ) -> Result<T, RowError> {
+        let text = match record.text {
+            Some(text) if !record.has_stray_quote && record.fields.len() == self.width => text,
+            _ => return Err(self.malformed(record)),
+        };
+        let mut row = Row {
+            layout: self,
+            remaining: &self.columns,
+            text,
+            fields: record.fields,
+            scratch,
+        };
+        if self.is_scalar {
+            row.next_value()
+        } else {
+            T::deserialize(&mut row)
+        }
+    }
+
+    #[cold]
+    fn malformed(&self, record: &Record<'_>) -> RowError {
+        match record.text {
+            None => RowError::custom(NOT_UTF8),
+            _ if record.has_stray_quote => RowError::custom(STRAY_QUOTE),
+            _ => RowError::custom(format!(
+                "{} cells instead of {}: correct the row, or use ReadOptions::skip_bad_rows",
+                record.fields.len(),
+                self.width
+            )),
+        }
+    }
+}
+
+struct Row<'a> {
+    layout: &'a Columns<'a>,
+    remaining: &'a [Column],
+    text: &'a str,
+    fields: &'a [Field],
+    scratch: &'a mut String,
+}
+
+impl<'de> Deserializer<'de> for &mut Row<'_> {
+    type Error = RowError;
+
+    #[inline]
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
+        if !self.layout.is_ordered {
+            return visitor.visit_map(self);
+        }
+        let value = visitor.visit_seq(&mut *self)?;
+        if !self.remaining.is_empty() {
+            return Err(RowError::Schema(
+                "a field and its alias both have a column".into(),
+            ));
+        }
+        Ok(value)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, RowError> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit
+        unit_struct seq tuple tuple_struct map struct enum identifier ignored_any
+    }
+}
+
+impl<'de> MapAccess<'de> for Row<'_> {
+    type Error = RowError;
+
+    #[inline]
+    fn next_key_seed<K: DeserializeSeed<'de>>(
+        &mut self,
+        seed: K,
+    ) -> Result<Option<K::Value>, RowError> {
+        let column = self.remaining.first();
+        column
+            .map(|column| seed.deserialize(StrDeserializer::new(&column.name)))
+            .transpose()
+    }
+
+    #[inline(always)]
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, RowError> {
+        let column = self
+            .remaining
+            .split_off_first()
+            .expect("serde reads a key before its value");
+        let cell = match &column.source {
+            Source::Directory(column) => column.cell(),
+            Source::Field(index) => {
+                let field = &self.fields[*index];
+                let text = field.text(self.text, self.scratch);
+                let is_null = match self.layout.null {
+                    "" => text.is_empty(),
+                    null => field.quoting == Quoting::None && text == null,
+                };
+                Cell { text, is_null }
+            }
+        };
+        seed.deserialize(cell)
+            .map_err(|error| error.in_column(&column.name))
+    }
+}
+
+impl<'de> SeqAccess<'de> for Row<'_> {
+    type Error = RowError;
+
+    // The default is not inlined, and returns each cell through memory.
+    #[inline(always)]
+    fn next_element<V: serde::Deserialize<'de>>(&mut self) -> Result<Option<V>, RowError> {
+        self.next_element_seed(std::marker::PhantomData)
+    }
+
+    #[inline(always)]
+    fn next_element_seed<V: DeserializeSeed<'de>>(
+        &mut self,
+        seed: V,
+    ) -> Result<Option<V::Value>, RowError> {
+        if self.remaining.is_empty() {
+            return Ok(None);
+        }
+        self.next_value_seed(seed).map(Some)
+    }
+}

@@ -1,0 +1,340 @@
+//! Serializes values as CSV records. Tuples, and the structs in them, are flattened.
+
+use std::borrow::Cow;
+
+use serde::ser::{self, Error, Impossible};
+use serde::{Serialize, Serializer};
+
+use super::CsvFormat;
+use crate::files::cell::RowError;
+use crate::files::row_type::RowType;
+
+type Result<T = ()> = std::result::Result<T, RowError>;
+/// `None` for a member of a tuple.
+type ColumnName = Option<Cow<'static, str>>;
+
+pub(super) struct RowWriter<'a> {
+    pub(super) output: Vec<u8>,
+    format: &'a CsvFormat,
+    delimiter: u8,
+    needs_quotes: [bool; 256],
+    /// The columns of the first row, which all others must have.
+    columns: Vec<ColumnName>,
+    is_first_row: bool,
+    /// The number of cells in the current row so far.
+    cells: usize,
+    /// The name of the field that is being serialized.
+    field: ColumnName,
+}
+
+impl<'a> RowWriter<'a> {
+    pub(super) fn new(format: &'a CsvFormat) -> Self {
+        let (delimiter, mut needs_quotes) = (format.delimiter.unwrap_or(b','), [false; 256]);
+        for byte in [delimiter, b'\r', b'\n'].into_iter().chain(format.quote) {
+            needs_quotes[usize::from(byte)] = true;
+        }
+        Self {
+            output: Vec::new(),
+            format,
+            delimiter,
+            needs_quotes,
+            columns: Vec::new(),
+            is_first_row: true,
+            cells: 0,
+            field: None,
+        }
+    }
+
+    pub(super) fn write(&mut self, row: &impl Serialize) -> Result {
+        let start = self.output.len();
+        row.serialize(&mut *self)?;
+        self.end_row(start)
+    }
+
+    /// Writes the header of a part without rows: other readers refuse an empty file.
+    pub(super) fn finish(&mut self, row_type: RowType) -> Result {
+        if !self.is_first_row || row_type.fields().is_empty() {
+            return Ok(());
+        }
+        self.columns = row_type
+            .fields()
+            .iter()
+            .map(|name| Some((*name).into()))
+            .collect();
+        self.prepend_header()
+    }
+
+    fn end_row(&mut self, start: usize) -> Result {
+        if std::mem::take(&mut self.cells) != self.columns.len() {
+            return Err(different_columns());
+        }
+        // Many readers skip blank lines.
+        if self.output.len() == start {
+            self.write_quoted("")?;
+        }
+        self.output.push(b'\n');
+        if std::mem::take(&mut self.is_first_row) {
+            self.prepend_header()?;
+        }
+        Ok(())
+    }
+
+    fn prepend_header(&mut self) -> Result {
+        if !self.format.header {
+            return Ok(());
+        }
+        let row = std::mem::take(&mut self.output);
+        for (index, name) in self.columns.clone().into_iter().enumerate() {
+            self.output.extend((index > 0).then_some(self.delimiter));
+            self.write_text(&name.unwrap_or_else(|| format!("_c{index}").into()))?;
+        }
+        self.output.push(b'\n');
+        self.output.extend(row);
+        Ok(())
+    }
+
+    #[inline]
+    fn start_cell(&mut self) -> Result {
+        let name = self.field.take();
+        match (self.columns.get(self.cells), &name) {
+            (Some(Some(Cow::Borrowed(a))), Some(Cow::Borrowed(b))) if std::ptr::eq(*a, *b) => {}
+            (Some(column), _) if *column == name => {}
+            _ if self.is_first_row => self.columns.push(name),
+            _ => return Err(different_columns()),
+        }
+        if self.cells > 0 {
+            self.output.push(self.delimiter);
+        }
+        self.cells += 1;
+        Ok(())
+    }
+
+    #[inline]
+    fn write_text(&mut self, text: &str) -> Result {
+        let is_special = text.bytes().fold(false, |any, byte| {
+            any | self.needs_quotes[usize::from(byte)]
+        });
+        if is_special || (!text.is_empty() && text == self.format.null) {
+            return self.write_quoted(text);
+        }
+        self.output.extend_from_slice(text.as_bytes());
+        Ok(())
+    }
+
+    fn write_quoted(&mut self, text: &str) -> Result {
+        let Some(quote) = self.format.quote else {
+            return Err(RowError::custom(
+                "a cell needs quotes: set CsvFormat::quote",
+            ));
+        };
+        self.output.push(quote);
+        for piece in text.as_bytes().split_inclusive(|byte| *byte == quote) {
+            self.output.extend_from_slice(piece);
+            self.output
+                .extend(piece.last().filter(|byte| **byte == quote));
+        }
+        self.output.push(quote);
+        Ok(())
+    }
+
+    #[inline]
+    fn start_compound(&mut self) -> Result<&mut Self> {
+        if self.field.is_some() {
+            self.refuse_nested()
+        } else {
+            Ok(self)
+        }
+    }
+
+    fn refuse_nested<T>(&self) -> Result<T> {
+        let name = self.field.as_deref().unwrap_or("a value");
+        Err(RowError::custom(format!(
+            "{name} does not fit in one cell: convert it to text, or save as JSON Lines"
+        )))
+    }
+}
+
+fn different_columns() -> RowError {
+    RowError::custom("rows differ in their columns: map them to a struct, or save as JSON Lines")
+}
+
+macro_rules! numbers {
+    ($buffer:ty: $($method:ident $number:ty),*) => {$(
+        fn $method(self, value: $number) -> Result {
+            self.serialize_str(<$buffer>::new().format(value))
+        }
+    )*};
+}
+
+impl Serializer for &mut RowWriter<'_> {
+    type Ok = ();
+    type Error = RowError;
+    type SerializeSeq = Self;
+    type SerializeTuple = Self;
+    type SerializeTupleStruct = Self;
+    type SerializeMap = Self;
+    type SerializeStruct = Self;
+    type SerializeTupleVariant = Impossible<(), RowError>;
+    type SerializeStructVariant = Impossible<(), RowError>;
+
+    numbers! { itoa::Buffer:
+        serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64,
+        serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64,
+        serialize_u128 u128, serialize_i128 i128
+    }
+    numbers! { zmij::Buffer: serialize_f32 f32, serialize_f64 f64 }
+
+    fn serialize_str(self, text: &str) -> Result {
+        self.start_cell()?;
+        self.write_text(text)
+    }
+
+    fn serialize_bool(self, value: bool) -> Result {
+        self.serialize_str(if value { "true" } else { "false" })
+    }
+
+    fn serialize_char(self, value: char) -> Result {
+        self.serialize_str(value.encode_utf8(&mut [0; 4]))
+    }
+
+    fn serialize_bytes(self, bytes: &[u8]) -> Result {
+        self.serialize_str(str::from_utf8(bytes).map_err(RowError::custom)?)
+    }
+
+    fn serialize_none(self) -> Result {
+        self.start_cell()?;
+        self.output.extend_from_slice(self.format.null.as_bytes());
+        Ok(())
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
+        value.serialize(self)
+    }
+
+    fn serialize_unit(self) -> Result {
+        self.serialize_none()
+    }
+
+    fn serialize_unit_struct(self, _: &str) -> Result {
+        self.serialize_none()
+    }
+
+    fn serialize_unit_variant(self, _: &str, _: u32, variant: &str) -> Result {
+        self.serialize_str(variant)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: ?Sized>(self, _: &str, _: u32, _: &str, _: &T) -> Result {
+        self.refuse_nested()
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Self> {
+        // The border between two sequences in a row would be lost.
+        if self.cells > 0 {
+            self.refuse_nested()
+        } else {
+            self.start_compound()
+        }
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Self> {
+        self.start_compound()
+    }
+
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self> {
+        self.start_compound()
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Self> {
+        self.start_compound()
+    }
+
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Self> {
+        self.start_compound()
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        _: &str,
+        _: u32,
+        _: &str,
+        _: usize,
+    ) -> Result<Self::SerializeTupleVariant> {
+        self.refuse_nested()
+    }
+
+    fn serialize_struct_variant(
+        self,
+        _: &str,
+        _: u32,
+        _: &str,
+        _: usize,
+    ) -> Result<Self::SerializeStructVariant> {
+        self.refuse_nested()
+    }
+}
+
+macro_rules! sequences {
+    ($($name:ident $method:ident),*) => {$(
+        impl ser::$name for &mut RowWriter<'_> {
+            type Ok = ();
+            type Error = RowError;
+
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result {
+                value.serialize(&mut **self)
+            }
+
+            fn end(self) -> Result {
+                Ok(())
+            }
+        }
+    )*};
+}
+
+sequences! {
+    SerializeSeq serialize_element,
+    SerializeTuple serialize_element,
+    SerializeTupleStruct serialize_field
+}
+
+impl ser::SerializeStruct for &mut RowWriter<'_> {
+    type Ok = ();
+    type Error = RowError;
+
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result {
+        self.field = Some(name.into());
+        value.serialize(&mut **self)
+    }
+
+    fn skip_field(&mut self, name: &'static str) -> Result {
+        self.serialize_field(name, &())
+    }
+
+    fn end(self) -> Result {
+        Ok(())
+    }
+}
+
+impl ser::SerializeMap for &mut RowWriter<'_> {
+    type Ok = ();
+    type Error = RowError;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result {
+        self.field = Some(match serde_json::to_value(key).map_err(RowError::custom)? {
+            serde_json::Value::String(name) => name.into(),
+            other => other.to_string().into(),
+        });
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result {
+        value.serialize(&mut **self)
+    }
+
+    fn end(self) -> Result {
+        Ok(())
+    }
+}

@@ -1,0 +1,249 @@
+//! Divides CSV text into records and fields, without copying.
+//!
+//! A quote is special only at the start of a field, so `5" disk` is ordinary text. Unlike the `csv`
+//! crate, this reports unclosed quotes and text after a closing quote: both can swallow rows.
+
+use std::io::{self, Read};
+use std::ops::ControlFlow;
+
+use memchr::{memchr, memrchr};
+
+use crate::files::text_input::READ_BYTES;
+
+#[derive(Clone, Copy)]
+pub(super) struct Tokenizer {
+    pub(super) delimiter: u8,
+    pub(super) quote: Option<u8>,
+    /// Spaces at the start of a field are not part of it.
+    pub(super) skips_spaces: bool,
+    pub(super) max_row_bytes: usize,
+}
+
+/// The position of a field in its record, without enclosing quotes.
+#[derive(Clone, Copy)]
+pub(super) struct Field {
+    pub(super) start: usize,
+    pub(super) end: usize,
+    pub(super) quoting: Quoting,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Quoting {
+    None,
+    Quoted,
+    /// Quoted, and contains this quote character, doubled.
+    Escaped(u8),
+}
+
+pub(super) struct Record<'a> {
+    pub(super) offset: u64,
+    /// With the line end.
+    pub(super) bytes: &'a [u8],
+    /// The same bytes, if they are UTF-8.
+    pub(super) text: Option<&'a str>,
+    pub(super) fields: &'a [Field],
+    /// Text follows a closing quote. Such a record is a single line.
+    pub(super) has_stray_quote: bool,
+}
+
+pub(super) enum ScanError {
+    Io(io::Error),
+    /// The end of the record at this offset is unknown, and with it the start of the next.
+    Syntax(u64, &'static str),
+}
+
+pub(super) const STRAY_QUOTE: &str =
+    "text follows a closing quote: close each quoted cell, and double the quotes within it";
+pub(super) const OPEN_QUOTE: &str = "a quote is not closed: close or remove it";
+const TOO_LONG: &str = "the row is too long: close its quote, or raise CsvFormat::max_row_bytes";
+
+impl Field {
+    #[inline]
+    pub(super) fn text<'a>(&self, record: &'a str, scratch: &'a mut String) -> &'a str {
+        let text = &record[self.start..self.end];
+        match self.quoting {
+            Quoting::Escaped(quote) => unescape(text, quote.into(), scratch),
+            _ => text,
+        }
+    }
+}
+
+fn unescape<'a>(text: &str, quote: char, scratch: &'a mut String) -> &'a str {
+    scratch.clear();
+    // Every second piece is the second quote of a pair.
+    scratch.extend(text.split_inclusive(quote).step_by(2));
+    scratch
+}
+
+impl Record<'_> {
+    pub(super) fn is_blank(&self) -> bool {
+        let is_blank = |field: &Field| self.bytes[field.start..field.end].trim_ascii().is_empty();
+        !self.has_stray_quote && self.fields.iter().all(is_blank)
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.offset + self.bytes.len() as u64
+    }
+}
+
+impl Tokenizer {
+    /// Passes the records of `input`, which starts at `offset`, to `f` until that breaks.
+    pub(super) fn scan<B>(
+        self,
+        input: &mut dyn Read,
+        mut offset: u64,
+        mut f: impl FnMut(&Record<'_>) -> ControlFlow<B>,
+    ) -> Result<Option<B>, ScanError> {
+        let (mut buffer, mut fields) = (Vec::new(), Vec::new());
+        // Reads start small, as they often are for a header or a boundary only.
+        let (mut filled, mut size) = (0, 512);
+        loop {
+            buffer.resize(size, 0);
+            filled += fill(input, &mut buffer[filled..]).map_err(ScanError::Io)?;
+            let is_last = filled < size;
+            if is_last && filled > 0 && buffer[filled - 1] != b'\n' {
+                buffer[filled] = b'\n';
+                filled += 1;
+            }
+            let lines = &buffer[..memrchr(b'\n', &buffer[..filled]).map_or(0, |end| end + 1)];
+            let (text, mut start) = (str::from_utf8(lines), 0);
+            while let Some((length, has_stray_quote)) = self.record(&lines[start..], &mut fields) {
+                let bytes = &lines[start..start + length];
+                if has_stray_quote && bytes[..length - 1].contains(&b'\n') {
+                    return Err(ScanError::Syntax(offset, STRAY_QUOTE));
+                } else if length > self.max_row_bytes {
+                    return Err(ScanError::Syntax(offset, TOO_LONG));
+                }
+                let text = match text {
+                    Ok(text) => text.get(start..start + length),
+                    Err(_) => str::from_utf8(bytes).ok(),
+                };
+                let record = Record {
+                    offset,
+                    bytes,
+                    text,
+                    fields: &fields,
+                    has_stray_quote,
+                };
+                if let ControlFlow::Break(result) = f(&record) {
+                    return Ok(Some(result));
+                }
+                start += length;
+                offset += length as u64;
+            }
+            buffer.copy_within(start..filled, 0);
+            filled -= start;
+            match filled {
+                0 if is_last => return Ok(None),
+                _ if filled > self.max_row_bytes => {
+                    return Err(ScanError::Syntax(offset, TOO_LONG));
+                }
+                _ if is_last => return Err(ScanError::Syntax(offset, OPEN_QUOTE)),
+                _ => {}
+            }
+            // An incomplete record is scanned again, so the buffer doubles.
+            let growth = filled.min(self.max_row_bytes - filled);
+            size = filled + growth.max(READ_BYTES.min(4 * size));
+        }
+    }
+
+    /// Finds the fields of the first record. Returns its length and whether it has a stray quote,
+    /// or `None` if it is incomplete. `lines` is empty or ends in LF.
+    #[inline(always)]
+    fn record(self, lines: &[u8], fields: &mut Vec<Field>) -> Option<(usize, bool)> {
+        fields.clear();
+        let (mut start, mut has_stray_quote) = (0, false);
+        // Bit `i` of `mask` is set if an unused delimiter or LF is at `base + i`.
+        let (mut base, mut mask) = (0, self.separators(lines));
+        loop {
+            while self.skips_spaces && lines.get(start) == Some(&b' ') {
+                start += 1;
+            }
+            let first = *lines.get(start)?;
+            let mut quoted = None;
+            if Some(first) == self.quote {
+                let field = quoted_field(lines, start + 1, first)?;
+                if field.end - base < 64 {
+                    mask &= u64::MAX << (field.end - base);
+                } else {
+                    (base, mask) = (field.end, self.separators(&lines[field.end..]));
+                }
+                quoted = Some(field);
+            }
+            while mask == 0 {
+                base += 64;
+                mask = self.separators(lines.get(base..)?);
+            }
+            let separator = base + mask.trailing_zeros() as usize;
+            mask &= mask - 1;
+            let is_last = lines[separator] == b'\n';
+            if let Some(field) = quoted {
+                has_stray_quote |= !lines[field.end + 1..separator].trim_ascii().is_empty();
+                fields.push(field);
+            } else {
+                let mut end = separator;
+                while is_last && end > start && lines[end - 1] == b'\r' {
+                    end -= 1;
+                }
+                fields.push(Field {
+                    start,
+                    end,
+                    quoting: Quoting::None,
+                });
+            }
+            start = separator + 1;
+            if is_last {
+                return Some((start, has_stray_quote));
+            }
+        }
+    }
+
+    /// A bit for each delimiter and LF among the first 64 bytes.
+    #[inline(always)]
+    fn separators(self, bytes: &[u8]) -> u64 {
+        let is_separator = |byte: u8| (byte == self.delimiter) | (byte == b'\n');
+        let Some(block) = bytes.first_chunk::<64>() else {
+            return bytes
+                .iter()
+                .rfold(0, |mask, byte| mask << 1 | u64::from(is_separator(*byte)));
+        };
+        // The compiler vectorizes the comparisons. The product gathers eight flags in its top byte.
+        let mut flags = [0; 64];
+        for (flag, byte) in flags.iter_mut().zip(block) {
+            *flag = u8::from(is_separator(*byte));
+        }
+        flags.as_chunks().0.iter().rfold(0, |mask, word| {
+            mask << 8 | u64::from_le_bytes(*word).wrapping_mul(0x0102_0408_1020_4080) >> 56
+        })
+    }
+}
+
+/// The field whose opening quote precedes `start`; `None` if it is not closed.
+fn quoted_field(lines: &[u8], start: usize, quote: u8) -> Option<Field> {
+    let (mut end, mut quoting) = (start, Quoting::Quoted);
+    loop {
+        end += memchr(quote, &lines[end..])?;
+        if *lines.get(end + 1)? != quote {
+            return Some(Field {
+                start,
+                end,
+                quoting,
+            });
+        }
+        (end, quoting) = (end + 2, Quoting::Escaped(quote));
+    }
+}
+
+/// Reads until `buffer` is full or the input ends.
+fn fill(input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match input.read(&mut buffer[filled..]) {
+            Ok(0) => break,
+            Ok(count) => filled += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(filled)
+}

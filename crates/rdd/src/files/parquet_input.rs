@@ -1,0 +1,160 @@
+//! An input file as Parquet: its metadata, and the record batches of a row group.
+
+use std::io::{self, BufReader, Read};
+
+use bytes::{Buf, Bytes};
+use parquet::arrow::ProjectionMask;
+use parquet::arrow::arrow_reader::{
+    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader,
+    ParquetRecordBatchReaderBuilder,
+};
+use parquet::errors::{ParquetError, Result};
+use parquet::file::reader::{ChunkReader, Length};
+
+use crate::files::file_system::ByteStream;
+use crate::files::listing::InputFile;
+use crate::storage::batch::BATCH;
+
+/// Column chunks are fetched whole up to this total. Beyond it, each page takes two requests.
+const PREFETCH_BYTES: usize = 16 << 20;
+
+pub(crate) struct ParquetInput {
+    file: InputFile,
+    metadata: ArrowReaderMetadata,
+}
+
+impl ParquetInput {
+    pub(crate) fn open(file: &InputFile) -> io::Result<Self> {
+        Self::open_with(file, ArrowReaderOptions::new())
+    }
+
+    /// Ignores the Arrow types that a writer recorded, such as time zones: timestamps are in UTC.
+    pub(crate) fn with_plain_types(file: &InputFile) -> io::Result<Self> {
+        Self::open_with(
+            file,
+            ArrowReaderOptions::new().with_skip_arrow_metadata(true),
+        )
+    }
+
+    fn open_with(file: &InputFile, options: ArrowReaderOptions) -> io::Result<Self> {
+        if file.version.length.is_none() {
+            // An unreadable file has no length: report the cause.
+            file.open(0)?;
+        }
+        let metadata = ArrowReaderMetadata::load(&Chunks::new(file), options)?;
+        Ok(Self {
+            file: file.clone(),
+            metadata,
+        })
+    }
+
+    pub(crate) fn column_names(&self) -> Vec<String> {
+        self.metadata
+            .schema()
+            .fields()
+            .iter()
+            .map(|field| field.name().clone())
+            .collect()
+    }
+
+    /// The number of rows in each row group.
+    pub(crate) fn row_groups(&self) -> impl ExactSizeIterator<Item = u64> {
+        self.metadata
+            .metadata()
+            .row_groups()
+            .iter()
+            .map(|group| group.num_rows().unsigned_abs())
+    }
+
+    /// Reads these columns, in file order. They are given by index, since a name may contain dots.
+    pub(crate) fn batches(
+        &self,
+        group: usize,
+        columns: &[usize],
+    ) -> io::Result<ParquetRecordBatchReader> {
+        let mask = ProjectionMask::roots(self.metadata.parquet_schema(), columns.iter().copied());
+        let (mut chunks, mut room) = (Chunks::new(&self.file), PREFETCH_BYTES);
+        for (leaf, chunk) in self
+            .metadata
+            .metadata()
+            .row_group(group)
+            .columns()
+            .iter()
+            .enumerate()
+        {
+            let start = chunk
+                .dictionary_page_offset()
+                .unwrap_or_else(|| chunk.data_page_offset());
+            let start = u64::try_from(start).map_err(ParquetError::from)?;
+            let length = usize::try_from(chunk.compressed_size()).map_err(ParquetError::from)?;
+            if mask.leaf_included(leaf) && length <= room {
+                chunks
+                    .prefetched
+                    .push((start, chunks.get_bytes(start, length)?));
+                room -= length;
+            }
+        }
+        let builder =
+            ParquetRecordBatchReaderBuilder::new_with_metadata(chunks, self.metadata.clone());
+        Ok(builder
+            .with_row_groups(vec![group])
+            .with_projection(mask)
+            .with_batch_size(BATCH)
+            .build()?)
+    }
+}
+
+struct Chunks {
+    file: InputFile,
+    /// Column chunks with their offsets.
+    prefetched: Vec<(u64, Bytes)>,
+}
+
+impl Chunks {
+    fn new(file: &InputFile) -> Self {
+        Self {
+            file: file.clone(),
+            prefetched: Vec::new(),
+        }
+    }
+
+    fn prefetched_from(&self, start: u64) -> Option<Bytes> {
+        self.prefetched.iter().find_map(|(offset, bytes)| {
+            let skip = usize::try_from(start.checked_sub(*offset)?).ok()?;
+            (skip < bytes.len()).then(|| bytes.slice(skip..))
+        })
+    }
+}
+
+impl Length for Chunks {
+    fn len(&self) -> u64 {
+        self.file.version.length.unwrap_or(0)
+    }
+}
+
+impl ChunkReader for Chunks {
+    type T = ByteStream;
+
+    fn get_read(&self, start: u64) -> Result<ByteStream> {
+        Ok(match self.prefetched_from(start) {
+            Some(bytes) => Box::new(bytes.reader()),
+            None => Box::new(BufReader::new(self.file.open(start)?)),
+        })
+    }
+
+    fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {
+        if let Some(bytes) = self
+            .prefetched_from(start)
+            .filter(|bytes| bytes.len() >= length)
+        {
+            return Ok(bytes.slice(..length));
+        } else if length as u64 > self.len().saturating_sub(start) {
+            return Err(ParquetError::EOF(
+                "the metadata points beyond the end of the file".into(),
+            ));
+        }
+        let mut bytes = vec![0; length];
+        self.file.open(start)?.read_exact(&mut bytes)?;
+        Ok(bytes.into())
+    }
+}

@@ -1,0 +1,179 @@
+//! Finds the columns that a serde type reads, so that they are resolved once for each file.
+
+use std::io;
+
+use serde::Deserializer;
+use serde::de::value::MapDeserializer;
+use serde::de::{DeserializeOwned, Error, Visitor};
+
+use crate::files::cell::RowError;
+use crate::files::file_system::invalid_data;
+use crate::files::listing::InputFile;
+use crate::files::partition_columns::PartitionColumn;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum RowType {
+    Struct {
+        /// Includes aliases.
+        fields: &'static [&'static str],
+        denies_unknown: bool,
+    },
+    /// Takes all columns by name: a map, or a struct with `flatten`.
+    Map,
+    /// Takes all columns by position: a tuple of this length, or a `Vec`.
+    Sequence(Option<usize>),
+    /// A single value, or an enum.
+    Scalar,
+}
+
+impl RowType {
+    pub(crate) fn of<T: DeserializeOwned>() -> Self {
+        let mut row_type = Self::Scalar;
+        let _ = T::deserialize(Probe(&mut row_type));
+        row_type
+    }
+
+    pub(crate) fn fields(self) -> &'static [&'static str] {
+        match self {
+            Self::Struct { fields, .. } => fields,
+            _ => &[],
+        }
+    }
+
+    pub(crate) fn is_positional(self) -> bool {
+        matches!(self, Self::Sequence(_) | Self::Scalar)
+    }
+
+    /// The field for `name`, which is one of `names`. Case, spaces, `_` and `-` matter only if
+    /// another field or column matches exactly.
+    pub(crate) fn field_for(self, name: &str, names: &[String]) -> Option<&'static str> {
+        let mut fields = self.fields().iter().copied();
+        fields.clone().find(|field| *field == name).or_else(|| {
+            fields.find(|field| are_similar(field, name) && !names.iter().any(|name| name == field))
+        })
+    }
+
+    /// The columns to read, in file order: the index in `names`, and the name for serde.
+    pub(crate) fn select(self, names: &[String]) -> io::Result<Vec<(usize, String)>> {
+        let takes_all = !matches!(
+            self,
+            Self::Struct {
+                denies_unknown: false,
+                ..
+            }
+        );
+        let (mut selected, mut seen) = (Vec::new(), std::collections::HashSet::new());
+        for (index, name) in names.iter().enumerate() {
+            let Some(name) = self
+                .field_for(name, names)
+                .or_else(|| takes_all.then_some(name))
+            else {
+                continue;
+            };
+            if !seen.insert(name) && !self.is_positional() {
+                return Err(invalid_data(format!(
+                    "two columns are named {name:?}: rename one"
+                )));
+            }
+            selected.push((index, name.to_owned()));
+        }
+        Ok(selected)
+    }
+
+    /// The partition columns of `file` that this type reads, with the names for serde.
+    pub(crate) fn partition_columns(self, file: &InputFile) -> Vec<PartitionColumn> {
+        let columns = file.partition_columns.iter();
+        let names: Vec<_> = columns.clone().map(|column| column.name.clone()).collect();
+        let renamed = |column: &PartitionColumn| {
+            let name = match self {
+                Self::Map => &column.name,
+                _ => self.field_for(&column.name, &names)?,
+            };
+            Some(PartitionColumn {
+                name: name.to_owned(),
+                value: column.value.clone(),
+            })
+        };
+        columns.filter_map(renamed).collect()
+    }
+}
+
+pub(crate) fn are_similar(a: &str, b: &str) -> bool {
+    let [a, b] = [a, b].map(|name| {
+        let letters = name
+            .chars()
+            .filter(|c| !c.is_whitespace() && !matches!(c, '_' | '-'));
+        letters.flat_map(char::to_lowercase)
+    });
+    a.eq(b)
+}
+
+/// Records what a type asks for, and fails.
+struct Probe<'a>(&'a mut RowType);
+
+impl Probe<'_> {
+    fn record<T>(self, row_type: RowType) -> Result<T, RowError> {
+        *self.0 = row_type;
+        Err(RowError::custom("the probe has no values"))
+    }
+}
+
+macro_rules! record {
+    ($row_type:expr => $($method:ident($($argument:ty),*))*) => {$(
+        fn $method<V: Visitor<'de>>(self, $(_: $argument,)* _: V) -> Result<V::Value, RowError> {
+            self.record($row_type)
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Probe<'_> {
+    type Error = RowError;
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, RowError> {
+        let unknown = MapDeserializer::<_, RowError>::new(std::iter::once(("\0", ())));
+        let denies_unknown = visitor
+            .visit_map(unknown)
+            .is_err_and(|error| error.to_string().contains('\0'));
+        self.record(RowType::Struct {
+            fields,
+            denies_unknown,
+        })
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, RowError> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, _: V) -> Result<V::Value, RowError> {
+        self.record(RowType::Sequence(Some(length)))
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        length: usize,
+        visitor: V,
+    ) -> Result<V::Value, RowError> {
+        self.deserialize_tuple(length, visitor)
+    }
+
+    record! { RowType::Map => deserialize_any() deserialize_map() deserialize_ignored_any() }
+    record! { RowType::Sequence(None) => deserialize_seq() }
+    record! { RowType::Scalar =>
+        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64()
+        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64()
+        deserialize_f32() deserialize_f64() deserialize_bool() deserialize_char()
+        deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
+        deserialize_option() deserialize_unit() deserialize_unit_struct(&'static str)
+        deserialize_identifier() deserialize_enum(&'static str, &'static [&'static str])
+    }
+}

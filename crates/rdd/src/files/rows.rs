@@ -1,0 +1,201 @@
+//! What the readers of rows share: options, splits, batches and the count of bad rows.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::data::Data;
+use crate::files::file_system::{Location, with_path};
+use crate::files::listing::{InputFile, Listing};
+use crate::plan::accumulator::Accumulator;
+use crate::plan::context::Context;
+use crate::plan::rdd::Rdd;
+use crate::storage::batch::{BATCH_BYTES, Sink, batch_of};
+use crate::storage::task::{Halt, TaskContext};
+
+/// By default there is one split for each worker, within these sizes.
+const SPLIT_BYTES: Range<u64> = 1 << 20..64 << 20;
+
+/// Options for reading rows, in any format.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct ReadOptions {
+    partitions: Option<usize>,
+    bad_rows: Option<BadRows>,
+}
+
+impl ReadOptions {
+    /// Sets the number of partitions. The default is the context's parallelism, adjusted so that a
+    /// partition has about 1 to 64 MiB of input.
+    ///
+    /// # Panics
+    ///
+    /// If `partitions` is 0.
+    pub fn partitions(mut self, partitions: usize) -> Self {
+        assert!(partitions > 0, "a dataset has at least one partition");
+        self.partitions = Some(partitions);
+        self
+    }
+
+    /// Skips rows that cannot be converted, and counts them. By default they fail the action.
+    pub fn skip_bad_rows(mut self, count: &BadRows) -> Self {
+        self.bad_rows = Some(count.clone());
+        self
+    }
+}
+
+/// The rows that readers skipped. Each counts once, however many jobs read it.
+///
+/// ```
+/// # let (context, directory) = (rdd::Context::local(2)?, tempfile::tempdir()?);
+/// # let path = directory.path().join("numbers.jsonl");
+/// std::fs::write(&path, "1\ntwo\n3\n")?;
+/// let bad = rdd::BadRows::new(&context);
+/// let options = rdd::ReadOptions::default().skip_bad_rows(&bad);
+/// assert_eq!(context.read_json_lines_with::<u32>(&path, &options)?.collect()?, [1, 3]);
+/// assert_eq!(bad.count(), 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct BadRows {
+    counts: Accumulator<Counts>,
+    datasets: Arc<AtomicU64>,
+}
+
+/// Counts by dataset and partition.
+type Counts = BTreeMap<(u64, usize), u64>;
+
+impl BadRows {
+    /// Creates a count for datasets of `context`.
+    pub fn new(context: &Context) -> Self {
+        // A task that stops early, as for `take`, has seen only some rows: the maximum is right.
+        let merge = |all: &mut Counts, new: Counts| {
+            for (partition, count) in new {
+                let known = all.entry(partition).or_default();
+                *known = count.max(*known);
+            }
+        };
+        Self {
+            counts: context.accumulator(Counts::new(), merge),
+            datasets: Arc::default(),
+        }
+    }
+
+    /// The number of bad rows in the input that actions have read so far.
+    pub fn count(&self) -> u64 {
+        self.counts.value().values().sum()
+    }
+}
+
+/// Receives the rows of one task.
+pub(crate) struct RowSink<'a, T> {
+    task: &'a TaskContext<'a>,
+    sink: Sink<'a, T>,
+    batch: Vec<T>,
+    bytes: usize,
+    /// `None` if bad rows are errors.
+    skipped: Option<u64>,
+}
+
+impl<T> RowSink<'_, T> {
+    /// Adds a row. Its size in the file stands for its size in memory, which is slower to find.
+    #[inline]
+    pub(crate) fn push(&mut self, row: T, bytes: usize) -> Result<(), Halt> {
+        self.batch.push(row);
+        self.bytes += bytes;
+        if self.batch.len() == batch_of::<T>() || self.bytes > BATCH_BYTES {
+            self.flush()?;
+            self.batch.reserve_exact(batch_of::<T>());
+        }
+        Ok(())
+    }
+
+    /// Counts a bad row, or fails with `error`.
+    pub(crate) fn reject(&mut self, error: &dyn Fn() -> Halt) -> Result<(), Halt> {
+        *self.skipped.as_mut().ok_or_else(error)? += 1;
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), Halt> {
+        self.bytes = 0;
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        self.task.count_records(self.batch.len())?;
+        (self.sink)(std::mem::take(&mut self.batch))
+    }
+}
+
+/// A task's share of one file: the rows, or row groups, that start in `range`.
+pub(crate) struct FileSplit<'a> {
+    pub(crate) listing: &'a Listing,
+    pub(crate) file: &'a InputFile,
+    pub(crate) range: Range<u64>,
+}
+
+impl Context {
+    pub(crate) fn read_rows<T: Data, F>(
+        &self,
+        operator: &'static str,
+        location: &Location,
+        options: &ReadOptions,
+        read: F,
+    ) -> io::Result<Rdd<T>>
+    where
+        F: Fn(&FileSplit<'_>, &mut RowSink<'_, T>) -> Result<(), Halt> + Send + Sync + 'static,
+    {
+        let listing = Listing::of_driver(self, location)
+            .map_err(|error| with_path(&location.path, &error))?;
+        let (partitions, skips) = self.options_of_driver(options, listing.bytes());
+        let bad_rows = options.bad_rows.clone().filter(|_| skips);
+        let bad_rows =
+            bad_rows.map(|bad| (bad.counts, bad.datasets.fetch_add(1, Ordering::Relaxed)));
+        Ok(
+            self.rdd(operator, partitions, vec![], None, move |p, task, sink| {
+                let skipped = bad_rows.as_ref().map(|_| 0);
+                let mut rows = RowSink {
+                    task,
+                    sink,
+                    batch: Vec::new(),
+                    bytes: 0,
+                    skipped,
+                };
+                let result = listing.split(p, partitions).try_for_each(|(file, range)| {
+                    read(
+                        &FileSplit {
+                            listing: &listing,
+                            file,
+                            range,
+                        },
+                        &mut rows,
+                    )
+                });
+                if let (Some((counts, dataset)), Some(skipped @ 1..)) = (&bad_rows, rows.skipped) {
+                    counts.add([((*dataset, p), skipped)].into());
+                }
+                result?;
+                rows.flush()
+            }),
+        )
+    }
+
+    /// The number of partitions, and whether bad rows are skipped.
+    fn options_of_driver(&self, options: &ReadOptions, bytes: u64) -> (usize, bool) {
+        let splits = |size| usize::try_from(bytes.div_ceil(size).max(1)).unwrap_or(usize::MAX);
+        let default = self
+            .parallelism()
+            .clamp(splits(SPLIT_BYTES.end), splits(SPLIT_BYTES.start));
+        self.on_driver(|| {
+            (
+                options.partitions.unwrap_or(default),
+                options.bad_rows.is_some(),
+            )
+        })
+    }
+}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../doc/files.md")]
+struct Manual;

@@ -1,0 +1,111 @@
+//! Saves datasets as Parquet, through Arrow.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use arrow_array::{ArrayRef, RecordBatch};
+use arrow_schema::{FieldRef, Schema, SchemaRef};
+use parquet::arrow::ArrowWriter;
+use parquet::basic::Compression;
+use parquet::errors::ParquetError;
+use parquet::file::properties::WriterProperties;
+use serde_arrow::schema::{SchemaLike, TracingOptions};
+
+use crate::data::Data;
+use crate::files::file_system::Location;
+use crate::files::save::cannot_write;
+use crate::plan::job::JobError;
+use crate::plan::rdd::Rdd;
+use crate::storage::batch::{BATCH, in_large_batches};
+
+impl<T: Data> Rdd<T> {
+    /// Like [`Self::save_as_parquet`], with a column for each field of `T`.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails, the destination exists, or `T` has no fixed columns.
+    pub fn save_as_parquet_rows(&self, location: impl Into<Location>) -> Result<(), JobError> {
+        let location = location.into();
+        let options = TracingOptions::new()
+            .map_as_struct(false)
+            .enums_without_data_as_strings(true);
+        let fields = Vec::<FieldRef>::from_type::<T>(options)
+            .map_err(|error| cannot_write(&location, &error))?;
+        let schema = Arc::new(Schema::new(fields.clone()));
+        self.save_parquet(&location, schema, move |rows| {
+            serde_arrow::to_arrow(&fields, rows)
+                .map_err(|error| ParquetError::External(error.into()))
+        })
+    }
+
+    /// Writes each partition to a file `part-00000.parquet` and so on in a new directory,
+    /// compressed by Snappy. `columns` converts a batch of elements to the columns of `schema`. The
+    /// directory appears as a whole, as for [`Self::save_as_text_file`].
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails, the directory exists, or the columns do not fit the schema.
+    #[track_caller]
+    pub fn save_as_parquet(
+        &self,
+        directory: impl AsRef<Path>,
+        schema: SchemaRef,
+        columns: impl Fn(&[T]) -> Vec<ArrayRef> + Send + Sync + 'static,
+    ) -> Result<(), JobError> {
+        self.context.warn_unchecked(&columns);
+        self.save_parquet(&directory.into(), schema, move |rows| Ok(columns(rows)))
+    }
+
+    /// Like [`Self::save_as_parquet`], to objects below `name`.
+    ///
+    /// # Errors
+    ///
+    /// If the job fails, the columns do not fit the schema, or there are objects below `name`
+    /// already.
+    #[cfg(feature = "object-store")]
+    #[track_caller]
+    pub fn save_as_parquet_objects(
+        &self,
+        objects: &crate::Objects,
+        name: &str,
+        schema: SchemaRef,
+        columns: impl Fn(&[T]) -> Vec<ArrayRef> + Send + Sync + 'static,
+    ) -> Result<(), JobError> {
+        self.context.warn_unchecked(&columns);
+        self.save_parquet(&objects.location(name), schema, move |rows| {
+            Ok(columns(rows))
+        })
+    }
+
+    fn save_parquet(
+        &self,
+        location: &Location,
+        schema: SchemaRef,
+        columns: impl Fn(&[T]) -> Result<Vec<ArrayRef>, ParquetError> + Send + Sync + 'static,
+    ) -> Result<(), JobError> {
+        self.save(location, ".parquet", move |rdd, task, part, failed| {
+            let failed = |error: ParquetError| failed(io::Error::other(error));
+            let properties = WriterProperties::builder()
+                .set_compression(Compression::SNAPPY)
+                .build();
+            let mut writer =
+                ArrowWriter::try_new(part, schema.clone(), Some(properties)).map_err(failed)?;
+            // The writer holds a whole row group in memory.
+            let limit = task.env().table_bytes().clamp(1 << 20, 128 << 20);
+            in_large_batches(rdd, task.partition(), task, &mut |batch| {
+                for rows in batch.chunks(BATCH) {
+                    let rows = RecordBatch::try_new(schema.clone(), columns(rows).map_err(failed)?);
+                    let rows = rows.map_err(|error| failed(error.into()))?;
+                    writer.write(&rows).map_err(failed)?;
+                    if writer.memory_size() > limit {
+                        writer.flush().map_err(failed)?;
+                    }
+                }
+                Ok(())
+            })?;
+            writer.close().map_err(failed)?;
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,218 @@
+//! Text files as datasets.
+
+use std::fmt::Display;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::data::Data;
+use crate::files::file_system::Location;
+use crate::files::listing::{DeferredListing, Listing};
+use crate::files::rows::{FileSplit, ReadOptions, RowSink};
+use crate::files::text_input::{NOT_UTF8, TextInput};
+use crate::plan::context::Context;
+use crate::plan::rdd::Rdd;
+use crate::storage::batch::{BATCH, BATCH_BYTES, Batcher, Reader, Sink, counting};
+use crate::storage::task::{Halt, TaskContext, TaskError};
+
+/// Number of lines passed together: they fit into the second-level cache.
+const LINES_PER_BATCH: usize = 256;
+
+impl Context {
+    /// The lines of a file, in `partitions` splits: a line belongs to the split that contains its
+    /// first byte. The files are listed now: files and lines that are added later are not read, and
+    /// any other change fails the action.
+    ///
+    /// For a directory, such as one written by [`Rdd::save_as_text_file`], the lines of all files
+    /// in it and its subdirectories in the order of their names, except for names that begin with
+    /// `_` or `.`. A path that does not exist may be a pattern with `*`, `?`, `[a-z]`, `{a,b}` and
+    /// `**`, such as `logs/**/*.gz`. A dangling symbolic link in a directory is skipped, with a
+    /// note on standard error.
+    ///
+    /// Files whose names end in `.gz` are decompressed (feature `gzip`); they cannot be split, so
+    /// one task reads each, as it does text in UTF-16 and text whose lines end in CR alone.
+    ///
+    /// An action fails if there is no file, or if one cannot be read, is a pipe or device, has a
+    /// line of more than 256 MiB, or is neither UTF-8 text nor UTF-16 text with a byte-order mark.
+    ///
+    /// # Panics
+    ///
+    /// If `partitions` is 0.
+    pub fn text_file(&self, path: impl AsRef<Path>, partitions: usize) -> Rdd<String> {
+        self.lines(path.into(), partitions)
+    }
+
+    /// Like [`Self::text_file`], but returns `f` of each line: lines are not copied unless `f` does
+    /// so.
+    ///
+    /// # Panics
+    ///
+    /// If `partitions` is 0.
+    #[track_caller]
+    pub fn text_lines<T: Data>(
+        &self,
+        path: impl AsRef<Path>,
+        partitions: usize,
+        f: impl Fn(&str) -> T + Send + Sync + 'static,
+    ) -> Rdd<T> {
+        let checked = self.check(f, |f, line: String| [f(&line)]);
+        let f = move |line: &str| {
+            checked.observe(&line, || line.to_owned());
+            (checked.f)(line)
+        };
+        let listing = self.list_text(path.into(), partitions);
+        self.rdd(
+            "textFile",
+            partitions,
+            vec![],
+            None,
+            move |p, task, sink| read_split(&listing, (p, partitions), task, &f, sink),
+        )
+    }
+
+    /// The rows of text files in a format of your own. `parse` returns `None` for a line without a
+    /// row, such as a comment; its errors are reported with file and line.
+    ///
+    /// # Errors
+    ///
+    /// If `location` cannot be listed, as for [`Self::text_file`], or has no files.
+    pub fn parse_lines<T: Data, E: Display + 'static>(
+        &self,
+        location: impl Into<Location>,
+        options: &ReadOptions,
+        parse: fn(&str) -> Result<Option<T>, E>,
+    ) -> io::Result<Rdd<T>> {
+        self.read_rows(
+            "parseLines",
+            &location.into(),
+            options,
+            move |split, rows| parse_split(split, rows, parse),
+        )
+    }
+
+    pub(crate) fn lines(&self, location: Location, partitions: usize) -> Rdd<String> {
+        let listing = Arc::new(self.list_text(location, partitions));
+        let shared = listing.clone();
+        let mut lines = self.rdd(
+            "textFile",
+            partitions,
+            vec![],
+            None,
+            move |p, task, sink| read_split(&listing, (p, partitions), task, &str::to_owned, sink),
+        );
+        lines.lend = Some(Arc::new(move |p, task, reader| {
+            read_split_ref(&shared, (p, partitions), task, &mut |lines| {
+                reader(lines.into())
+            })
+        }));
+        lines
+    }
+
+    fn list_text(&self, location: Location, partitions: usize) -> DeferredListing {
+        assert!(partitions > 0, "a dataset has at least one partition");
+        let listing = Listing::of_driver(self, &location);
+        DeferredListing::new(self, location, listing)
+    }
+}
+
+pub(crate) fn parse_split<T, E: Display>(
+    split: &FileSplit<'_>,
+    rows: &mut RowSink<'_, T>,
+    parse: impl Fn(&str) -> Result<Option<T>, E>,
+) -> Result<(), Halt> {
+    let text = TextInput::open(split.file).map_err(|error| split.file.error(error))?;
+    text.for_each_line(&split.range, &mut |line, offset| {
+        let Some(line) = line else {
+            return rows.reject(&|| text.error_at(offset, &NOT_UTF8));
+        };
+        match parse(line) {
+            Ok(Some(row)) => rows.push(row, line.len()),
+            Ok(None) => Ok(()),
+            Err(error) => rows.reject(&|| text.error_at(offset, &error)),
+        }
+    })
+}
+
+/// Reads split `p` of `of`.
+fn read_split<T: Data>(
+    listing: &DeferredListing,
+    (p, of): (usize, usize),
+    task: &TaskContext<'_>,
+    f: &dyn Fn(&str) -> T,
+    sink: Sink<'_, T>,
+) -> Result<(), Halt> {
+    let mut sink = counting(task, sink);
+    let mut out = Batcher::new(BATCH, &mut sink);
+    for_each_line(listing, (p, of), &mut |line| out.push(f(line)))?;
+    out.flush()
+}
+
+/// Like [`read_split`], for readers that need no ownership: the memory of a batch's lines is
+/// reused for the next.
+fn read_split_ref(
+    listing: &DeferredListing,
+    (p, of): (usize, usize),
+    task: &TaskContext<'_>,
+    reader: Reader<'_, String>,
+) -> Result<(), Halt> {
+    let (mut lines, mut filled) = (vec![String::new(); LINES_PER_BATCH], 0);
+    let mut capacity = 0;
+    for_each_line(listing, (p, of), &mut |line| {
+        lines[filled].clear();
+        lines[filled].push_str(line);
+        capacity += lines[filled].capacity();
+        filled += 1;
+        if filled == LINES_PER_BATCH || capacity > BATCH_BYTES {
+            task.count_records(filled)?;
+            reader(&lines[..filled])?;
+            if capacity > BATCH_BYTES {
+                lines.fill_with(String::new);
+            }
+            (filled, capacity) = (0, 0);
+        }
+        Ok(())
+    })?;
+    task.count_records(filled)?;
+    reader(&lines[..filled])
+}
+
+fn for_each_line(
+    listing: &DeferredListing,
+    (p, of): (usize, usize),
+    f: &mut impl FnMut(&str) -> Result<(), Halt>,
+) -> Result<(), Halt> {
+    for (file, range) in listing.get()?.split(p, of) {
+        let text = TextInput::open(file).map_err(|error| file.error(error))?;
+        text.for_each_line(&range, &mut |line, offset| {
+            f(line.ok_or_else(|| TaskError::NotUtf8 {
+                path: file.path.clone(),
+                offset,
+            })?)
+        })?;
+    }
+    Ok(())
+}
+
+#[cfg(all(test, feature = "threads"))]
+mod tests {
+    use super::*;
+    use crate::storage::test_env::TestEnv;
+
+    #[test]
+    fn borrowed_lines_come_in_bounded_batches() {
+        let (env, file) = (TestEnv::new(0), tempfile::NamedTempFile::new().unwrap());
+        for (bytes, count, expected) in [(1, 300, [256, 44]), (256 << 10, 4, [3, 1])] {
+            let line = "x".repeat(bytes);
+            std::fs::write(&file, format!("{line}\n").repeat(count)).unwrap();
+            let listing = Context::local(1).unwrap().list_text(file.path().into(), 1);
+            let mut lengths = Vec::new();
+            let mut reader = |lines: &[String]| {
+                assert!(lines.iter().all(|found| *found == line));
+                lengths.push(lines.len());
+                Ok(())
+            };
+            read_split_ref(&listing, (0, 1), &TaskContext::new(&env, 0), &mut reader).unwrap();
+            assert_eq!(lengths, expected);
+        }
+    }
+}

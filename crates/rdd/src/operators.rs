@@ -1,0 +1,19 @@
+//! Transformations and actions.
+
+pub(crate) mod action;
+pub(crate) mod capture;
+pub(crate) mod combine;
+pub(crate) mod hash_join;
+pub(crate) mod heavy;
+pub(crate) mod join;
+pub(crate) mod join_table;
+pub(crate) mod key_sample;
+pub(crate) mod map_side;
+pub(crate) mod more_actions;
+pub(crate) mod narrow;
+pub(crate) mod pair;
+pub(crate) mod shuffle;
+pub(crate) mod sort;
+pub(crate) mod sorter;
+pub(crate) mod stats;
+pub(crate) mod wide;

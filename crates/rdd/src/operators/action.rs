@@ -1,0 +1,391 @@
+//! Actions: operators that run a job and return its result.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+
+use crate::data::{Data, Key};
+use crate::operators::pair::owned;
+use crate::plan::job::{Job, JobError};
+use crate::plan::rdd::Rdd;
+use crate::storage::block::Block;
+use crate::storage::output::Output;
+use crate::storage::task::Halt;
+
+/// The job behind [`Rdd::collect`], for programs that rebuild it in another process.
+pub fn collect_job<T: Data>(rdd: &Rdd<T>) -> Job {
+    let last = rdd.clone();
+    Job::new(
+        rdd,
+        Box::new(move |p, task| Ok(Output::of(last.collected(p, task)?))),
+    )
+}
+
+impl<T: Data> Rdd<T> {
+    /// Creates a job that returns `f` of each partition.
+    #[track_caller]
+    pub fn job<U: Data>(&self, f: impl Fn(Vec<T>) -> U + Send + Sync + 'static) -> Job {
+        // Workers of `Processes` may serve a job with another closure than the program's.
+        let is_separate = self.context.runner().uses_worker_processes();
+        let _exemption =
+            (size_of_val(&f) == 0).then(|| self.context.closure_checks().exempt(!is_separate));
+        let f = Box::new(f);
+        let f = self.context.checked_map(f);
+        let rdd = self.clone();
+        let result = move |p: usize, task: &crate::storage::task::TaskContext<'_>| {
+            Ok(Output::of(vec![f(rdd.collected(p, task)?)]))
+        };
+        Job::new(self, Box::new(result)).with_result_type::<U>()
+    }
+
+    /// Runs `f` on each partition and returns the results.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails. The same applies to every action.
+    #[track_caller]
+    pub fn run<U: Data>(
+        &self,
+        f: impl Fn(Vec<T>) -> U + Send + Sync + 'static,
+    ) -> Result<Vec<U>, JobError> {
+        self.results(&self.job(f))
+    }
+
+    /// Returns all elements, partition by partition.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn collect(&self) -> Result<Vec<T>, JobError> {
+        self.results(&collect_job(self))
+    }
+
+    /// Returns the number of elements, without storing them.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn count(&self) -> Result<u64, JobError> {
+        Ok(self
+            .folded(0u64, |count, batch| *count += batch.len() as u64)?
+            .into_iter()
+            .sum())
+    }
+
+    /// Returns whether there are no elements.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn is_empty(&self) -> Result<bool, JobError> {
+        Ok(self.take(1)?.is_empty())
+    }
+
+    /// Combines all elements with `f`, which must be associative and commutative. Returns `None` if
+    /// there are none.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    #[track_caller]
+    pub fn reduce(
+        &self,
+        f: impl Fn(T, T) -> T + Send + Sync + Clone + 'static,
+    ) -> Result<Option<T>, JobError> {
+        let g = self.context.checked_reduce(f.clone());
+        let step = move |all: &mut Option<T>, batch: Vec<T>| {
+            *all = batch.into_iter().fold(all.take(), |all, v| {
+                Some(match all {
+                    Some(a) => g(a, v),
+                    None => v,
+                })
+            });
+        };
+        Ok(self.folded(None, step)?.into_iter().flatten().reduce(f))
+    }
+
+    /// Folds each partition into a copy of `zero` with `add`, and merges the results with `merge`
+    /// in partition order.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    #[track_caller]
+    pub fn aggregate<C: Data>(
+        &self,
+        zero: C,
+        add: impl Fn(&mut C, T) + Send + Sync + 'static,
+        merge: impl Fn(&mut C, C),
+    ) -> Result<C, JobError> {
+        let zero = self.context.send(zero);
+        let add = self.context.checked_update(add);
+        let step =
+            move |all: &mut C, batch: Vec<T>| batch.into_iter().for_each(|value| add(all, value));
+        let mut parts = self.folded(zero.clone(), step)?.into_iter();
+        let mut all = parts.next().unwrap_or(zero);
+        parts.for_each(|part| merge(&mut all, part));
+        Ok(all)
+    }
+
+    /// Like [`Self::aggregate`] with elements of the same type. `zero` is used once per partition.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    #[track_caller]
+    pub fn fold(
+        &self,
+        zero: T,
+        f: impl Fn(T, T) -> T + Send + Sync + Clone + 'static,
+    ) -> Result<T, JobError> {
+        let g = f.clone();
+        self.aggregate(
+            zero,
+            move |a, b| *a = f(a.clone(), b),
+            move |a, b| *a = g(a.clone(), b),
+        )
+    }
+
+    /// Returns the first `count` elements, in partition order. Runs jobs until there are enough:
+    /// the first on one partition, each further one on four times as many as before. Each partition
+    /// stops after `count` elements.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    #[track_caller]
+    pub fn take(&self, count: usize) -> Result<Vec<T>, JobError> {
+        let (count, version) = (self.context.send(count), Arc::default());
+        let (mut all, mut checked_at) = (Vec::new(), 0);
+        while all.len() < count && checked_at < self.num_partitions() {
+            let next = (checked_at + (4 * checked_at).max(1)).min(self.num_partitions());
+            all.extend(
+                self.some(checked_at..next)
+                    .first_of_each(count - all.len(), &version)?,
+            );
+            checked_at = next;
+        }
+        all.truncate(count);
+        Ok(all)
+    }
+
+    /// Returns the first `count` elements of each partition.
+    fn first_of_each(
+        &self,
+        count: usize,
+        version: &Arc<OnceLock<u64>>,
+    ) -> Result<Vec<T>, JobError> {
+        let rdd = self.clone();
+        let result = move |p: usize, task: &crate::storage::task::TaskContext<'_>| {
+            let mut first = Vec::new();
+            let stopped = rdd.partition(p, task, &mut |batch| {
+                first.extend(batch.into_iter().take(count - first.len()));
+                if first.len() == count {
+                    Err(Halt::Enough)
+                } else {
+                    Ok(())
+                }
+            });
+            match stopped {
+                Ok(()) | Err(Halt::Enough) => Ok(Output::of(first)),
+                Err(failed) => Err(failed),
+            }
+        };
+        self.results(&Job::new(self, Box::new(result)).with_input_version(version))
+    }
+
+    /// Returns the first element.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn first(&self) -> Result<Option<T>, JobError> {
+        Ok(self.take(1)?.pop())
+    }
+
+    /// Runs `f` on each element inside the tasks. If a task is retried, `f` may run more than once
+    /// for an element.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    #[track_caller]
+    pub fn foreach(&self, f: impl Fn(T) + Send + Sync + 'static) -> Result<(), JobError> {
+        self.context.warn_unchecked(&f);
+        self.folded((), move |(), batch| batch.into_iter().for_each(&f))
+            .map(|_| ())
+    }
+
+    /// The first `count` elements in the order of `compare`, which tasks find in bounded memory.
+    pub(crate) fn least(
+        &self,
+        count: usize,
+        compare: impl Fn(&T, &T) -> std::cmp::Ordering + Copy + Send + Sync + 'static,
+    ) -> Result<Vec<T>, JobError> {
+        let count = self.context.send(count);
+        let shorten = move |all: &mut Vec<T>| {
+            all.sort_by(compare);
+            all.truncate(count);
+        };
+        let step = move |all: &mut Vec<T>, mut batch: Vec<T>| {
+            all.append(&mut batch);
+            if all.len() / 2 >= count {
+                shorten(all);
+            }
+        };
+        let mut all = self.folded(Vec::new(), step)?.concat();
+        shorten(&mut all);
+        Ok(all)
+    }
+
+    /// Folds the batches of each partition into one element.
+    pub(crate) fn fold_partitions<C: Data>(
+        &self,
+        zero: C,
+        step: impl Fn(&mut C, Vec<T>) + Send + Sync + 'static,
+    ) -> Rdd<C> {
+        let parent = self.clone();
+        self.narrow("mapPartitions", None, move |p, task, sink| {
+            let mut all = zero.clone();
+            parent.partition(p, task, &mut |batch| {
+                step(&mut all, batch);
+                Ok(())
+            })?;
+            sink(vec![all])
+        })
+    }
+
+    pub(crate) fn folded<C: Data>(
+        &self,
+        zero: C,
+        step: impl Fn(&mut C, Vec<T>) + Send + Sync + 'static,
+    ) -> Result<Vec<C>, JobError> {
+        let rdd = self.clone();
+        let result = move |p: usize, task: &crate::storage::task::TaskContext<'_>| {
+            let mut all = zero.clone();
+            rdd.partition(p, task, &mut |batch| {
+                step(&mut all, batch);
+                Ok(())
+            })?;
+            Ok(Output::of(vec![all]))
+        };
+        self.results(&Job::new(self, Box::new(result)))
+    }
+
+    pub(crate) fn results<U: Data>(&self, job: &Job) -> Result<Vec<U>, JobError> {
+        let outputs = self.context.runner().run(job)?;
+        let mut all = Vec::new();
+        for output in outputs {
+            crate::plan::rdd::append(&mut all, owned(values(output)?));
+        }
+        Ok(all)
+    }
+}
+
+impl<T: Data + Ord> Rdd<T> {
+    /// Returns the greatest element.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn max(&self) -> Result<Option<T>, JobError> {
+        self.reduce(Ord::max)
+    }
+
+    /// Returns the least element.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn min(&self) -> Result<Option<T>, JobError> {
+        self.reduce(Ord::min)
+    }
+
+    /// Returns the `count` least elements, in order.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn take_ordered(&self, count: usize) -> Result<Vec<T>, JobError> {
+        self.least(count, Ord::cmp)
+    }
+
+    /// Returns the `count` greatest elements, greatest first.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn top(&self, count: usize) -> Result<Vec<T>, JobError> {
+        self.least(count, |a, b| b.cmp(a))
+    }
+}
+
+impl<T: Key> Rdd<T> {
+    /// Returns the number of occurrences of each element.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn count_by_value(&self) -> Result<HashMap<T, u64>, JobError> {
+        let pairs = self
+            .map(|value| (value, 1u64))
+            .reduce_by_key(self.num_partitions(), |a, b| a + b);
+        Ok(pairs.collect()?.into_iter().collect())
+    }
+}
+
+impl<K: Key, V: Data> Rdd<(K, V)> {
+    /// Returns all pairs as a map. If a key has several values, one of them is kept.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn collect_as_map(&self) -> Result<HashMap<K, V>, JobError> {
+        Ok(self.collect()?.into_iter().collect())
+    }
+
+    /// Returns the number of pairs per key.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    pub fn count_by_key(&self) -> Result<HashMap<K, u64>, JobError> {
+        self.keys().count_by_value()
+    }
+
+    /// Returns the values of one key.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    #[expect(clippy::needless_pass_by_value, reason = "the released signature")]
+    pub fn lookup(&self, key: K) -> Result<Vec<V>, JobError> {
+        self.with(&key)
+            .filter(|key, (other, _)| other == key)
+            .map(|(_, value)| value)
+            .collect()
+    }
+
+    /// Combines the values of each key with `f`, and returns a map.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    #[track_caller]
+    pub fn reduce_by_key_locally(
+        &self,
+        f: impl Fn(V, V) -> V + Send + Sync + 'static,
+    ) -> Result<HashMap<K, V>, JobError> {
+        self.reduce_by_key(self.num_partitions(), f)
+            .collect_as_map()
+    }
+}
+
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "dropping the block here leaves its values to one owner"
+)]
+fn values<T: Data>(block: Block) -> Result<Arc<Vec<T>>, JobError> {
+    block.values().map_err(|error| JobError::Executor {
+        message: error.to_string(),
+    })
+}

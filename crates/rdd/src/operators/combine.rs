@@ -1,0 +1,252 @@
+//! Combining by key: in a table if it fits, otherwise in runs sorted by hash.
+
+use std::borrow::Borrow;
+use std::hash::{BuildHasher, Hash};
+use std::mem::needs_drop;
+
+use hashbrown::HashTable;
+use rustc_hash::FxBuildHasher;
+
+use crate::data::{Data, Key, key_hash};
+use crate::storage::batch::{BATCH, Batcher, Sink};
+use crate::storage::run_file::Runs;
+use crate::storage::size::{deep_size, prefetch};
+use crate::storage::task::{Halt, TaskContext, TaskError};
+
+/// Number of short strings whose table fits into the second-level cache.
+const CACHED_KEYS: usize = 6 << 10;
+
+/// Combines values by key.
+pub(crate) struct Combiner<'a, K, C> {
+    table: HashTable<(K, C)>,
+    /// Estimated memory of the table. Between measurements, states grow by their values' size.
+    bytes: usize,
+    limit: usize,
+    /// Memory per entry for free slots and for sorting a run.
+    overhead: usize,
+    /// Number of values added to states with heap data.
+    updates: usize,
+    /// A state may grow faster than its values suggest, so it is measured at growing intervals.
+    next_measurement: usize,
+    /// `None` if there is no directory to spill to.
+    runs: Option<Runs>,
+    merge: &'a dyn Fn(&mut C, C),
+}
+
+impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
+    /// Creates a combiner with capacity for `expected` keys, and the task's memory budget.
+    pub(crate) fn new(
+        task: &TaskContext<'_>,
+        expected: usize,
+        merge: &'a dyn Fn(&mut C, C),
+    ) -> Self {
+        let limit = task.env().table_bytes();
+        let runs = task
+            .env()
+            .spill_folder()
+            .map(|directory| Runs::new(limit, directory));
+        let entry = size_of::<(K, C)>().max(1);
+        Self {
+            table: HashTable::with_capacity(expected.min(limit / entry / 4)),
+            bytes: 0,
+            limit,
+            overhead: if runs.is_some() { entry + 16 } else { 0 },
+            updates: 0,
+            next_measurement: 0,
+            runs,
+            merge,
+        }
+    }
+
+    /// Adds a value: `create` turns a key's first value into the initial state, `add` adds the
+    /// others.
+    #[inline(always)]
+    pub(crate) fn add<V: Data>(
+        &mut self,
+        key: K,
+        value: V,
+        create: &impl Fn(V) -> C,
+        add: &impl Fn(&mut C, V),
+    ) -> Result<(), Halt> {
+        let hash = FxBuildHasher.hash_one(&key);
+        if let Some((_, state)) = self.table.find_mut(hash, |entry| entry.0 == key) {
+            let growth = Self::growth(&value);
+            add(state, value);
+            return self.updated(growth);
+        }
+        self.insert(hash, key, create(value))
+    }
+
+    /// Like [`Self::add`], but copies the key only if it is new.
+    pub(crate) fn add_borrowed<Q, V: Data>(
+        &mut self,
+        key: &Q,
+        value: V,
+        create: &impl Fn(V) -> C,
+        add: &impl Fn(&mut C, V),
+    ) -> Result<(), Halt>
+    where
+        K: Borrow<Q> + for<'q> From<&'q Q>,
+        Q: Hash + Eq + ?Sized,
+    {
+        let hash = FxBuildHasher.hash_one(key);
+        if let Some((_, sum)) = self.table.find_mut(hash, |entry| entry.0.borrow() == key) {
+            let growth = Self::growth(&value);
+            add(sum, value);
+            return self.updated(growth);
+        }
+        self.insert(hash, K::from(key), create(value))
+    }
+
+    /// Loads the keys that adding `batch` will compare, if the table exceeds the processor's cache.
+    #[inline]
+    pub(crate) fn prefetch<V>(&self, batch: &[(K, V)]) {
+        if const { needs_drop::<K>() } && self.table.len() > CACHED_KEYS {
+            let mut candidates = [None; 32];
+            for (candidate, (key, _)) in candidates.iter_mut().zip(batch) {
+                *candidate = self.table.find(FxBuildHasher.hash_one(key), |_| true);
+            }
+            prefetch(candidates.iter().flatten().map(|entry| &entry.0));
+        }
+    }
+
+    #[inline]
+    fn growth<V: Data>(value: &V) -> usize {
+        if const { needs_drop::<C>() } {
+            deep_size(value)
+        } else {
+            0
+        }
+    }
+
+    #[inline]
+    fn insert(&mut self, hash: u64, key: K, state: C) -> Result<(), Halt> {
+        self.bytes += deep_size(&key) + deep_size(&state) + self.overhead;
+        self.table
+            .insert_unique(hash, (key, state), |entry| FxBuildHasher.hash_one(&entry.0));
+        if self.bytes > self.limit {
+            self.measure()
+        } else {
+            Ok(())
+        }
+    }
+
+    #[inline]
+    fn updated(&mut self, growth: usize) -> Result<(), Halt> {
+        if const { needs_drop::<C>() } {
+            self.bytes += growth;
+            self.updates += 1;
+            if self.bytes > self.limit || self.updates > self.next_measurement {
+                return self.measure();
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the estimate by the measured size, and spills if little room is left.
+    #[cold]
+    fn measure(&mut self) -> Result<(), Halt> {
+        self.bytes = 0;
+        for (key, state) in &self.table {
+            self.bytes += deep_size(key) + deep_size(state) + self.overhead;
+        }
+        self.next_measurement = self.updates + self.updates / 2 + 64;
+        // A table that is nearly full would be measured again after a few values.
+        let reserve = if self.runs.is_some() {
+            self.limit / 4
+        } else {
+            0
+        };
+        if self.bytes > self.limit - reserve {
+            self.spill()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Number of keys in the table.
+    pub(crate) fn keys(&self) -> usize {
+        self.table.len()
+    }
+
+    /// Outputs everything, each key once, and is empty afterwards.
+    pub(crate) fn flush(&mut self, sink: Sink<'_, (K, C)>) -> Result<(), Halt> {
+        if self.runs.as_ref().is_none_or(Runs::is_empty) {
+            self.reset_estimate();
+            return sink(self.table.drain().collect());
+        }
+        self.spill()?;
+        self.table = HashTable::new();
+        let runs = self.runs.as_mut().expect("a run was just written");
+        // Keys with the same hash are adjacent in the merge, and are then compared.
+        let (mut same, mut same_hash) = (Vec::<(K, C)>::new(), 0);
+        let mut out = Batcher::new(BATCH, sink);
+        runs.merge::<(K, C)>(
+            &|a, b| key_hash(&a.0).cmp(&key_hash(&b.0)),
+            &mut |(key, state)| {
+                let hash = key_hash(&key);
+                if std::mem::replace(&mut same_hash, hash) != hash {
+                    while let Some(pair) = same.pop() {
+                        out.push(pair)?;
+                    }
+                }
+                match same.iter_mut().find(|(other, _)| *other == key) {
+                    Some((_, into)) => (self.merge)(into, state),
+                    None => same.push((key, state)),
+                }
+                Ok(())
+            },
+        )?;
+        for pair in same {
+            out.push(pair)?;
+        }
+        out.flush()
+    }
+
+    fn reset_estimate(&mut self) {
+        (self.bytes, self.updates, self.next_measurement) = (0, 0, 0);
+    }
+
+    fn spill(&mut self) -> Result<(), Halt> {
+        self.reset_estimate();
+        let runs = self
+            .runs
+            .as_mut()
+            .ok_or(TaskError::Budget { budget: self.limit })?;
+        let mut run: Vec<(K, C)> = self.table.drain().collect();
+        run.sort_by_cached_key(|(key, _)| key_hash(key));
+        runs.add(&run)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::test_env::TestEnv;
+
+    /// Returns the number of values after which the table is first spilled.
+    fn first_spill(limit: usize, keys: u64, value: &str, add: fn(&mut String, String)) -> u64 {
+        let env = TestEnv::new(limit);
+        let mut table = Combiner::new(&TaskContext::new(&env, 0), 0, &add);
+        let spills = |count: &u64| {
+            table
+                .add(count % keys, value.to_owned(), &|first| first, &add)
+                .unwrap();
+            table.keys() == 0
+        };
+        (1..1_000).find(spills).unwrap()
+    }
+
+    #[test]
+    fn table_spills_when_keys_or_states_exceed_the_limit() {
+        let append = |state: &mut String, value: String| state.push_str(&value);
+        let entry = 8 + deep_size(&String::new()) + size_of::<(u64, String)>() + 16;
+        assert_eq!(first_spill(10 * entry, 99, "", append), 11);
+        assert_eq!(first_spill(10_000, 1, &"x".repeat(1_000), append), 10);
+        // Hidden growth is found by the measurements after 1, 66 and 164 updates, once the table is
+        // more than three quarters full.
+        let grow = |state: &mut String, _| state.push_str(&"x".repeat(1_000));
+        assert_eq!(first_spill(88_000, 1, "", grow), 1 + 66);
+        assert_eq!(first_spill(89_000, 1, "", grow), 1 + 164);
+    }
+}

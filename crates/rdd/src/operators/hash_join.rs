@@ -1,0 +1,335 @@
+//! Joins two partitions within a task's memory budget, whichever side is large or skewed.
+//!
+//! The right side becomes a hash table if it fits. Otherwise both sides are split by hash on disk
+//! (a Grace hash join), and the smaller side of each bucket becomes the table. Where splitting does
+//! not help, because one key is large on both sides, a block nested loop remains.
+
+use std::mem::{needs_drop, take};
+
+use crate::data::{Data, Key, key_hash, scaled};
+use crate::operators::join_table::{END, JoinTable};
+use crate::storage::batch::{BATCH, Batcher, CowBatch, CowSink, Sink, batch_of, each_owned};
+use crate::storage::block_reader::OpenBlock;
+use crate::storage::block_writer::BlockWriter;
+use crate::storage::output::Output;
+use crate::storage::size::deep_size;
+use crate::storage::task::{Halt, TaskContext};
+
+/// Number of buckets into which both sides are split at once.
+const BUCKETS: usize = 32;
+
+/// The sides whose pairs are also output if they have no match.
+#[derive(Clone, Copy)]
+pub(crate) struct Unmatched {
+    left: bool,
+    right: bool,
+}
+
+impl Unmatched {
+    pub(crate) const NONE: Self = Self::new(false, false);
+    pub(crate) const LEFT: Self = Self::new(true, false);
+    pub(crate) const RIGHT: Self = Self::new(false, true);
+    pub(crate) const BOTH: Self = Self::new(true, true);
+
+    const fn new(left: bool, right: bool) -> Self {
+        Self { left, right }
+    }
+}
+
+/// Outputs one side of a join.
+type Input<'a, T> = &'a dyn Fn(CowSink<'_, T>) -> Result<(), Halt>;
+/// Receives a key with its left and right value.
+type Emit<'a, K, V, W> = &'a mut dyn FnMut(K, Option<V>, Option<W>) -> Result<(), Halt>;
+
+/// Reads each side once, and outputs `row` of the matches and the `unmatched` pairs. Equal keys need
+/// not be identical: a match has the key of its left pair.
+pub(crate) fn hash_join<K: Key, V: Data, W: Data, U: Data>(
+    left: Input<'_, (K, V)>,
+    right: Input<'_, (K, W)>,
+    unmatched: Unmatched,
+    task: &TaskContext<'_>,
+    row: &impl Fn(Option<V>, Option<W>) -> Option<U>,
+    sink: Sink<'_, (K, U)>,
+) -> Result<(), Halt> {
+    let join = Join {
+        task,
+        unmatched,
+        limit: task.spill_policy().0,
+    };
+    let (mut build, mut splitter) = (BuildSide::new(), None::<Splitter<K, W>>);
+    right(&mut |batch| {
+        each_owned(batch, |pair| {
+            if let Some(splitter) = &mut splitter {
+                return splitter.push(pair);
+            }
+            build.push(pair);
+            if build.exceeds(join.limit) {
+                let splitter = splitter.insert(Splitter::new(task, 0));
+                for pair in take(&mut build.pairs) {
+                    splitter.push(pair)?;
+                }
+            }
+            Ok(())
+        })
+    })?;
+    let table = JoinTable::new(&build.pairs, unmatched.right);
+    if const { !needs_drop::<(K, V, W)>() }
+        && splitter.is_none()
+        && table.has_unique_keys()
+        && !unmatched.right
+    {
+        // Each pair gives at most one row of a fixed size, so a batch needs no checks.
+        return left(&mut |batch| {
+            batch.chunks(batch_of::<(K, U)>()).try_for_each(|pairs| {
+                let mut rows = Vec::with_capacity(pairs.len());
+                for (key, value) in pairs {
+                    let other = build
+                        .pairs
+                        .get(table.head(key) as usize)
+                        .map(|pair| pair.1.clone());
+                    if (other.is_some() || unmatched.left)
+                        && let Some(row) = row(Some(value.clone()), other)
+                    {
+                        rows.push((key.clone(), row));
+                    }
+                }
+                if rows.is_empty() { Ok(()) } else { sink(rows) }
+            })
+        });
+    }
+    let mut out = Batcher::new(BATCH, sink);
+    let mut emit = |key, v, w| row(v, w).map_or(Ok(()), |row| out.push((key, row)));
+    match splitter.map(Splitter::finish).transpose()? {
+        Some(right) => join.buckets(join.split(left, 0)?, right, 0, &mut emit)?,
+        None => probe_table(left, table, unmatched, emit)?,
+    }
+    out.flush()
+}
+
+/// Joins with a table of the whole right side. Owned pairs are moved into their last match.
+fn probe_table<K: Key, V: Data, W: Data>(
+    left: Input<'_, (K, V)>,
+    mut table: JoinTable<'_, K, W>,
+    unmatched: Unmatched,
+    mut emit: impl FnMut(K, Option<V>, Option<W>) -> Result<(), Halt>,
+) -> Result<(), Halt> {
+    let mut heads = Vec::new();
+    left(&mut |batch| {
+        table.find_heads(&batch, &mut heads);
+        let mut probe = |(key, value): (K, V), mut at: u32| {
+            while let Some((_, other)) = table.next_match(&mut at) {
+                if at == END {
+                    return emit(key, Some(value), Some(other.clone()));
+                }
+                emit(key.clone(), Some(value.clone()), Some(other.clone()))?;
+            }
+            emit(key, Some(value), None)
+        };
+        let is_output = |head: u32| head != END || unmatched.left;
+        match batch {
+            CowBatch::Owned(batch) if const { needs_drop::<(K, V)>() } => {
+                for (pair, &head) in batch.into_iter().zip(&heads) {
+                    if is_output(head) {
+                        probe(pair, head)?;
+                    }
+                }
+            }
+            batch => {
+                for (pair, &head) in batch.iter().zip(&heads) {
+                    if is_output(head) {
+                        probe(pair.clone(), head)?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    })?;
+    table
+        .unmatched()
+        .try_for_each(|(key, other)| emit(key.clone(), None, Some(other.clone())))
+}
+
+/// A join whose right side exceeds the budget.
+struct Join<'a> {
+    task: &'a TaskContext<'a>,
+    unmatched: Unmatched,
+    limit: usize,
+}
+
+/// Receives a pair of the probe side and one of the build side; at least one is present.
+type EmitPairs<'a, P, B> = &'a mut dyn FnMut(Option<&P>, Option<&B>) -> Result<(), Halt>;
+
+impl Join<'_> {
+    fn split<K: Key, V: Data>(
+        &self,
+        input: Input<'_, (K, V)>,
+        level: u64,
+    ) -> Result<Vec<Bucket>, Halt> {
+        let mut splitter = Splitter::new(self.task, level);
+        input(&mut |batch| each_owned(batch, |pair| splitter.push(pair)))?;
+        splitter.finish()
+    }
+
+    fn buckets<K: Key, V: Data, W: Data>(
+        &self,
+        left: Vec<Bucket>,
+        right: Vec<Bucket>,
+        level: u64,
+        emit: Emit<'_, K, V, W>,
+    ) -> Result<(), Halt> {
+        let total = |side: &[Bucket]| side.iter().map(|bucket| bucket.bytes).sum::<usize>();
+        let before = total(&left).min(total(&right));
+        for (left, right) in left.into_iter().zip(right) {
+            let read_left: Input<'_, (K, V)> = &|sink| left.read(self.task, sink);
+            let read_right: Input<'_, (K, W)> = &|sink| right.read(self.task, sink);
+            let smaller = left.bytes.min(right.bytes);
+            if smaller > self.limit && smaller < before / 2 {
+                let level = level + 1;
+                self.buckets(
+                    self.split(read_left, level)?,
+                    self.split(read_right, level)?,
+                    level,
+                    emit,
+                )?;
+                continue;
+            }
+            let mut emit = |left: Option<&(K, V)>, right: Option<&(K, W)>| match (left, right) {
+                (Some((key, v)), _) if right.is_some() || self.unmatched.left => {
+                    emit(key.clone(), Some(v.clone()), right.map(|(_, w)| w.clone()))
+                }
+                (None, Some((key, w))) if self.unmatched.right => {
+                    emit(key.clone(), None, Some(w.clone()))
+                }
+                _ => Ok(()),
+            };
+            if right.bytes == smaller {
+                self.nested_loop(read_left, read_right, &mut emit)?;
+            } else {
+                self.nested_loop(read_right, read_left, &mut |right, left| emit(left, right))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A full outer join that reads `probe` once for each part of `build` that fits into memory.
+    fn nested_loop<K: Key, P: Data, B: Data>(
+        &self,
+        probe: Input<'_, (K, P)>,
+        build: Input<'_, (K, B)>,
+        emit: EmitPairs<'_, (K, P), (K, B)>,
+    ) -> Result<(), Halt> {
+        // A bit for each pair of `probe` that had a match in an earlier pass.
+        let mut matched = Vec::<u64>::new();
+        let mut pass = |pairs: &[(K, B)], is_last: bool| {
+            let (mut table, mut positions) = (JoinTable::new(pairs, true), 0usize..);
+            probe(&mut |batch| {
+                for (pair, position) in batch.iter().zip(&mut positions) {
+                    let (word, bit) = (position / 64, 1 << (position % 64));
+                    let mut at = table.head(&pair.0);
+                    if at != END && !is_last {
+                        matched.resize(matched.len().max(word + 1), 0);
+                        matched[word] |= bit;
+                    }
+                    if at == END && is_last && matched.get(word).is_none_or(|word| word & bit == 0)
+                    {
+                        emit(Some(pair), None)?;
+                    }
+                    while let Some(other) = table.next_match(&mut at) {
+                        emit(Some(pair), Some(other))?;
+                    }
+                }
+                Ok(())
+            })?;
+            table
+                .unmatched()
+                .try_for_each(|other| emit(None, Some(other)))
+        };
+        let mut part = BuildSide::new();
+        build(&mut |batch| {
+            each_owned(batch, |pair| {
+                if part.exceeds(self.limit) {
+                    pass(&part.pairs, false)?;
+                    part = BuildSide::new();
+                }
+                part.push(pair);
+                Ok(())
+            })
+        })?;
+        pass(&part.pairs, true)
+    }
+}
+
+/// The pairs for a table, and its estimated memory.
+struct BuildSide<T> {
+    pairs: Vec<T>,
+    bytes: usize,
+}
+
+impl<T: Data> BuildSide<T> {
+    fn new() -> Self {
+        Self {
+            pairs: Vec::new(),
+            bytes: 0,
+        }
+    }
+
+    fn push(&mut self, pair: T) {
+        self.bytes += table_size(&pair);
+        self.pairs.push(pair);
+    }
+
+    fn exceeds(&self, limit: usize) -> bool {
+        self.bytes > limit || self.pairs.len() >= END as usize
+    }
+}
+
+/// Estimated memory of a pair in a table, with its slots and its link.
+fn table_size<T: Data>(pair: &T) -> usize {
+    deep_size(pair) + 16
+}
+
+/// The pairs of one side with the same part of a hash.
+struct Bucket {
+    pairs: Output,
+    /// Estimated memory as a table.
+    bytes: usize,
+}
+
+impl Bucket {
+    fn read<T: Data>(&self, task: &TaskContext<'_>, sink: CowSink<'_, T>) -> Result<(), Halt> {
+        OpenBlock::new(&self.pairs.block())?.read(task, &Halt::from, sink)
+    }
+}
+
+/// Distributes pairs to buckets, by another hash function on each level.
+struct Splitter<K, V> {
+    writer: BlockWriter<(K, V)>,
+    bytes: [usize; BUCKETS],
+    level: u64,
+}
+
+impl<K: Key, V: Data> Splitter<K, V> {
+    fn new(task: &TaskContext<'_>, level: u64) -> Self {
+        // Most of the limit is for the table.
+        let writer = BlockWriter::new(task, BUCKETS).with_limit(task.spill_policy().0 / 4);
+        Self {
+            writer,
+            bytes: [0; BUCKETS],
+            level,
+        }
+    }
+
+    fn push(&mut self, pair: (K, V)) -> Result<(), Halt> {
+        let hash = seeded_rng::splitmix64(&mut (key_hash(&pair.0) ^ self.level));
+        let bucket = scaled(hash, BUCKETS);
+        self.bytes[bucket] += table_size(&pair);
+        self.writer.push(bucket, pair)
+    }
+
+    fn finish(self) -> Result<Vec<Bucket>, Halt> {
+        let buckets = self.writer.finish()?.into_iter().zip(self.bytes);
+        Ok(buckets
+            .map(|(pairs, bytes)| Bucket { pairs, bytes })
+            .collect())
+    }
+}

@@ -1,0 +1,181 @@
+//! Heavy keys: found in a pass over the data, and split up in joins.
+
+use std::sync::Arc;
+
+use rustc_hash::FxHashMap;
+use serde::{Deserialize, Serialize};
+
+use crate::data::{Data, Key, key_hash, scaled};
+use crate::plan::job::JobError;
+use crate::plan::partitioner::{Partitioner, PartitionerId, SharedPartitioner};
+use crate::plan::rdd::Rdd;
+
+/// Counts of the most frequent keys, each at most `missed` too low (Misra and Gries).
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(bound = "K: Key")]
+struct Sketch<K> {
+    counts: FxHashMap<K, u64>,
+    missed: u64,
+    records: u64,
+}
+
+impl<K: Key> Sketch<K> {
+    fn add(&mut self, key: K, capacity: usize) {
+        self.records += 1;
+        if let Some(count) = self.counts.get_mut(&key) {
+            *count += 1;
+        } else if self.counts.len() < capacity {
+            self.counts.insert(key, 1);
+        } else {
+            self.missed += 1;
+            self.counts.retain(|_, count| {
+                *count -= 1;
+                *count > 0
+            });
+        }
+    }
+}
+
+/// Pairs of values with equal keys.
+pub type Joined<K, V, W> = Rdd<(K, (V, W))>;
+
+impl<K: Key, V: Data> Rdd<(K, V)> {
+    /// Returns every key of at least `share` of the pairs, with a count that is at most a tenth of
+    /// that share too low. Runs a job over all pairs.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    ///
+    /// # Panics
+    ///
+    /// If `share` is not above 0 and at most 1.
+    pub fn heavy_keys(&self, share: f64) -> Result<Vec<(K, u64)>, JobError> {
+        Ok(self.heavy(share)?.0)
+    }
+
+    /// The heavy keys, and the total number of pairs.
+    fn heavy(&self, share: f64) -> Result<(Vec<(K, u64)>, u64), JobError> {
+        assert!(share > 0.0 && share <= 1.0, "a share is above 0, at most 1");
+        #[expect(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "saturates, and asks for a great deal of memory only for tiny shares"
+        )]
+        let capacity = (10.0 / share).ceil() as usize;
+        let empty = Sketch {
+            counts: FxHashMap::default(),
+            missed: 0,
+            records: 0,
+        };
+        let sketches = self.folded(empty, move |sketch, pairs| {
+            pairs
+                .into_iter()
+                .for_each(|(key, _)| sketch.add(key, capacity));
+        })?;
+        let (mut counts, mut missed, mut records) = (FxHashMap::<K, u64>::default(), 0, 0);
+        for sketch in sketches {
+            missed += sketch.missed;
+            records += sketch.records;
+            for (key, count) in sketch.counts {
+                *counts.entry(key).or_insert(0) += count;
+            }
+        }
+        let heavy = counts
+            .into_iter()
+            .filter(|(_, count)| (count + missed) as f64 >= share * records as f64);
+        Ok((heavy.collect(), records))
+    }
+
+    /// Like [`Self::join`], but splits the keys that are heavy in this dataset: their pairs here
+    /// are distributed over several partitions, and the other dataset's pairs are copied to each of
+    /// those. Runs a job to find the heavy keys. The result has no partitioner.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] of the job that finds the heavy keys.
+    ///
+    /// # Panics
+    ///
+    /// If `partitions` is 0, or the contexts differ.
+    pub fn skew_join<W: Data>(
+        &self,
+        other: &Rdd<(K, W)>,
+        partitions: usize,
+    ) -> Result<Joined<K, V, W>, JobError> {
+        assert!(partitions > 0, "a dataset has at least one partition");
+        // Considers keys that may exceed half of an average partition.
+        let (heavy, records) = self.heavy(0.5 / partitions as f64)?;
+        let ways: FxHashMap<K, u32> = heavy
+            .into_iter()
+            .map(|(key, count)| (key, pieces(count, records, partitions)))
+            .filter(|(_, pieces)| *pieces > 1)
+            .collect();
+        let ways = Arc::new(ways);
+        let there = ways.clone();
+        let salted = self.scan("saltKeys", move |p| {
+            let ways = ways.clone();
+            let mut turn = u32::try_from(p).unwrap_or(0);
+            let mut salt = move |(key, value): (K, V)| {
+                let piece = ways.get(&key).map_or(0, |ways| {
+                    turn = turn.wrapping_add(1);
+                    turn % ways
+                });
+                ((key, piece), value)
+            };
+            move |pairs| pairs.into_iter().map(&mut salt).collect()
+        });
+        let copied = other.flat_map(move |(key, value)| {
+            let pieces = there.get(&key).copied().unwrap_or(1);
+            (0..pieces).map(move |piece| ((key.clone(), piece), value.clone()))
+        });
+        let partitioner: SharedPartitioner<(K, u32)> = Arc::new(Pieces { partitions }).into();
+        Ok(salted
+            .join(&copied, partitioner)
+            .map(|((key, _), values)| (key, values)))
+    }
+}
+
+/// Returns the number of pieces needed so that none exceeds an average partition.
+fn pieces(count: u64, records: u64, partitions: usize) -> u32 {
+    let even = records.div_ceil(partitions as u64).max(1);
+    let most = u32::try_from(partitions).unwrap_or(u32::MAX);
+    u32::try_from(count.div_ceil(even)).map_or(most, |pieces| pieces.min(most))
+}
+
+/// Partitions by the hash of the key; the pieces of a key go to consecutive partitions.
+struct Pieces {
+    partitions: usize,
+}
+
+impl<K: Key> Partitioner<(K, u32)> for Pieces {
+    fn partitions(&self) -> usize {
+        self.partitions
+    }
+
+    fn partition(&self, (key, piece): &(K, u32)) -> usize {
+        (scaled(key_hash(key), self.partitions) + *piece as usize) % self.partitions
+    }
+
+    fn id(&self) -> PartitionerId {
+        PartitionerId {
+            kind: "hash and piece".to_owned(),
+            partitions: self.partitions,
+            digest: 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heavy_key_is_spread_over_consecutive_partitions() {
+        assert_eq!([25, 26, 100].map(|count| pieces(count, 100, 4)), [1, 2, 4]);
+        let partition = |piece| Pieces { partitions: 4 }.partition(&(7u64, piece));
+        for piece in 0..4 {
+            assert_eq!(partition(piece + 1), (partition(piece) + 1) % 4);
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Joins and cogroups: operators on two datasets of pairs with the same partitioner.
+
+use crate::data::{Data, Key};
+use crate::operators::combine::Combiner;
+use crate::operators::hash_join::{Unmatched, hash_join};
+use crate::plan::lineage::Dependency;
+use crate::plan::partitioner::SharedPartitioner;
+use crate::plan::rdd::Rdd;
+use crate::storage::batch::Sink;
+use crate::storage::task::{Halt, TaskContext};
+
+/// The result of `cogroup` for a key: its values on the left and on the right.
+pub type Groups<V, W> = (Vec<V>, Vec<W>);
+/// The result of `full_outer_join` for a key; at least one value is present.
+pub type Either<V, W> = (Option<V>, Option<W>);
+
+impl<K: Key, V: Data> Rdd<(K, V)> {
+    /// Collects the values in both datasets for each key of either.
+    pub fn cogroup<W: Data>(
+        &self,
+        other: &Rdd<(K, W)>,
+        partitioner: impl Into<SharedPartitioner<K>>,
+    ) -> Rdd<(K, Groups<V, W>)> {
+        self.copartitioned(
+            "cogroup",
+            other,
+            &partitioner.into(),
+            |left, right, p, task, sink| {
+                let mut groups = Combiner::new(task, 0, &merge_groups);
+                left.partition(p, task, &mut |batch| add_left(&mut groups, batch))?;
+                right.partition(p, task, &mut |batch| add_right(&mut groups, batch))?;
+                groups.flush(sink)
+            },
+        )
+    }
+
+    /// Returns all pairs of a value in this dataset and one in the other with the same key. Needs
+    /// no shuffle if both already have the requested partitioner.
+    pub fn join<W: Data>(
+        &self,
+        other: &Rdd<(K, W)>,
+        partitioner: impl Into<SharedPartitioner<K>>,
+    ) -> Rdd<(K, (V, W))> {
+        self.join_with(
+            "join",
+            other,
+            &partitioner.into(),
+            Unmatched::NONE,
+            Option::zip,
+        )
+    }
+
+    /// Like [`Self::join`], plus each value of this dataset without a match, paired with `None`.
+    pub fn left_outer_join<W: Data>(
+        &self,
+        other: &Rdd<(K, W)>,
+        partitioner: impl Into<SharedPartitioner<K>>,
+    ) -> Rdd<(K, (V, Option<W>))> {
+        let row = |v: Option<V>, w: Option<W>| Some((v?, w));
+        self.join_with(
+            "leftOuterJoin",
+            other,
+            &partitioner.into(),
+            Unmatched::LEFT,
+            row,
+        )
+    }
+
+    /// Like [`Self::join`], plus each value of the other dataset without a match, paired with
+    /// `None`.
+    pub fn right_outer_join<W: Data>(
+        &self,
+        other: &Rdd<(K, W)>,
+        partitioner: impl Into<SharedPartitioner<K>>,
+    ) -> Rdd<(K, (Option<V>, W))> {
+        let row = |v: Option<V>, w: Option<W>| Some((v, w?));
+        self.join_with(
+            "rightOuterJoin",
+            other,
+            &partitioner.into(),
+            Unmatched::RIGHT,
+            row,
+        )
+    }
+
+    /// Like [`Self::join`], plus each value of either dataset without a match.
+    pub fn full_outer_join<W: Data>(
+        &self,
+        other: &Rdd<(K, W)>,
+        partitioner: impl Into<SharedPartitioner<K>>,
+    ) -> Rdd<(K, Either<V, W>)> {
+        let row = |v: Option<V>, w: Option<W>| Some((v, w));
+        self.join_with(
+            "fullOuterJoin",
+            other,
+            &partitioner.into(),
+            Unmatched::BOTH,
+            row,
+        )
+    }
+
+    /// The pairs whose key is not in the other dataset.
+    pub fn subtract_by_key<W: Data>(
+        &self,
+        other: &Rdd<(K, W)>,
+        partitioner: impl Into<SharedPartitioner<K>>,
+    ) -> Self {
+        let partitioner = partitioner.into();
+        let keys = other.map_values(|_| ()).distinct_keys(partitioner.clone());
+        let row = |v: Option<V>, w: Option<()>| v.filter(|_| w.is_none());
+        self.join_with("subtractByKey", &keys, &partitioner, Unmatched::LEFT, row)
+    }
+
+    /// Joins, and outputs the result of `row` for each match and each of the `unmatched` values.
+    fn join_with<W: Data, U: Data>(
+        &self,
+        operator: &'static str,
+        other: &Rdd<(K, W)>,
+        partitioner: &SharedPartitioner<K>,
+        unmatched: Unmatched,
+        row: impl Fn(Option<V>, Option<W>) -> Option<U> + Send + Sync + 'static,
+    ) -> Rdd<(K, U)> {
+        self.copartitioned(
+            operator,
+            other,
+            partitioner,
+            move |left, right, p, task, sink| {
+                hash_join(
+                    &|sink| left.partition_cow(p, task, sink),
+                    &|sink| right.partition_cow(p, task, sink),
+                    unmatched,
+                    task,
+                    &row,
+                    sink,
+                )
+            },
+        )
+    }
+
+    /// Computes each partition from the same partition of both datasets.
+    fn copartitioned<W: Data, T: Data>(
+        &self,
+        operator: &'static str,
+        other: &Rdd<(K, W)>,
+        partitioner: &SharedPartitioner<K>,
+        join: impl Fn(&Self, &Rdd<(K, W)>, usize, &TaskContext<'_>, Sink<'_, T>) -> Result<(), Halt>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Rdd<T> {
+        self.same_context(other);
+        let (left, right) = (
+            self.partition_by(partitioner.clone()),
+            other.partition_by(partitioner.clone()),
+        );
+        let dependencies = vec![
+            Dependency::Narrow(left.lineage.clone()),
+            Dependency::Narrow(right.lineage.clone()),
+        ];
+        self.context.rdd(
+            operator,
+            left.num_partitions(),
+            dependencies,
+            Some(partitioner.id()),
+            move |p, task, sink| join(&left, &right, p, task, sink),
+        )
+    }
+}
+
+fn add_left<K: Key, V: Data, W: Data>(
+    groups: &mut Combiner<'_, K, Groups<V, W>>,
+    batch: Vec<(K, V)>,
+) -> Result<(), Halt> {
+    for (key, value) in batch {
+        groups.add(key, value, &|v| (vec![v], vec![]), &|all, v| all.0.push(v))?;
+    }
+    Ok(())
+}
+
+fn add_right<K: Key, V: Data, W: Data>(
+    groups: &mut Combiner<'_, K, Groups<V, W>>,
+    batch: Vec<(K, W)>,
+) -> Result<(), Halt> {
+    for (key, value) in batch {
+        groups.add(key, value, &|w| (vec![], vec![w]), &|all, w| all.1.push(w))?;
+    }
+    Ok(())
+}
+
+fn merge_groups<V, W>(into: &mut Groups<V, W>, mut other: Groups<V, W>) {
+    into.0.append(&mut other.0);
+    into.1.append(&mut other.1);
+}

@@ -1,0 +1,162 @@
+//! Samples of a dataset's keys, from which ranges of about equal size are chosen.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use crate::data::{Data, Key};
+use crate::operators::narrow::Random;
+use crate::plan::job::JobError;
+use crate::plan::lineage::Dependency;
+use crate::plan::rdd::Rdd;
+use crate::storage::size::{deep_size, total_size};
+use crate::storage::task::Halt;
+
+/// Number of sampled keys for each partition of the result.
+pub(crate) const SAMPLE_PER_PARTITION: usize = 100;
+/// Number of elements in the prefix of a partition.
+const PREFIX: u64 = 16 << 10;
+const SEED: u64 = 0x5eed;
+
+/// Returns the key of an element.
+pub(crate) type KeyOf<T, K> = Arc<dyn Fn(&T) -> Cow<'_, K> + Send + Sync>;
+
+pub(crate) struct KeySample<K> {
+    /// For each partition, the number of elements read, and some of their keys in the same order.
+    partitions: Vec<(u64, Vec<K>)>,
+    /// The number of elements after which a task stopped reading.
+    limit: u64,
+}
+
+impl<K: Key + Ord> KeySample<K> {
+    /// Samples about `size` keys of all elements.
+    pub(crate) fn of_all<T: Data>(
+        rdd: &Rdd<T>,
+        key: &KeyOf<T, K>,
+        size: usize,
+    ) -> Result<Self, JobError> {
+        Self::new(rdd, key, size, u64::MAX)
+    }
+
+    /// Samples the start of each partition. After a shuffle, that may cost as much as the whole
+    /// partition, so all elements are sampled there.
+    pub(crate) fn of_prefixes<T: Data>(
+        rdd: &Rdd<T>,
+        key: &KeyOf<T, K>,
+        size: usize,
+    ) -> Result<Self, JobError> {
+        let ancestry = rdd.lineage.ancestry();
+        let mut dependencies = ancestry.iter().flat_map(|rdd| rdd.dependencies());
+        let shuffled = dependencies.any(|dependency| matches!(dependency, Dependency::Wide(_)));
+        Self::new(rdd, key, size, if shuffled { u64::MAX } else { PREFIX })
+    }
+
+    fn new<T: Data>(
+        rdd: &Rdd<T>,
+        key: &KeyOf<T, K>,
+        size: usize,
+        limit: u64,
+    ) -> Result<Self, JobError> {
+        let each = size.div_ceil(rdd.num_partitions());
+        let partitions = sample_partitions(rdd, key.clone(), each, limit)?;
+        let mut sample = Self { partitions, limit };
+        let elements = u128::from(sample.elements().max(1));
+        // A partition larger than average is sampled again, in proportion to its size.
+        for (p, partition) in sample.partitions.iter_mut().enumerate() {
+            let share = (size as u128 * u128::from(partition.0)).div_ceil(elements);
+            let share = usize::try_from(share).unwrap_or(each);
+            if share > 2 * each {
+                *partition =
+                    sample_partitions(&rdd.some(p..p + 1), key.clone(), share, limit)?.remove(0);
+            }
+        }
+        Ok(sample)
+    }
+
+    /// The number of elements read.
+    pub(crate) fn elements(&self) -> u64 {
+        self.partitions.iter().map(|(count, _)| count).sum()
+    }
+
+    /// Whether all elements were read.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.partitions.iter().all(|(count, _)| *count < self.limit)
+    }
+
+    /// Whether the keys show no trend within the prefixes, and can be split evenly into
+    /// `partitions`. This only predicts that the rest of the input is similar.
+    pub(crate) fn seems_representative(&self, partitions: usize) -> bool {
+        let (mut pairs, mut rising, mut falling) = (0, 0usize, 0);
+        for (_, keys) in &self.partitions {
+            let (early, late) = keys.split_at(keys.len() / 2);
+            for (early, late) in early.iter().zip(late) {
+                pairs += 1;
+                rising += usize::from(early < late);
+                falling += usize::from(early > late);
+            }
+        }
+        // The share of equal pairs is about the reciprocal of the number of distinct keys.
+        let equal = pairs - rising - falling;
+        rising.abs_diff(falling) * 3 < pairs && equal * 8 * partitions < pairs
+    }
+
+    /// The sorted keys, each with a weight in proportion to the elements that it represents.
+    pub(crate) fn into_weighted(self) -> Vec<(K, u64)> {
+        let mut weighted = Vec::new();
+        for (count, keys) in self.partitions {
+            // Fixed-point number, since an element's weight may be fractional.
+            let weight = (count << 16) / (keys.len() as u64).max(1);
+            weighted.extend(keys.into_iter().map(|key| (key, weight)));
+        }
+        weighted.sort_by(|a, b| a.0.cmp(&b.0));
+        weighted
+    }
+}
+
+/// Reads up to `limit` elements of each partition; returns their number and about `wanted` keys.
+fn sample_partitions<T: Data, K: Key>(
+    rdd: &Rdd<T>,
+    key: KeyOf<T, K>,
+    wanted: usize,
+    limit: u64,
+) -> Result<Vec<(u64, Vec<K>)>, JobError> {
+    let parent = rdd.clone();
+    let sampled = rdd.narrow("sampleKeys", None, move |p, task, sink| {
+        // The program holds the samples of all partitions at once.
+        let memory = task.spill_policy().0.max(4 << 20) / parent.num_partitions();
+        let mut random = Random::new(SEED, p as u64);
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        // Takes one in `step` consecutive elements, at random: spread over the partition, and
+        // independent of its order and batches. A full sample is halved, and the step doubled.
+        let (mut count, mut next, mut step) = (0u64, 0u64, 1u64);
+        let read = parent.partition_ref(p, task, &mut |batch| {
+            while next < limit
+                && let Some(value) = batch.get(usize::try_from(next - count).unwrap_or(usize::MAX))
+            {
+                let key = key(value).into_owned();
+                bytes += deep_size(&key);
+                keys.push(key);
+                if keys.len().is_multiple_of(2) && (keys.len() >= 2 * wanted || bytes > memory) {
+                    let half = keys.len() / 2;
+                    for i in 0..half {
+                        keys.swap(i, 2 * i + usize::from(random.unit() < 0.5));
+                    }
+                    keys.truncate(half);
+                    bytes = total_size(&keys);
+                    step *= 2;
+                }
+                next = keys.len() as u64 * step + random.next() % step;
+            }
+            count = limit.min(count + batch.len() as u64);
+            if count < limit {
+                Ok(())
+            } else {
+                Err(Halt::Enough)
+            }
+        });
+        match read {
+            Ok(()) | Err(Halt::Enough) => sink(vec![(count, keys)]),
+            failed => failed,
+        }
+    });
+    sampled.collect()
+}

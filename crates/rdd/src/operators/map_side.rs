@@ -1,0 +1,295 @@
+//! The map side of a combining shuffle: combines in a table while that pays off, then only
+//! partitions, except for heavy keys.
+//!
+//! Each block is split by hash into pieces, so that the reader's hash tables fit into the
+//! processor's cache.
+
+use std::borrow::Borrow;
+use std::hash::Hash;
+
+use rustc_hash::FxHashMap;
+
+use crate::data::{Data, Key, key_hash, scaled};
+use crate::operators::combine::Combiner;
+use crate::plan::partitioner::SharedPartitioner;
+use crate::storage::block_writer::BlockWriter;
+use crate::storage::output::Output;
+use crate::storage::size::deep_size;
+use crate::storage::task::{Halt, TaskContext};
+
+/// Number of pieces per block for a shuffle with this many partitions.
+pub(crate) fn pieces(partitions: usize) -> usize {
+    (PIECES / partitions).max(1)
+}
+
+/// The output of one map task: the pairs of each partition, in pieces by hash.
+pub(crate) struct Buckets<'a, K, C> {
+    partitioner: &'a SharedPartitioner<K>,
+    by_hash: bool,
+    pieces: usize,
+    buckets: usize,
+    writer: BlockWriter<(K, C)>,
+}
+
+impl<'a, K: Key, C: Data> Buckets<'a, K, C> {
+    fn new(task: &TaskContext<'_>, partitioner: &'a SharedPartitioner<K>) -> Self {
+        let partitions = partitioner.0.partitions();
+        let pieces = pieces(partitions);
+        Self {
+            by_hash: partitioner.by_hash().is_some(),
+            partitioner,
+            pieces,
+            buckets: partitions * pieces,
+            writer: BlockWriter::for_shuffle(task, partitions, pieces, Output::pieces),
+        }
+    }
+
+    #[inline(always)]
+    fn push(&mut self, key: K, value: C) -> Result<(), Halt> {
+        // If the partition is also derived from the hash, the pieces subdivide the partition's hash
+        // range.
+        let (before, ways) = if self.by_hash {
+            (0, self.buckets)
+        } else {
+            (
+                self.partitioner.0.partition(&key) * self.pieces,
+                self.pieces,
+            )
+        };
+        self.writer
+            .push(before + scaled(key_hash(&key), ways), (key, value))
+    }
+}
+
+/// Receives pairs, and combines them while that pays off.
+pub(crate) struct MapSide<'a, K, C> {
+    table: Option<Combiner<'a, K, C>>,
+    /// Keys with a significant share of the trial's records. They are combined even if others are
+    /// not.
+    heavy: FxHashMap<K, Option<C>>,
+    sampled: FxHashMap<K, usize>,
+    records: usize,
+    keeps_table: bool,
+    buckets: Buckets<'a, K, C>,
+}
+
+impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
+    pub(crate) fn new(
+        task: &TaskContext<'_>,
+        partitioner: &'a SharedPartitioner<K>,
+        merge: &'a dyn Fn(&mut C, C),
+    ) -> Self {
+        Self {
+            table: Some(Combiner::new(task, 0, merge)),
+            heavy: FxHashMap::default(),
+            sampled: FxHashMap::default(),
+            records: 0,
+            keeps_table: false,
+            buckets: Buckets::new(task, partitioner),
+        }
+    }
+
+    pub(crate) fn add_all<V: Data>(
+        &mut self,
+        pairs: Vec<(K, V)>,
+        create: &impl Fn(V) -> C,
+        add: &impl Fn(&mut C, V),
+    ) -> Result<(), Halt> {
+        if let Some(table) = &mut self.table {
+            for (key, value) in pairs {
+                if self.records < TRIAL && self.records.is_multiple_of(SAMPLE_EVERY) {
+                    sample(&mut self.sampled, key.clone());
+                }
+                self.records += 1;
+                table.add(key, value, create, add)?;
+            }
+            return self.check_combine_ratio();
+        }
+        for (key, value) in pairs {
+            match self.heavy.get_mut(&key) {
+                Some(Some(sum)) => add(sum, value),
+                Some(none) => *none = Some(create(value)),
+                None => self.buckets.push(key, create(value))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::add_all`] for one pair, but copies the key only if it is new.
+    pub(crate) fn add_borrowed<Q, V: Data>(
+        &mut self,
+        key: &Q,
+        value: V,
+        create: &impl Fn(V) -> C,
+        add: &impl Fn(&mut C, V),
+    ) -> Result<(), Halt>
+    where
+        K: Borrow<Q> + for<'q> From<&'q Q>,
+        Q: Hash + Eq + ?Sized,
+    {
+        self.records += 1;
+        if let Some(table) = &mut self.table {
+            if self.records <= TRIAL && self.records.is_multiple_of(SAMPLE_EVERY) {
+                sample(&mut self.sampled, K::from(key));
+            }
+            return table.add_borrowed(key, value, create, add);
+        }
+        match self.heavy.get_mut(key) {
+            Some(Some(sum)) => add(sum, value),
+            Some(none) => *none = Some(create(value)),
+            None => self.buckets.push(K::from(key), create(value))?,
+        }
+        Ok(())
+    }
+
+    /// Drops the table if more than half of the records had a new key: it then costs more than it
+    /// saves. That holds even if the keys repeat later, since a table beyond the processor's cache
+    /// is slower than the reader's small ones.
+    pub(crate) fn check_combine_ratio(&mut self) -> Result<(), Halt> {
+        let keys = self.table.as_ref().map_or(0, Combiner::keys);
+        if self.keeps_table || self.records < TRIAL || keys <= self.records / 2 {
+            return Ok(());
+        }
+        let samples: usize = self.sampled.values().sum();
+        self.heavy = std::mem::take(&mut self.sampled)
+            .into_iter()
+            .filter(|(_, count)| count * HEAVY_PART >= samples && *count > 1)
+            .map(|(key, _)| (key, None))
+            .collect();
+        // States with heap data may grow without bound, and only the table can spill them.
+        if std::mem::needs_drop::<C>() && !self.heavy.is_empty() {
+            self.heavy.clear();
+            self.keeps_table = true;
+            return Ok(());
+        }
+        self.spread()
+    }
+
+    pub(crate) fn finish(mut self) -> Result<Vec<Output>, Halt> {
+        self.spread()?;
+        for (key, sum) in self.heavy {
+            if let Some(sum) = sum {
+                self.buckets.push(key, sum)?;
+            }
+        }
+        self.buckets.writer.finish()
+    }
+
+    fn spread(&mut self) -> Result<(), Halt> {
+        let Some(mut table) = self.table.take() else {
+            return Ok(());
+        };
+        table.flush(&mut |batch| {
+            for (key, sum) in batch {
+                self.buckets.push(key, sum)?;
+            }
+            Ok(())
+        })
+    }
+}
+
+/// The sample is outside the memory budget, so large keys are left out.
+fn sample<K: Key>(sampled: &mut FxHashMap<K, usize>, key: K) {
+    if deep_size(&key) <= 1024 {
+        *sampled.entry(key).or_insert(0) += 1;
+    }
+}
+
+/// Receives the pairs of each element. See [`crate::Rdd::reduce_pairs_by_key`].
+pub struct Pairs<'a, 'm, K, V> {
+    /// `None` while the closure is checked: the pairs are then only collected.
+    side: Option<&'a mut MapSide<'m, K, V>>,
+    collected: Vec<(K, V)>,
+    merge: &'a dyn Fn(&mut V, V),
+    failed: Option<Halt>,
+}
+
+impl<K, V> std::fmt::Debug for Pairs<'_, '_, K, V> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Pairs").finish_non_exhaustive()
+    }
+}
+
+impl<'a, 'm, K: Key, V: Data> Pairs<'a, 'm, K, V> {
+    pub(crate) fn new(side: &'a mut MapSide<'m, K, V>, merge: &'a dyn Fn(&mut V, V)) -> Self {
+        Self {
+            side: Some(side),
+            collected: Vec::new(),
+            merge,
+            failed: None,
+        }
+    }
+
+    /// Returns the pairs that `add` adds.
+    pub(crate) fn collect(add: impl FnOnce(&mut Pairs<'_, '_, K, V>)) -> Vec<(K, V)> {
+        let mut pairs = Pairs {
+            side: None,
+            collected: Vec::new(),
+            merge: &|_, _| {},
+            failed: None,
+        };
+        add(&mut pairs);
+        pairs.collected
+    }
+
+    /// Adds a pair.
+    pub fn add<Q>(&mut self, key: &Q, value: V)
+    where
+        K: Borrow<Q> + for<'q> From<&'q Q>,
+        Q: Hash + Eq + ?Sized,
+    {
+        if self.failed.is_some() {
+            return;
+        }
+        let Some(side) = &mut self.side else {
+            return self.collected.push((key.into(), value));
+        };
+        let added = side.add_borrowed(key, value, &|first| first, &self.merge);
+        self.failed = added.err();
+    }
+
+    pub(crate) fn finish(self) -> Result<(), Halt> {
+        match self.failed {
+            Some(failed) => Err(failed),
+            None => self.side.map_or(Ok(()), MapSide::check_combine_ratio),
+        }
+    }
+}
+
+/// Total number of pieces in the blocks of one map task.
+const PIECES: usize = 64;
+/// Number of records after which the map side decides whether combining pays off.
+const TRIAL: usize = 32 * 1024;
+/// One in this many records of the trial is sampled to find heavy keys.
+const SAMPLE_EVERY: usize = 16;
+/// A key is heavy if it has at least one in this many samples.
+const HEAVY_PART: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::test_env::TestEnv;
+
+    #[test]
+    fn only_heavy_keys_are_combined_if_most_keys_of_the_trial_are_new() {
+        let (env, partitioner) = (TestEnv::new(usize::MAX), SharedPartitioner::from(4));
+        let add = |sum: &mut usize, value| *sum += value;
+        for (keys, expected) in [(TRIAL / 2, vec![4]), (TRIAL / 2 + 1, vec![2, 1, 1])] {
+            let mut side = MapSide::new(&TaskContext::new(&env, 0), &partitioner, &add);
+            let trial = (0..TRIAL - 1).map(|key| (if key < keys { key } else { 0 }, 1));
+            for batch in [trial.collect(), vec![(16, 1)], [(0, 1), (16, 1)].repeat(2)] {
+                side.add_all(batch, &|first| first, &add).unwrap();
+            }
+            let mut pairs: Vec<(usize, usize)> = Vec::new();
+            for output in side.finish().unwrap() {
+                let pieces = output.block().values::<Vec<(usize, usize)>>().unwrap();
+                assert_eq!(pieces.iter().filter(|piece| !piece.is_empty()).count(), 16);
+                pairs.extend(pieces.concat());
+            }
+            let sums =
+                |key| Vec::from_iter(pairs.iter().filter(|pair| pair.0 == key).map(|pair| pair.1));
+            assert_eq!(sums(16), expected);
+            assert_eq!(sums(0).len(), expected.len().min(2));
+        }
+    }
+}

@@ -1,0 +1,417 @@
+//! Operators that compute each partition from a bounded number of parent partitions.
+
+use crate::data::Data;
+use crate::plan::lineage::Dependency;
+use crate::plan::rdd::Rdd;
+use crate::storage::batch::{BATCH, Batcher, batch_of, filter_batch, map_batch};
+use crate::storage::task::TaskError;
+
+impl<T: Data> Rdd<T> {
+    /// Applies `f` to each element.
+    #[track_caller]
+    pub fn map<U: Data>(&self, f: impl Fn(T) -> U + Send + Sync + 'static) -> Rdd<U> {
+        let f = self.context.checked_map(f);
+        let parent = self.clone();
+        self.narrow("map", None, move |p, task, sink| {
+            parent.partition(p, task, &mut |batch| map_batch(batch, &f, sink))
+        })
+    }
+
+    /// Applies `f` to each element and concatenates the results.
+    #[track_caller]
+    pub fn flat_map<U: Data, I: IntoIterator<Item = U>>(
+        &self,
+        f: impl Fn(T) -> I + Send + Sync + 'static,
+    ) -> Rdd<U> {
+        let f = self.context.checked_flat_map(f);
+        let parent = self.clone();
+        self.narrow("flatMap", None, move |p, task, sink| {
+            parent.partition(p, task, &mut |batch| {
+                let mut out = Batcher::new(batch_of::<U>(), sink);
+                for value in batch {
+                    for made in f(value) {
+                        out.push(made)?;
+                    }
+                }
+                out.flush()
+            })
+        })
+    }
+
+    /// Keeps the elements for which `keep` returns true.
+    #[track_caller]
+    pub fn filter(&self, keep: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
+        let keep = self.context.checked_by_ref(keep);
+        let parent = self.clone();
+        self.narrow(
+            "filter",
+            self.lineage.partitioner.clone(),
+            move |p, task, sink| {
+                parent.partition(p, task, &mut |mut batch| {
+                    filter_batch(&mut batch, &keep);
+                    if batch.is_empty() {
+                        Ok(())
+                    } else {
+                        sink(batch)
+                    }
+                })
+            },
+        )
+    }
+
+    /// Applies `f` to each whole partition.
+    #[track_caller]
+    pub fn map_partitions<U: Data, I: IntoIterator<Item = U>>(
+        &self,
+        f: impl Fn(Vec<T>) -> I + Send + Sync + 'static,
+    ) -> Rdd<U> {
+        let f = self.context.checked_flat_map(f);
+        self.whole("mapPartitions", move |_, all| f(all))
+    }
+
+    /// Applies `f` to each whole partition and its index.
+    #[track_caller]
+    pub fn map_partitions_with_index<U: Data, I: IntoIterator<Item = U>>(
+        &self,
+        f: impl Fn(usize, Vec<T>) -> I + Send + Sync + 'static,
+    ) -> Rdd<U> {
+        let f = self.context.checked_zip(f);
+        self.whole("mapPartitionsWithIndex", f)
+    }
+
+    /// Turns each partition into one element that contains all its elements.
+    pub fn glom(&self) -> Rdd<Vec<T>> {
+        self.whole("glom", |_, all| [all])
+    }
+
+    /// Pairs each element with the key that `f` returns.
+    #[track_caller]
+    pub fn key_by<K: Data>(&self, f: impl Fn(&T) -> K + Send + Sync + 'static) -> Rdd<(K, T)> {
+        self.map(move |value| (f(&value), value))
+    }
+
+    /// The elements of both datasets, with this one's partitions first. For many datasets,
+    /// [`Context::union`](crate::Context::union) is faster.
+    ///
+    /// # Panics
+    ///
+    /// If the contexts differ.
+    pub fn union(&self, other: &Self) -> Self {
+        self.context.union([self.clone(), other.clone()])
+    }
+
+    /// All pairs of an element of this dataset and one of the other.
+    ///
+    /// # Panics
+    ///
+    /// If the contexts differ.
+    pub fn cartesian<U: Data>(&self, other: &Rdd<U>) -> Rdd<(T, U)> {
+        self.same_context(other);
+        let (left, right) = (self.clone(), other.clone());
+        let (count, dependencies) = (
+            self.num_partitions() * other.num_partitions(),
+            vec![
+                Dependency::Narrow(self.lineage.clone()),
+                Dependency::Narrow(other.lineage.clone()),
+            ],
+        );
+        self.context.rdd(
+            "cartesian",
+            count,
+            dependencies,
+            None,
+            move |p, task, sink| {
+                let inner = right.collected(p % right.num_partitions(), task)?;
+                left.partition(p / right.num_partitions(), task, &mut |batch| {
+                    for value in batch {
+                        sink(
+                            inner
+                                .iter()
+                                .map(|other| (value.clone(), other.clone()))
+                                .collect(),
+                        )?;
+                    }
+                    Ok(())
+                })
+            },
+        )
+    }
+
+    /// Pairs the elements at the same position of the same partition.
+    ///
+    /// An action on the result fails if two partitions differ in length.
+    ///
+    /// # Panics
+    ///
+    /// If the numbers of partitions or the contexts differ.
+    pub fn zip<U: Data>(&self, other: &Rdd<U>) -> Rdd<(T, U)> {
+        self.zip_whole("zip", other, |left: Vec<T>, right: Vec<U>| {
+            let lengths = (left.len(), right.len());
+            if lengths.0 == lengths.1 {
+                Ok(left.into_iter().zip(right).collect())
+            } else {
+                Err(TaskError::UnequalZip {
+                    left: lengths.0,
+                    right: lengths.1,
+                })
+            }
+        })
+    }
+
+    /// Applies `f` to the partitions of both datasets with the same index.
+    ///
+    /// # Panics
+    ///
+    /// If the numbers of partitions or the contexts differ.
+    #[track_caller]
+    pub fn zip_partitions<U: Data, V: Data>(
+        &self,
+        other: &Rdd<U>,
+        f: impl Fn(Vec<T>, Vec<U>) -> Vec<V> + Send + Sync + 'static,
+    ) -> Rdd<V> {
+        let f = self.context.checked_zip(f);
+        self.zip_whole("zipPartitions", other, move |left, right| {
+            Ok(f(left, right))
+        })
+    }
+
+    /// Pairs the `i`-th element of partition `p` of `n` with `i * n + p`, which is unique. Runs no
+    /// job.
+    pub fn zip_with_unique_id(&self) -> Rdd<(T, u64)> {
+        let n = self.num_partitions() as u64;
+        self.numbered("zipWithUniqueId", move |p, i, value| {
+            (value, i * n + p as u64)
+        })
+    }
+
+    /// Keeps each element with probability `fraction`, determined by `seed`, the partition and the
+    /// position.
+    ///
+    /// # Panics
+    ///
+    /// If `fraction` is not between 0 and 1.
+    #[track_caller]
+    pub fn sample(&self, fraction: f64, seed: u64) -> Self {
+        let (fraction, seed) = self.context.send((fraction, seed));
+        assert!(
+            (0.0..=1.0).contains(&fraction),
+            "a fraction is between 0 and 1"
+        );
+        self.filter_random("sample", seed, move |_, unit| unit < fraction)
+    }
+
+    /// Splits the dataset at random by weight: each element goes to exactly one of the results.
+    ///
+    /// # Panics
+    ///
+    /// If the weights are not positive numbers.
+    #[track_caller]
+    pub fn random_split(&self, weights: &[f64], seed: u64) -> Vec<Self> {
+        let (weights, seed) = self.context.send((weights.to_vec(), seed));
+        let total: f64 = weights.iter().sum();
+        assert!(
+            total.is_finite() && weights.iter().all(|w| *w > 0.0),
+            "weights are positive numbers"
+        );
+        let mut low = 0.0;
+        let last = weights.len().saturating_sub(1);
+        weights
+            .iter()
+            .enumerate()
+            .map(|(i, weight)| {
+                let range = (low, if i == last { 2.0 } else { low + weight / total });
+                low = range.1;
+                self.filter_random("randomSplit", seed, move |_, unit| {
+                    range.0 <= unit && unit < range.1
+                })
+            })
+            .collect()
+    }
+
+    /// Merges adjacent partitions until `partitions` are left, without a shuffle. Never increases
+    /// their number.
+    ///
+    /// # Panics
+    ///
+    /// If `partitions` is 0.
+    pub fn coalesce(&self, partitions: usize) -> Self {
+        assert!(partitions > 0, "a dataset has at least one partition");
+        let parent = self.clone();
+        let (from, to) = (self.num_partitions(), partitions.min(self.num_partitions()));
+        let dependencies = vec![Dependency::Narrow(self.lineage.clone())];
+        self.context
+            .rdd("coalesce", to, dependencies, None, move |p, task, sink| {
+                (p * from / to..(p + 1) * from / to)
+                    .try_for_each(|q| parent.partition(q, task, &mut *sink))
+            })
+    }
+
+    /// Transforms the batches of partition `p` by `start(p)`, which may keep state between them.
+    pub(crate) fn scan<U: Data, F: FnMut(Vec<T>) -> Vec<U>>(
+        &self,
+        operator: &'static str,
+        start: impl Fn(usize) -> F + Send + Sync + 'static,
+    ) -> Rdd<U> {
+        let parent = self.clone();
+        self.narrow(operator, None, move |p, task, sink| {
+            let mut f = start(p);
+            parent.partition(p, task, &mut |batch| sink(f(batch)))
+        })
+    }
+
+    /// Applies `f` to each element with its partition and its position there.
+    pub(crate) fn numbered<U: Data>(
+        &self,
+        operator: &'static str,
+        f: impl Fn(usize, u64, T) -> U + Send + Sync + 'static,
+    ) -> Rdd<U> {
+        let parent = self.clone();
+        self.narrow(operator, None, move |p, task, sink| {
+            let mut positions = 0..;
+            parent.partition(p, task, &mut |batch| {
+                let numbered = batch.into_iter().zip(&mut positions);
+                sink(numbered.map(|(value, i)| f(p, i, value)).collect())
+            })
+        })
+    }
+
+    /// Filters by each element and a random number in `0.0..1.0`.
+    pub(crate) fn filter_random(
+        &self,
+        operator: &'static str,
+        seed: u64,
+        keep: impl Fn(&T, f64) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let parent = self.clone();
+        self.narrow(operator, None, move |p, task, sink| {
+            let mut random = Random::new(seed, p as u64);
+            parent.partition(p, task, &mut |mut batch| {
+                batch.retain(|value| keep(value, random.unit()));
+                sink(batch)
+            })
+        })
+    }
+
+    pub(crate) fn whole<U: Data, I: IntoIterator<Item = U>>(
+        &self,
+        operator: &'static str,
+        f: impl Fn(usize, Vec<T>) -> I + Send + Sync + 'static,
+    ) -> Rdd<U> {
+        let parent = self.clone();
+        self.narrow(operator, None, move |p, task, sink| {
+            let all = parent.collected(p, task)?;
+            let mut out = Batcher::new(batch_of::<U>(), sink);
+            for value in f(p, all) {
+                out.push(value)?;
+            }
+            out.flush()
+        })
+    }
+
+    pub(crate) fn zip_whole<U: Data, V: Data>(
+        &self,
+        operator: &'static str,
+        other: &Rdd<U>,
+        f: impl Fn(Vec<T>, Vec<U>) -> Result<Vec<V>, TaskError> + Send + Sync + 'static,
+    ) -> Rdd<V> {
+        self.same_context(other);
+        assert_eq!(
+            self.num_partitions(),
+            other.num_partitions(),
+            "{operator} needs equal numbers of partitions"
+        );
+        let (left, right) = (self.clone(), other.clone());
+        let dependencies = vec![
+            Dependency::Narrow(self.lineage.clone()),
+            Dependency::Narrow(other.lineage.clone()),
+        ];
+        self.context.rdd(
+            operator,
+            self.num_partitions(),
+            dependencies,
+            None,
+            move |p, task, sink| sink(f(left.collected(p, task)?, right.collected(p, task)?)?),
+        )
+    }
+
+    pub(crate) fn same_context<U>(&self, other: &Rdd<U>) {
+        assert!(
+            self.context.is(&other.context),
+            "datasets of two contexts cannot be combined"
+        );
+    }
+}
+
+impl<K: Data, V: Data> Rdd<(K, V)> {
+    /// The keys of all pairs.
+    pub fn keys(&self) -> Rdd<K> {
+        self.map(|(key, _)| key)
+    }
+
+    /// The values of all pairs.
+    pub fn values(&self) -> Rdd<V> {
+        self.map(|(_, value)| value)
+    }
+
+    /// Applies `f` to each value. Keys stay in their partitions, so the partitioner is kept.
+    #[track_caller]
+    pub fn map_values<W: Data>(&self, f: impl Fn(V) -> W + Send + Sync + 'static) -> Rdd<(K, W)> {
+        let f = self.context.checked_map(f);
+        let parent = self.clone();
+        self.narrow(
+            "mapValues",
+            self.lineage.partitioner.clone(),
+            move |p, task, sink| {
+                parent.partition(p, task, &mut |batch| {
+                    map_batch(batch, |(k, v)| (k, f(v)), sink)
+                })
+            },
+        )
+    }
+
+    /// Applies `f` to each value and pairs each result with the key. The partitioner is kept.
+    #[track_caller]
+    pub fn flat_map_values<W: Data, I: IntoIterator<Item = W>>(
+        &self,
+        f: impl Fn(V) -> I + Send + Sync + 'static,
+    ) -> Rdd<(K, W)> {
+        let f = self.context.checked_flat_map(f);
+        let parent = self.clone();
+        self.narrow(
+            "flatMapValues",
+            self.lineage.partitioner.clone(),
+            move |p, task, sink| {
+                parent.partition(p, task, &mut |batch| {
+                    let mut out = Batcher::new(BATCH, sink);
+                    for (key, value) in batch {
+                        for made in f(value) {
+                            out.push((key.clone(), made))?;
+                        }
+                    }
+                    out.flush()
+                })
+            },
+        )
+    }
+}
+
+/// A small random number generator (`SplitMix64`), so that every attempt draws the same samples.
+pub(crate) struct Random(u64);
+
+impl Random {
+    pub(crate) fn new(seed: u64, stream: u64) -> Self {
+        let mut random = Self(seed ^ stream.wrapping_mul(0xd134_2543_de82_ef95));
+        random.next();
+        random
+    }
+
+    pub(crate) fn next(&mut self) -> u64 {
+        seeded_rng::splitmix64(&mut self.0)
+    }
+
+    /// Returns a number in `0.0..1.0`.
+    pub(crate) fn unit(&mut self) -> f64 {
+        let high = u32::try_from(self.next() >> 32).expect("32 bits");
+        f64::from(high) / 4_294_967_296.0
+    }
+}

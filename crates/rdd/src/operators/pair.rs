@@ -1,0 +1,251 @@
+//! Operators on pairs that move elements between partitions, or need all elements of a key
+//! together.
+
+use std::sync::Arc;
+
+use crate::data::{Data, Key};
+use crate::operators::combine::Combiner;
+use crate::operators::map_side::{MapSide, Pairs, pieces};
+use crate::operators::shuffle::PieceReader;
+use crate::plan::lineage::{Dependency, MapWork};
+use crate::plan::partitioner::{Partitioner, SharedPartitioner};
+use crate::plan::rdd::Rdd;
+use crate::storage::batch::each_owned;
+use crate::storage::task::TaskContext;
+
+type Merge<C> = dyn Fn(&mut C, C) + Send + Sync;
+
+impl<K: Key, V: Data> Rdd<(K, V)> {
+    /// Moves each pair to its key's partition. Does nothing if the dataset already has this
+    /// partitioner.
+    pub fn partition_by(&self, partitioner: impl Into<SharedPartitioner<K>>) -> Self {
+        let partitioner = partitioner.into();
+        if self.lineage.partitioner.as_ref() == Some(&partitioner.0.id()) {
+            return self.clone();
+        }
+        let (count, id) = (partitioner.0.partitions(), Some(partitioner.0.id()));
+        let by_hash = partitioner.by_hash();
+        let shuffle = self.exchange(count, move |(key, _)| match by_hash {
+            Some(hash) => hash.partition(key),
+            None => partitioner.0.partition(key),
+        });
+        let dependencies = vec![Dependency::Wide(shuffle.clone())];
+        self.context.stored_rdd(
+            "partitionBy",
+            count,
+            dependencies,
+            id,
+            move |p, task, sink| shuffle.read(p, task, sink),
+        )
+    }
+
+    /// Combines the values of each key: `create` turns the first value into a state, `add` adds a
+    /// value to it, `merge` merges the states of two tasks.
+    ///
+    /// The result must not depend on the order of the values.
+    #[track_caller]
+    pub fn combine_by_key<C: Data>(
+        &self,
+        partitioner: impl Into<SharedPartitioner<K>>,
+        create: impl Fn(V) -> C + Send + Sync + 'static,
+        add: impl Fn(&mut C, V) + Send + Sync + 'static,
+        merge: impl Fn(&mut C, C) + Send + Sync + 'static,
+    ) -> Rdd<(K, C)> {
+        let create = self.context.checked_map(create);
+        let add = self.context.checked_update(add);
+        let merge = self.context.checked_update(merge);
+        self.combine("combineByKey", &partitioner.into(), create, add, merge)
+    }
+
+    /// Combines the values of each key with `f`, which must be associative and commutative.
+    ///
+    /// Values are cloned for each call of `f`; for values that own memory, [`Self::combine_by_key`]
+    /// can update in place.
+    #[track_caller]
+    pub fn reduce_by_key(
+        &self,
+        partitioner: impl Into<SharedPartitioner<K>>,
+        f: impl Fn(V, V) -> V + Send + Sync + 'static,
+    ) -> Self {
+        let f = self.context.checked_reduce(f);
+        let f = Arc::new(f);
+        let g = f.clone();
+        let into = move |a: &mut V, b| *a = f(a.clone(), b);
+        self.combine(
+            "reduceByKey",
+            &partitioner.into(),
+            |v| v,
+            into,
+            move |a: &mut V, b| *a = g(a.clone(), b),
+        )
+    }
+
+    /// Folds the values of each key into a copy of `zero` with `add`, and merges the results of two
+    /// tasks with `merge`.
+    #[track_caller]
+    pub fn aggregate_by_key<C: Data>(
+        &self,
+        zero: C,
+        partitioner: impl Into<SharedPartitioner<K>>,
+        add: impl Fn(&mut C, V) + Send + Sync + 'static,
+        merge: impl Fn(&mut C, C) + Send + Sync + 'static,
+    ) -> Rdd<(K, C)> {
+        let zero = self.context.send(zero);
+        let add = self.context.checked_update(add);
+        let merge = self.context.checked_update(merge);
+        let add = Arc::new(add);
+        let first = add.clone();
+        let create = move |value| {
+            let mut made = zero.clone();
+            first(&mut made, value);
+            made
+        };
+        self.combine(
+            "aggregateByKey",
+            &partitioner.into(),
+            create,
+            move |c: &mut C, v| add(c, v),
+            merge,
+        )
+    }
+
+    /// Collects all values of each key. All values are moved between partitions; if possible use
+    /// `reduce_by_key`, which moves less data.
+    pub fn group_by_key(&self, partitioner: impl Into<SharedPartitioner<K>>) -> Rdd<(K, Vec<V>)> {
+        let moved = self.partition_by(partitioner);
+        moved.within(
+            "groupByKey",
+            |v| vec![v],
+            Vec::push,
+            |a, mut b| a.append(&mut b),
+        )
+    }
+
+    fn combine<C: Data>(
+        &self,
+        operator: &'static str,
+        partitioner: &SharedPartitioner<K>,
+        create: impl Fn(V) -> C + Send + Sync + 'static,
+        add: impl Fn(&mut C, V) + Send + Sync + 'static,
+        merge: impl Fn(&mut C, C) + Send + Sync + 'static,
+    ) -> Rdd<(K, C)> {
+        if self.lineage.partitioner.as_ref() == Some(&partitioner.0.id()) {
+            return self.within(operator, create, add, merge);
+        }
+        let merge: Arc<Merge<C>> = Arc::new(merge);
+        let (parent, to, map_merge) = (self.clone(), partitioner.clone(), merge.clone());
+        let map = move |p: usize, task: &TaskContext<'_>| {
+            let mut side = MapSide::new(task, &to, &*map_merge);
+            parent.partition(p, task, &mut |batch| side.add_all(batch, &create, &add))?;
+            side.finish()
+        };
+        self.combined(operator, partitioner, Box::new(map), merge)
+    }
+
+    /// Combines within partitions, if the pairs of each key are in the same one already.
+    fn within<C: Data>(
+        &self,
+        operator: &'static str,
+        create: impl Fn(V) -> C + Send + Sync + 'static,
+        add: impl Fn(&mut C, V) + Send + Sync + 'static,
+        merge: impl Fn(&mut C, C) + Send + Sync + 'static,
+    ) -> Rdd<(K, C)> {
+        let parent = self.clone();
+        self.narrow(
+            operator,
+            self.lineage.partitioner.clone(),
+            move |p, task, sink| {
+                let mut combiner = Combiner::new(task, 0, &merge);
+                parent.partition(p, task, &mut |batch| {
+                    combiner.prefetch(&batch);
+                    batch
+                        .into_iter()
+                        .try_for_each(|(key, value)| combiner.add(key, value, &create, &add))
+                })?;
+                combiner.flush(sink)
+            },
+        )
+    }
+}
+
+impl<T: Data> Rdd<T> {
+    /// `flat_map` and `reduce_by_key` in one step, without copying every key: `pairs` adds the
+    /// pairs of an element, and a key is copied only when it is new in its task.
+    ///
+    /// ```
+    /// # let context = rdd::Context::local(2)?;
+    /// let lines = context.parallelize(["to be or", "not to be"].map(str::to_owned), 2);
+    /// let counts = lines.reduce_pairs_by_key(
+    ///     2,
+    ///     |line, pairs| line.split(' ').for_each(|word| pairs.add(word, 1u64)),
+    ///     |a, b| a + b,
+    /// );
+    /// assert_eq!(counts.collect_as_map()?["be"], 2);
+    /// # let _: rdd::Rdd<(String, u64)> = counts;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[track_caller]
+    pub fn reduce_pairs_by_key<K: Key, V: Data>(
+        &self,
+        partitioner: impl Into<SharedPartitioner<K>>,
+        pairs: impl Fn(&T, &mut Pairs<'_, '_, K, V>) + Send + Sync + 'static,
+        f: impl Fn(V, V) -> V + Send + Sync + 'static,
+    ) -> Rdd<(K, V)> {
+        let f = self.context.checked_reduce(f);
+        let pairs = self.context.check(pairs, |pairs, value: T| {
+            Pairs::collect(|into| pairs(&value, into))
+        });
+        let partitioner = partitioner.into();
+        let merge: Arc<Merge<V>> = Arc::new(move |a: &mut V, b| *a = f(a.clone(), b));
+        let (parent, to, map_merge) = (self.clone(), partitioner.clone(), merge.clone());
+        let map = move |p: usize, task: &TaskContext<'_>| {
+            let mut side = MapSide::new(task, &to, &*map_merge);
+            parent.partition_ref(p, task, &mut |batch| {
+                let mut into = Pairs::new(&mut side, &*map_merge);
+                for value in batch {
+                    pairs.observe(value, || value.clone());
+                    (pairs.f)(value, &mut into);
+                }
+                into.finish()
+            })?;
+            side.finish()
+        };
+        self.combined("reducePairsByKey", &partitioner, Box::new(map), merge)
+    }
+
+    /// Reads the pieces of a shuffle and combines them.
+    fn combined<K: Key, C: Data>(
+        &self,
+        operator: &'static str,
+        partitioner: &SharedPartitioner<K>,
+        map: MapWork,
+        merge: Arc<Merge<C>>,
+    ) -> Rdd<(K, C)> {
+        let (count, id) = (partitioner.0.partitions(), Some(partitioner.0.id()));
+        let shuffle = self.context.shuffle(self.lineage.clone(), count, map);
+        let dependencies = vec![Dependency::Wide(shuffle.clone())];
+        self.context
+            .rdd(operator, count, dependencies, id, move |p, task, sink| {
+                let reader = PieceReader::<(K, C)>::open(&shuffle, p, task)?;
+                let merge = &*merge;
+                let expected = reader.lengths(0).max().unwrap_or(0);
+                let mut combiner = Combiner::new(task, expected, merge);
+                for piece in 0..pieces(count) {
+                    reader.read(piece, task, &mut |batch| {
+                        combiner.prefetch(&batch);
+                        each_owned(batch, |(key, state)| {
+                            combiner.add(key, state, &|c| c, &merge)
+                        })
+                    })?;
+                    combiner.flush(&mut *sink)?;
+                }
+                Ok(())
+            })
+    }
+}
+
+/// Moves the values out of a block that is not shared, or copies them, since another attempt may
+/// read the block again.
+pub(crate) fn owned<T: Data>(block: Arc<Vec<T>>) -> Vec<T> {
+    Arc::try_unwrap(block).unwrap_or_else(|shared| shared.to_vec())
+}

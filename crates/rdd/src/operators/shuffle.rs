@@ -1,0 +1,171 @@
+//! Shuffles that move each element to one partition, and the readers of all shuffles.
+
+use std::borrow::Cow;
+use std::mem::needs_drop;
+use std::sync::Arc;
+
+use crate::data::Data;
+use crate::plan::lineage::Shuffle;
+use crate::plan::rdd::Rdd;
+use crate::storage::batch::{CowSink, in_slices};
+use crate::storage::block::BlockError;
+use crate::storage::block_reader::{OpenBlock, read_chunks};
+use crate::storage::block_writer::BlockWriter;
+use crate::storage::output::{Assemble, Output};
+use crate::storage::size::prefetch;
+use crate::storage::task::{FetchError, Halt, TaskContext};
+
+impl<T: Data> Rdd<T> {
+    /// Creates a shuffle that moves each element to the partition that `target` returns.
+    pub(crate) fn exchange(
+        &self,
+        partitions: usize,
+        target: impl Fn(&T) -> usize + Send + Sync + 'static,
+    ) -> Arc<Shuffle> {
+        self.exchange_in_pieces(partitions, 1, Output::single_piece, target)
+    }
+
+    /// Like [`Self::exchange`], where `target` returns `partition * pieces + piece`.
+    pub(crate) fn exchange_in_pieces(
+        &self,
+        partitions: usize,
+        pieces: usize,
+        assemble: Assemble<T>,
+        target: impl Fn(&T) -> usize + Send + Sync + 'static,
+    ) -> Arc<Shuffle> {
+        let parent = self.clone();
+        let map = move |p: usize, task: &TaskContext<'_>| {
+            let mut writer = BlockWriter::for_shuffle(task, partitions, pieces, assemble);
+            parent.partition(p, task, &mut |batch| {
+                for value in batch {
+                    writer.push(target(&value), value)?;
+                }
+                Ok(())
+            })?;
+            writer.finish()
+        };
+        self.context
+            .shuffle(self.lineage.clone(), partitions, Box::new(map))
+    }
+}
+
+impl Shuffle {
+    /// Outputs partition `reduce` of a shuffle that [`Rdd::exchange`] created.
+    pub(crate) fn read<T: Data>(
+        &self,
+        reduce: usize,
+        task: &TaskContext<'_>,
+        sink: CowSink<'_, T>,
+    ) -> Result<(), Halt> {
+        for map in 0..self.maps() {
+            let block = task.env().fetch(self.id, map, reduce)?;
+            let lost = self.lost(map, reduce);
+            OpenBlock::new(&block)
+                .map_err(&lost)?
+                .read(task, &lost, sink)?;
+        }
+        Ok(())
+    }
+
+    /// A block that cannot be read counts as lost, so that it is recomputed.
+    fn lost(&self, map: usize, reduce: usize) -> impl Fn(BlockError) -> Halt {
+        move |source| {
+            Halt::from(FetchError {
+                shuffle: self.id,
+                map,
+                reduce,
+                source: Some(source),
+            })
+        }
+    }
+}
+
+/// Reads one partition of a shuffle whose blocks [`Output::pieces`] assembled, piece by piece.
+pub(crate) struct PieceReader<'a, T> {
+    shuffle: &'a Shuffle,
+    reduce: usize,
+    /// The block of each map task.
+    blocks: Vec<OpenBlock<Vec<T>>>,
+}
+
+impl<'a, T: Data> PieceReader<'a, T> {
+    pub(crate) fn open(
+        shuffle: &'a Shuffle,
+        reduce: usize,
+        task: &TaskContext<'_>,
+    ) -> Result<Self, Halt> {
+        let mut blocks = Vec::new();
+        for map in 0..shuffle.maps() {
+            let block = task.env().fetch(shuffle.id, map, reduce)?;
+            blocks.push(OpenBlock::new(&block).map_err(shuffle.lost(map, reduce))?);
+        }
+        Ok(Self {
+            shuffle,
+            reduce,
+            blocks,
+        })
+    }
+
+    /// The number of values of a piece in each block.
+    pub(crate) fn lengths(&self, piece: usize) -> impl Iterator<Item = usize> {
+        self.blocks.iter().map(move |block| match block {
+            OpenBlock::Chunked(block) => {
+                block.chunks_of(piece).iter().map(|chunk| chunk.count).sum()
+            }
+            OpenBlock::Values(pieces) => pieces.get(piece).map_or(0, Vec::len),
+        })
+    }
+
+    pub(crate) fn length(&self, piece: usize) -> usize {
+        self.lengths(piece).sum()
+    }
+
+    /// The chunks of a piece, if it has no other values, is readable, and has at most `limit` bytes.
+    pub(crate) fn encoded(&self, piece: usize, limit: usize) -> Option<Vec<Cow<'_, [u8]>>> {
+        let (mut chunks, mut remaining) = (Vec::new(), limit as u64);
+        for block in &self.blocks {
+            let OpenBlock::Chunked(block) = block else {
+                return None;
+            };
+            for chunk in block.chunks_of(piece) {
+                remaining = remaining.checked_sub(chunk.length)?;
+                chunks.push((block, chunk));
+            }
+        }
+        chunks
+            .into_iter()
+            .map(|(block, chunk)| block.bytes(chunk).ok())
+            .collect()
+    }
+
+    pub(crate) fn read(
+        &self,
+        piece: usize,
+        task: &TaskContext<'_>,
+        sink: CowSink<'_, T>,
+    ) -> Result<(), Halt> {
+        for (map, block) in self.blocks.iter().enumerate() {
+            match block {
+                OpenBlock::Chunked(block) => {
+                    read_chunks(
+                        block,
+                        piece,
+                        task,
+                        &self.shuffle.lost(map, self.reduce),
+                        sink,
+                    )?;
+                }
+                OpenBlock::Values(pieces) => {
+                    let values = pieces.get(piece).map_or(&[][..], Vec::as_slice);
+                    in_slices(values, task, &mut |batch| {
+                        if const { needs_drop::<T>() } {
+                            prefetch(batch.iter());
+                        }
+                        sink(batch.into())
+                    })?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,266 @@
+//! Sorting: a sample sort. Map tasks distribute the elements to ranges of keys, and each range is
+//! sorted on its own, by an external merge sort if it exceeds the budget.
+
+use std::borrow::Cow;
+use std::mem::needs_drop;
+use std::sync::Arc;
+
+use crate::data::{Data, Key};
+use crate::operators::key_sample::{KeyOf, KeySample, SAMPLE_PER_PARTITION};
+use crate::operators::shuffle::PieceReader;
+use crate::operators::sorter::{Sorter, directed, sort_by_key, sort_encoded};
+use crate::plan::job::JobError;
+use crate::plan::lineage::{Dependency, Shuffle};
+use crate::plan::partitioner::{Partitioner, PartitionerId, RangePartitioner, SharedPartitioner};
+use crate::plan::rdd::Rdd;
+use crate::storage::abbreviation::Abbreviator;
+use crate::storage::batch::Sink;
+use crate::storage::output::Output;
+use crate::storage::task::TaskContext;
+
+/// Number of ranges, over all partitions, for elements with heap data. Their allocations are read
+/// and freed in random order, which is fast only while a range fits into the processor's cache.
+const RANGES: usize = 512;
+/// Fewer elements than this are not worth a range of their own.
+const RANGE_ELEMENTS_MIN: u64 = 32;
+const SAMPLE_PER_RANGE: usize = 8;
+
+impl<T: Data> Rdd<T> {
+    /// Sorts by the key that `f` returns: the partitions are in order, and each is sorted. Elements
+    /// with equal keys keep their order. Runs jobs that sample the keys, and may run the shuffle.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] of those jobs.
+    #[track_caller]
+    pub fn sort_by<K: Key + Ord>(
+        &self,
+        partitions: usize,
+        descending: bool,
+        f: impl Fn(&T) -> K + Send + Sync + Clone + 'static,
+    ) -> Result<Self, JobError> {
+        let f = Arc::new(self.context.checked_by_ref(f));
+        let f = move |value: &T| f(value);
+        self.sorted::<K>(
+            "sortBy",
+            partitions,
+            descending,
+            |_| None,
+            move |value| Cow::Owned(f(value)),
+        )
+    }
+
+    /// `partitioner` returns the result's partitioner.
+    fn sorted<K: Key + Ord>(
+        &self,
+        operator: &'static str,
+        partitions: usize,
+        descending: bool,
+        partitioner: fn(&RangePartitioner<K>) -> Option<PartitionerId>,
+        key: impl Fn(&T) -> Cow<'_, K> + Send + Sync + Clone + 'static,
+    ) -> Result<Self, JobError> {
+        assert!(partitions > 0, "a dataset has at least one partition");
+        let descending = self.context.on_driver(|| descending);
+        let (ranges, shuffle) = self.shuffle_by_range(
+            &(Arc::new(key.clone()) as KeyOf<T, K>),
+            partitions,
+            descending,
+            &|ranges| {
+                let (key, blocks) = (key.clone(), ranges.partitioner.partitions());
+                self.exchange_in_pieces(blocks, ranges.pieces, Output::pieces, move |value| {
+                    ranges.bucket(&key(value))
+                })
+            },
+        )?;
+        let (count, id) = (shuffle.reduces(), partitioner(&ranges.partitioner));
+        let dependencies = vec![Dependency::Wide(shuffle.clone())];
+        let compute = move |p, task: &TaskContext<'_>, sink: Sink<'_, T>| {
+            let sort = |values: &mut [T]| sort_by_key(values, &key, descending);
+            let compare = |a: &T, b: &T| directed(key(a).cmp(&key(b)), descending);
+            let reader = PieceReader::<T>::open(&shuffle, p, task)?;
+            for piece in 0..ranges.pieces {
+                if const { needs_drop::<T>() }
+                    && sort_encoded(&reader, piece, &key, descending, task, sink)?
+                {
+                    continue;
+                }
+                let mut sorter = Sorter::new(task, reader.length(piece), &sort);
+                reader.read(piece, task, &mut |batch| sorter.add(batch.into_owned()))?;
+                sorter.finish(&compare, sink)?;
+            }
+            Ok(())
+        };
+        Ok(self.context.rdd(operator, count, dependencies, id, compute))
+    }
+
+    /// Chooses balanced ranges, and returns them with their shuffle.
+    ///
+    /// A full sample computes the input a second time. For input in random order, the start of each
+    /// partition suffices; whether it did is checked on the shuffle's blocks, which later jobs reuse.
+    fn shuffle_by_range<K: Key + Ord>(
+        &self,
+        key: &KeyOf<T, K>,
+        partitions: usize,
+        descending: bool,
+        exchange: &dyn Fn(Arc<Ranges<K>>) -> Arc<Shuffle>,
+    ) -> Result<(Arc<Ranges<K>>, Arc<Shuffle>), JobError> {
+        let wanted = if needs_drop::<T>() { RANGES } else { 1 };
+        let size = (SAMPLE_PER_PARTITION * partitions).max(SAMPLE_PER_RANGE * wanted);
+        let plan = |sample: KeySample<K>| {
+            let most = usize::try_from(sample.elements() / RANGE_ELEMENTS_MIN).unwrap_or(wanted);
+            let pieces = (wanted.min(most) / partitions).max(1);
+            let ranges = Arc::new(Ranges::new(sample, partitions, pieces, descending));
+            (ranges.clone(), exchange(ranges))
+        };
+        let sample = KeySample::of_prefixes(self, key, size)?;
+        if sample.is_complete() {
+            return Ok(plan(sample));
+        }
+        if sample.seems_representative(partitions) {
+            let (ranges, shuffle) = plan(sample);
+            let lengths = self.partition_lengths(shuffle.clone(), ranges.pieces)?;
+            let mean = lengths.iter().sum::<usize>() / partitions;
+            if lengths.iter().all(|length| *length <= mean + mean / 3) {
+                return Ok((ranges, shuffle));
+            }
+        }
+        Ok(plan(KeySample::of_all(self, key, size)?))
+    }
+
+    /// Runs a shuffle of this dataset, and returns the number of elements for each partition.
+    fn partition_lengths(
+        &self,
+        shuffle: Arc<Shuffle>,
+        pieces: usize,
+    ) -> Result<Vec<usize>, JobError> {
+        let (count, dependencies) = (shuffle.reduces(), vec![Dependency::Wide(shuffle.clone())]);
+        let compute = move |p, task: &TaskContext<'_>, sink: Sink<'_, usize>| {
+            let reader = PieceReader::<T>::open(&shuffle, p, task)?;
+            sink(vec![(0..pieces).map(|piece| reader.length(piece)).sum()])
+        };
+        self.context
+            .rdd("partitionLengths", count, dependencies, None, compute)
+            .collect()
+    }
+}
+
+impl<K: Key + Ord> Rdd<K> {
+    /// Creates ranges of about the same size for these elements, from a sample.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] of the job that takes the sample.
+    pub fn range_partitioner(
+        &self,
+        partitions: usize,
+        descending: bool,
+    ) -> Result<SharedPartitioner<K>, JobError> {
+        let size = SAMPLE_PER_PARTITION * partitions;
+        let key: KeyOf<K, K> = Arc::new(|key| Cow::Borrowed(key));
+        let sample = KeySample::of_all(self, &key, size)?;
+        let ranges =
+            RangePartitioner::from_weighted_sample(sample.into_weighted(), partitions, descending);
+        Ok(Arc::new(ranges).into())
+    }
+}
+
+impl<K: Key + Ord, V: Data> Rdd<(K, V)> {
+    /// Sorts by key. See [`Rdd::sort_by`]; the order of values with equal keys is not specified.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] of the job that samples.
+    pub fn sort_by_key(&self, partitions: usize, descending: bool) -> Result<Self, JobError> {
+        let id = |ranges: &RangePartitioner<K>| Some(ranges.id());
+        self.sorted::<K>("sortByKey", partitions, descending, id, |pair| {
+            Cow::Borrowed(&pair.0)
+        })
+    }
+
+    /// Keeps the pairs with keys in `low..=high`.
+    pub fn filter_by_range(&self, low: K, high: K) -> Self {
+        let (low, high) = self.context.on_driver(|| (low, high));
+        self.filter(move |(key, _)| low <= *key && *key <= high)
+    }
+}
+
+impl<K: Key, V: Data + Ord> Rdd<(K, V)>
+where
+    K: Ord,
+{
+    /// Moves each pair to its key's partition and sorts each partition by key, then value.
+    pub fn repartition_and_sort_within_partitions(
+        &self,
+        partitioner: impl Into<SharedPartitioner<K>>,
+    ) -> Self {
+        let moved = self.partition_by(partitioner);
+        let (parent, id) = (moved.clone(), moved.lineage.partitioner.clone());
+        moved.narrow("sortWithinPartitions", id, move |p, task, sink| {
+            let mut sorter = Sorter::new(task, 0, &<[(K, V)]>::sort);
+            parent.partition(p, task, &mut |batch| sorter.add(batch))?;
+            sorter.finish(&Ord::cmp, sink)
+        })
+    }
+}
+
+/// Ranges of keys that subdivide those of a partitioner. Each is a piece of a shuffle's block.
+struct Ranges<K> {
+    partitioner: RangePartitioner<K>,
+    /// Number of pieces of each partition.
+    pieces: usize,
+    /// The greatest key of each range but the last, ascending.
+    bounds: Vec<K>,
+    abbreviated: Option<(Abbreviator, Vec<u64>)>,
+    /// `partition * pieces + piece` of each range.
+    buckets: Vec<usize>,
+}
+
+impl<K: Key + Ord> Ranges<K> {
+    fn new(sample: KeySample<K>, partitions: usize, pieces: usize, descending: bool) -> Self {
+        let sample = sample.into_weighted();
+        let quantiles = |count| RangePartitioner::from_sorted_sample(&sample, count, descending);
+        // The finer quantiles include the coarser ones, with at most `pieces` ranges in between.
+        let (partitioner, bounds) = (quantiles(partitions), quantiles(partitions * pieces).bounds);
+        let mut buckets = vec![0];
+        for (range, bound) in bounds.iter().enumerate() {
+            let previous = partitioner.bounds.binary_search(bound);
+            buckets.push(previous.map_or(buckets[range] + 1, |partition| (partition + 1) * pieces));
+        }
+        if descending {
+            let last = partitioner.partitions() * pieces - 1;
+            buckets
+                .iter_mut()
+                .for_each(|bucket| *bucket = last - *bucket);
+        }
+        let abbreviated = Abbreviator::new(bounds.iter()).map(|abbreviator| {
+            let numbers = bounds
+                .iter()
+                .map(|key| abbreviator.abbreviate(key))
+                .collect();
+            (abbreviator, numbers)
+        });
+        Self {
+            partitioner,
+            pieces,
+            bounds,
+            abbreviated,
+            buckets,
+        }
+    }
+
+    #[inline]
+    fn bucket(&self, key: &K) -> usize {
+        let (mut start, mut end) = (0, self.bounds.len());
+        if needs_drop::<K>()
+            && let Some((abbreviator, numbers)) = &self.abbreviated
+        {
+            let number = abbreviator.abbreviate(key);
+            start = numbers.partition_point(|bound| *bound < number);
+            if numbers.get(start) != Some(&number) {
+                return self.buckets[start];
+            }
+            end = numbers.partition_point(|bound| *bound <= number);
+        }
+        self.buckets[start + self.bounds[start..end].partition_point(|bound| bound < key)]
+    }
+}

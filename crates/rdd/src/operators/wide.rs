@@ -1,0 +1,106 @@
+//! Operators on any element type that need a shuffle.
+
+use std::sync::Arc;
+
+use crate::data::{Data, Key};
+use crate::plan::job::JobError;
+use crate::plan::partitioner::{Partitioner, PartitionerId, SharedPartitioner};
+use crate::plan::rdd::Rdd;
+
+impl<T: Data> Rdd<T> {
+    /// Distributes the elements evenly over `partitions` partitions, by position.
+    pub fn repartition(&self, partitions: usize) -> Self {
+        let numbered = self.numbered("repartition", |p, i, value| (i + p as u64, value));
+        numbered.partition_by(Arc::new(Modulo(partitions))).values()
+    }
+
+    /// Groups elements by the key that `f` returns.
+    #[track_caller]
+    pub fn group_by<K: Key>(
+        &self,
+        partitioner: impl Into<SharedPartitioner<K>>,
+        f: impl Fn(&T) -> K + Send + Sync + 'static,
+    ) -> Rdd<(K, Vec<T>)> {
+        self.key_by(f).group_by_key(partitioner)
+    }
+
+    /// Pairs each element with its position in the whole dataset. Runs a job that counts the
+    /// elements of each partition.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] of the counting job.
+    pub fn zip_with_index(&self) -> Result<Rdd<(T, u64)>, JobError> {
+        let counts = self.folded(0u64, |count, batch| *count += batch.len() as u64)?;
+        let starts: Vec<u64> = counts
+            .iter()
+            .scan(0, |total, count| {
+                let start = *total;
+                *total += count;
+                Some(start)
+            })
+            .collect();
+        let parent = self.clone();
+        Ok(self.narrow("zipWithIndex", None, move |p, task, sink| {
+            let mut positions = starts[p]..;
+            parent.partition(p, task, &mut |batch| {
+                sink(batch.into_iter().zip(&mut positions).collect())
+            })?;
+            // Otherwise positions would repeat, or be missing.
+            assert!(
+                positions.start - starts[p] == counts[p],
+                "the partition has changed since zip_with_index counted it: checkpoint it first"
+            );
+            Ok(())
+        }))
+    }
+}
+
+impl<T: Key> Rdd<T> {
+    /// Removes duplicates.
+    pub fn distinct(&self, partitions: usize) -> Self {
+        self.map(|value| (value, ()))
+            .distinct_keys(partitions.into())
+            .keys()
+    }
+
+    /// The elements that are in both datasets, each once.
+    pub fn intersection(&self, other: &Self, partitions: usize) -> Self {
+        let keys = |rdd: &Self| rdd.map(|v| (v, ())).distinct_keys(partitions.into());
+        keys(self).join(&keys(other), partitions).keys()
+    }
+
+    /// The elements that are not in the other dataset, with their duplicates.
+    pub fn subtract(&self, other: &Self, partitions: usize) -> Self {
+        self.map(|v| (v, ()))
+            .subtract_by_key(&other.map(|v| (v, ())), partitions)
+            .keys()
+    }
+}
+
+impl<K: Key> Rdd<(K, ())> {
+    pub(crate) fn distinct_keys(&self, partitioner: SharedPartitioner<K>) -> Self {
+        self.reduce_by_key(partitioner, |(), ()| ())
+    }
+}
+
+/// Partitions by remainder; used by `repartition`.
+struct Modulo(usize);
+
+impl Partitioner<u64> for Modulo {
+    fn partitions(&self) -> usize {
+        self.0
+    }
+
+    fn partition(&self, key: &u64) -> usize {
+        usize::try_from(key % self.0 as u64).expect("less than the number of partitions")
+    }
+
+    fn id(&self) -> PartitionerId {
+        PartitionerId {
+            kind: "remainder".to_owned(),
+            partitions: self.0,
+            digest: 0,
+        }
+    }
+}

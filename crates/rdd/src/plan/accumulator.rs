@@ -1,0 +1,200 @@
+//! Accumulators: values that tasks add to and the program reads.
+
+use std::any::Any;
+use std::cell::RefCell;
+use std::slice;
+use std::sync::{Arc, Mutex, Weak};
+
+use crate::data::Data;
+use crate::plan::context::Context;
+use crate::storage::block::{BlockError, decode, encode};
+use crate::sync::locked;
+
+/// A total over all tasks of the jobs that add to it. Each task counts once, even if it is retried
+/// or recomputed; amounts added by a dataset's operators count again if another job computes them
+/// again.
+pub struct Accumulator<T>(Arc<Total<T>>);
+
+struct Total<T> {
+    /// Numbered by order of construction within a context.
+    number: usize,
+    join: Box<Join<T>>,
+    value: Mutex<T>,
+}
+
+type Join<T> = dyn Fn(&mut T, T) + Send + Sync;
+
+impl Context {
+    /// Creates a sum that starts at 0.
+    pub fn counter(&self) -> Accumulator<i64> {
+        self.accumulator(0, |sum, amount| *sum += amount)
+    }
+
+    /// Creates a total that starts as `zero`. `join` must not depend on the order of the amounts.
+    ///
+    /// ```
+    /// # let context = rdd::Context::local(2)?;
+    /// let longest = context.accumulator(String::new(), |longest, word: String| {
+    ///     if (word.len(), &word) > (longest.len(), longest) {
+    ///         *longest = word;
+    ///     }
+    /// });
+    /// let words = context.parallelize(["to", "be", "or", "not"].map(str::to_owned), 2);
+    /// words.with(&longest).foreach(|longest, word| longest.add(word))?;
+    /// assert_eq!(longest.value(), "not");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn accumulator<T: Data>(
+        &self,
+        zero: T,
+        join: impl Fn(&mut T, T) + Send + Sync + 'static,
+    ) -> Accumulator<T> {
+        let mut known = locked(&self.accumulators().0);
+        let total = Arc::new(Total {
+            number: known.len(),
+            join: Box::new(join),
+            value: Mutex::new(zero),
+        });
+        known.push(Arc::downgrade(&total) as Weak<dyn Known>);
+        Accumulator(total)
+    }
+}
+
+impl<T: Data> Accumulator<T> {
+    /// Adds an amount. In a closure that a task runs, it counts once the task is done; elsewhere,
+    /// at once.
+    pub fn add(&self, amount: T) {
+        TASK.with_borrow_mut(|task| match task {
+            Some(counts) => counts.add(&self.0, amount),
+            None => self.0.add(amount),
+        });
+    }
+
+    /// The total over all finished jobs. On threads it also includes the finished tasks of a
+    /// running job that read no shuffle; others may still be rolled back.
+    pub fn value(&self) -> T {
+        locked(&self.0.value).clone()
+    }
+}
+
+impl<T> Clone for Accumulator<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<T: std::fmt::Debug> std::fmt::Debug for Accumulator<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Accumulator")
+            .field(&*locked(&self.0.value))
+            .finish()
+    }
+}
+
+impl<T> Total<T> {
+    fn add(&self, amount: T) {
+        (self.join)(&mut locked(&self.value), amount);
+    }
+}
+
+/// The amounts added by one attempt, without effect until they are applied.
+#[derive(Default)]
+pub struct Counts(Vec<Box<dyn Part>>);
+
+impl Counts {
+    /// Adds the amounts to the accumulators. Executors must call this once per task.
+    pub fn apply(self) {
+        self.0.into_iter().for_each(Part::apply);
+    }
+
+    /// Encodes the amounts for the process that runs the job: see
+    /// [`Job::count`](crate::Job::count).
+    pub fn encode(&self) -> Vec<u8> {
+        encode(&self.0.iter().map(|part| part.encode()).collect::<Vec<_>>())
+    }
+
+    fn add<T: Data>(&mut self, total: &Arc<Total<T>>, amount: T) {
+        let parts = self.0.iter_mut().filter_map(|part| {
+            let part: &mut dyn Any = &mut **part;
+            part.downcast_mut::<Added<T>>()
+        });
+        match { parts }.find(|part| Arc::ptr_eq(&part.total, total)) {
+            Some(part) => (total.join)(&mut part.amount, amount),
+            None => self.0.push(Box::new(Added {
+                total: total.clone(),
+                amount,
+            })),
+        }
+    }
+}
+
+impl std::fmt::Debug for Counts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Counts of {} accumulators", self.0.len())
+    }
+}
+
+/// The number of an accumulator, and an encoded amount for it.
+type Encoded = (usize, Vec<u8>);
+
+/// The accumulators of a context.
+#[derive(Clone, Default)]
+pub(crate) struct Accumulators(Arc<Mutex<Vec<Weak<dyn Known>>>>);
+
+impl Accumulators {
+    /// Adds the output of [`Counts::encode`]. Amounts for dropped accumulators are ignored.
+    pub(crate) fn add(&self, counts: &[u8]) -> Result<(), BlockError> {
+        let known = locked(&self.0).clone();
+        for (number, amount) in decode::<Encoded>(counts)? {
+            let total = known.get(number).ok_or(BlockError::OtherType)?;
+            if let Some(total) = total.upgrade() {
+                total.add_encoded(&amount)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+struct Added<T> {
+    total: Arc<Total<T>>,
+    amount: T,
+}
+
+trait Part: Any + Send {
+    fn apply(self: Box<Self>);
+    fn encode(&self) -> Encoded;
+}
+
+impl<T: Data> Part for Added<T> {
+    fn apply(self: Box<Self>) {
+        self.total.add(self.amount);
+    }
+
+    fn encode(&self) -> Encoded {
+        (self.total.number, encode(slice::from_ref(&self.amount)))
+    }
+}
+
+trait Known: Send + Sync {
+    fn add_encoded(&self, amount: &[u8]) -> Result<(), BlockError>;
+}
+
+impl<T: Data> Known for Total<T> {
+    fn add_encoded(&self, amount: &[u8]) -> Result<(), BlockError> {
+        decode(amount)?
+            .into_iter()
+            .for_each(|amount| self.add(amount));
+        Ok(())
+    }
+}
+
+/// Runs `f` as a task: its amounts are returned instead of added.
+pub(crate) fn counted<R>(f: impl FnOnce() -> R) -> (R, Counts) {
+    let outer = TASK.replace(Some(Counts::default()));
+    let result = f();
+    (result, TASK.replace(outer).unwrap_or_default())
+}
+
+thread_local! {
+    static TASK: RefCell<Option<Counts>> = const { RefCell::new(None) };
+}

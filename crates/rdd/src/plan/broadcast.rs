@@ -1,0 +1,71 @@
+//! Broadcast variables: read-only values that are sent to each worker once.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use crate::data::Data;
+use crate::plan::context::{Context, ContextId};
+
+/// A value shared by all tasks. Threads of one process share one copy.
+pub struct Broadcast<T> {
+    value: Arc<T>,
+    /// The context that has sent the value, and whether it has the driver's order here.
+    pub(crate) sent: Option<(ContextId, bool)>,
+}
+
+impl Context {
+    /// Sends a value to every worker once, for any number of operators and jobs.
+    ///
+    /// ```
+    /// # let context = rdd::Context::local(2)?;
+    /// let words = context.parallelize(["to", "be", "or", "not", "to"].map(str::to_owned), 2);
+    /// // The order of these keys differs in each process.
+    /// let keys = Vec::from_iter(words.count_by_value()?.into_keys());
+    /// let vocabulary = context.broadcast_value(keys);
+    /// let numbers = words
+    ///     .with(&vocabulary)
+    ///     .flat_map(|vocabulary, word| vocabulary.iter().position(|known| *known == word));
+    /// assert_eq!(vocabulary[numbers.collect()?[1]], "be");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[track_caller]
+    pub fn broadcast_value<T: Data>(&self, value: T) -> Broadcast<T> {
+        let (value, is_exact) = self.send_capture(value);
+        Broadcast {
+            value: Arc::new(value),
+            sent: Some((self.id(), is_exact)),
+        }
+    }
+}
+
+impl<T> Broadcast<T> {
+    pub(crate) fn unsent(value: T) -> Self {
+        Self {
+            value: Arc::new(value),
+            sent: None,
+        }
+    }
+}
+
+impl<T> Clone for Broadcast<T> {
+    fn clone(&self) -> Self {
+        Self {
+            value: self.value.clone(),
+            sent: self.sent,
+        }
+    }
+}
+
+impl<T: std::fmt::Debug> std::fmt::Debug for Broadcast<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Broadcast").field(&self.value).finish()
+    }
+}
+
+impl<T> Deref for Broadcast<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}

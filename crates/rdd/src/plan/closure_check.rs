@@ -1,0 +1,336 @@
+//! Detects closures whose captured values differ between the driver and a worker process.
+//!
+//! Safe code cannot read the captures, so their effect is compared: a worker samples the arguments
+//! of each capturing closure, and both processes call their closure with copies of them.
+
+mod digest;
+mod wrappers;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, Location, catch_unwind};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::plan::accumulator::counted;
+use crate::plan::job::JobError;
+use crate::plan::lineage::Lineage;
+use crate::plan::replay::ReplayLog;
+use crate::sync::locked;
+use digest::ResultDigest;
+
+/// The environment variable that turns the check off if it is `0`.
+const VARIABLE: &str = "RDD_CHECK_CLOSURES";
+/// Calls per task and closure.
+const SAMPLES_MAX: usize = 16;
+/// A task stops sampling a closure after encoding this much.
+const SAMPLED_BYTES: usize = 1 << 20;
+/// Larger arguments, in practice whole partitions, are not copied.
+const ARGUMENT_BYTES_MAX: usize = 256 << 20;
+/// A process checks a closure until that has taken this long: a call may be a whole task.
+const WORKER_BUDGET: Duration = Duration::from_millis(20);
+const DRIVER_BUDGET: Duration = Duration::from_secs(1);
+/// How long the driver must repeat a result before it blames the captured values, and not random
+/// numbers or a clock in seconds.
+const CONFIRMATION: Duration = Duration::from_millis(1100);
+
+/// Names a closure in all processes: the ID of the next dataset at its creation, its signature, and
+/// its rank among closures that agree in both.
+type ClosureId = (u64, String, usize);
+/// Calls a closure with encoded arguments. `None` if they or the result cannot be serialized.
+type Evaluate = Box<dyn Fn(&[u8]) -> Option<ResultDigest> + Send + Sync>;
+
+/// Calls of one closure in a worker.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Samples {
+    closure: ClosureId,
+    location: String,
+    /// Empty if no call could be repeated.
+    calls: Vec<(ByteBuf, ResultDigest)>,
+}
+
+/// The capturing closures of a context.
+#[derive(Default)]
+pub(crate) struct ClosureChecks {
+    is_enabled: bool,
+    is_worker: bool,
+    /// Workers build their lineage on one thread. In the driver, it only affects warnings.
+    is_exempt: AtomicBool,
+    closures: Mutex<BTreeMap<ClosureId, Weak<Closure>>>,
+    /// The source locations that have had a warning.
+    warned: Mutex<Vec<String>>,
+}
+
+struct Closure {
+    location: &'static Location<'static>,
+    evaluate: Evaluate,
+    /// Calls since the last report.
+    calls: AtomicU64,
+    /// A call is sampled if the hash of its number is less. Only the smallest hashes are kept, so
+    /// the sample is uniform over a task, and equal in each attempt. 0 stops the sampling.
+    threshold: AtomicU64,
+    state: Mutex<SamplingState>,
+    divergence: OnceLock<JobError>,
+}
+
+#[derive(Default)]
+struct SamplingState {
+    arguments: BTreeMap<u64, Vec<u8>>,
+    bytes: usize,
+    spent: Duration,
+}
+
+enum Verdict {
+    Equal,
+    Diverged,
+    Unknown(&'static str),
+}
+
+#[cfg_attr(
+    not(any(feature = "processes", all(unix, feature = "cluster"))),
+    expect(dead_code, reason = "there are no worker processes")
+)]
+impl ClosureChecks {
+    pub(crate) fn new(log: Option<&dyn ReplayLog>) -> Self {
+        let is_enabled = log.is_some()
+            && std::env::var_os(VARIABLE).is_none_or(|value| {
+                if value != "0" && value != "1" {
+                    eprintln!("rdd: warning: {VARIABLE} must be 0 or 1; closures are checked");
+                }
+                value != "0"
+            });
+        Self {
+            is_enabled,
+            is_worker: log.is_some_and(ReplayLog::is_worker),
+            ..Self::default()
+        }
+    }
+
+    /// If `is_exempt`, new closures are not sampled until the result is dropped.
+    pub(crate) fn exempt(&self, is_exempt: bool) -> impl Sized {
+        struct Guard<'a>(&'a AtomicBool, bool);
+
+        impl Drop for Guard<'_> {
+            fn drop(&mut self) {
+                self.0.store(self.1, Ordering::Relaxed);
+            }
+        }
+
+        Guard(
+            &self.is_exempt,
+            self.is_exempt.swap(is_exempt, Ordering::Relaxed),
+        )
+    }
+
+    #[track_caller]
+    fn register(&self, dataset: u64, signature: &str, evaluate: Evaluate) -> Arc<Closure> {
+        let is_sampled = self.is_worker && !self.is_exempt.load(Ordering::Relaxed);
+        let closure = Arc::new(Closure {
+            location: Location::caller(),
+            evaluate,
+            calls: AtomicU64::new(0),
+            threshold: AtomicU64::new(if is_sampled { u64::MAX } else { 0 }),
+            state: Mutex::default(),
+            divergence: OnceLock::new(),
+        });
+        let mut closures = locked(&self.closures);
+        let mut id = (dataset, signature.to_owned(), 0);
+        while closures
+            .get(&id)
+            .is_some_and(|other| other.strong_count() > 0)
+        {
+            id.2 += 1;
+        }
+        closures.insert(id, Arc::downgrade(&closure));
+        closure
+    }
+
+    /// The closures that `filter` selects. Removes the entries of dropped ones.
+    fn select(&self, filter: fn(&Closure) -> bool) -> Vec<(ClosureId, Arc<Closure>)> {
+        let mut closures = locked(&self.closures);
+        closures.retain(|_, closure| closure.strong_count() > 0);
+        let live = closures
+            .iter()
+            .filter_map(|(id, closure)| Some((id, closure.upgrade()?)));
+        let selected = live.filter(|(_, closure)| filter(closure));
+        selected
+            .map(|(id, closure)| (id.clone(), closure))
+            .collect()
+    }
+
+    /// In a worker, after a task: evaluates the sampled calls.
+    pub(crate) fn take_samples(&self) -> Vec<Samples> {
+        let called = self.select(|closure| closure.calls.swap(0, Ordering::Relaxed) > 0);
+        let samples = called.into_iter().map(|(id, closure)| Samples {
+            closure: id,
+            location: closure.location.to_string(),
+            calls: closure.evaluate_samples(),
+        });
+        samples.collect()
+    }
+
+    /// In the driver: fails if a sampled call has another result here.
+    pub(crate) fn verify(&self, samples: &[Samples]) -> Result<(), JobError> {
+        for Samples {
+            closure,
+            location,
+            calls,
+        } in samples
+        {
+            let Some(closure) = locked(&self.closures).get(closure).and_then(Weak::upgrade) else {
+                self.warn(location, "the driver has no such closure");
+                continue;
+            };
+            match closure.verify(calls) {
+                Verdict::Equal => {}
+                Verdict::Unknown(cause) => self.warn(location, cause),
+                Verdict::Diverged => {
+                    let message = format!(
+                        "the closure at {} has other results in a worker than in the driver, \
+                         because each process computes its own captured values: send them with \
+                         Rdd::with or Context::broadcast_value, and iterate over a BTreeMap or \
+                         Vec, not over a HashMap or HashSet",
+                        closure.location
+                    );
+                    return Err(closure
+                        .divergence
+                        .get_or_init(|| JobError::Executor { message })
+                        .clone());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The error of an earlier job for a closure of this lineage. Its wrong outputs may be stored,
+    /// and workers may have stopped sampling it.
+    pub(crate) fn earlier_divergence(&self, lineage: &Arc<Lineage>) -> Option<JobError> {
+        let mut diverged = self.select(|closure| closure.divergence.get().is_some());
+        diverged.retain(|(id, _)| lineage.ancestry().iter().any(|rdd| rdd.id.0 == id.0));
+        diverged.first()?.1.divergence.get().cloned()
+    }
+
+    fn warn(&self, location: &str, cause: &str) {
+        let mut warned = locked(&self.warned);
+        if !warned.iter().any(|other| other == location) {
+            warned.push(location.to_owned());
+            eprintln!(
+                "rdd: warning: cannot compare the closure at {location} between driver and \
+                 workers, since {cause}: send its captured values with Rdd::with"
+            );
+        }
+    }
+}
+
+impl Closure {
+    /// Counts a call; returns its hash if it belongs to the sample. A worker runs one task at a
+    /// time, so no other thread counts.
+    #[inline]
+    fn next_call(&self) -> Option<u64> {
+        let threshold = self.threshold.load(Ordering::Relaxed);
+        if threshold == 0 {
+            return None;
+        }
+        let mut number = self.calls.load(Ordering::Relaxed);
+        self.calls.store(number + 1, Ordering::Relaxed);
+        Some(seeded_rng::splitmix64(&mut number)).filter(|hash| *hash < threshold)
+    }
+
+    fn add_sample(&self, hash: u64, arguments: Option<Vec<u8>>) {
+        let mut state = locked(&self.state);
+        state.bytes += arguments.as_ref().map_or(SAMPLED_BYTES, Vec::len);
+        state.arguments.extend(arguments.map(|bytes| (hash, bytes)));
+        if state.bytes >= SAMPLED_BYTES {
+            self.threshold.store(0, Ordering::Relaxed);
+        } else if state.arguments.len() > SAMPLES_MAX
+            && let Some((greatest, _)) = state.arguments.pop_last()
+        {
+            self.threshold.store(greatest, Ordering::Relaxed);
+        }
+    }
+
+    /// The closure's updates of accumulators are discarded.
+    fn call(&self, arguments: &[u8]) -> Option<ResultDigest> {
+        let (result, _) = counted(|| catch_unwind(AssertUnwindSafe(|| (self.evaluate)(arguments))));
+        result.ok()?
+    }
+
+    /// Repeats the calls instead of recording their results, because decoded arguments, which the
+    /// driver gets, lack the fields that serde skips.
+    fn evaluate_samples(&self) -> Vec<(ByteBuf, ResultDigest)> {
+        let mut state = locked(&self.state);
+        let (start, mut calls) = (Instant::now(), Vec::new());
+        for arguments in std::mem::take(&mut state.arguments).into_values() {
+            calls.extend(
+                self.call(&arguments)
+                    .map(|digest| (arguments.into(), digest)),
+            );
+            if start.elapsed() > DRIVER_BUDGET {
+                break;
+            }
+        }
+        state.bytes = 0;
+        state.spent += start.elapsed();
+        let threshold = if state.spent < WORKER_BUDGET {
+            u64::MAX
+        } else {
+            0
+        };
+        self.threshold.store(threshold, Ordering::Relaxed);
+        calls
+    }
+
+    fn verify(&self, calls: &[(ByteBuf, ResultDigest)]) -> Verdict {
+        if self.divergence.get().is_some() {
+            return Verdict::Diverged;
+        }
+        if calls.is_empty() {
+            return Verdict::Unknown("its arguments are too large, or a call cannot be repeated");
+        }
+        let mut state = locked(&self.state);
+        for (arguments, expected) in calls {
+            if state.spent >= DRIVER_BUDGET {
+                break;
+            }
+            let start = Instant::now();
+            match self.compare(arguments, *expected) {
+                Some(Verdict::Equal) => state.spent += start.elapsed(),
+                verdict => {
+                    state.spent = DRIVER_BUDGET;
+                    return verdict.unwrap_or(Verdict::Unknown("it panics in the driver"));
+                }
+            }
+        }
+        Verdict::Equal
+    }
+
+    /// A different result only proves different captures if this process always returns it.
+    fn compare(&self, arguments: &[u8], expected: ResultDigest) -> Option<Verdict> {
+        let first = self.call(arguments)?;
+        if first == expected {
+            return Some(Verdict::Equal);
+        }
+        let is_permutation = first.unordered == expected.unordered;
+        // A hash table of two entries repeats its order in every other call.
+        let calls_min = if is_permutation { 40 } else { 1 };
+        let deadline = Instant::now() + CONFIRMATION;
+        for calls in 1.. {
+            if calls == 10_000 {
+                std::thread::sleep(deadline.saturating_duration_since(Instant::now()));
+            }
+            let is_last = calls >= calls_min && Instant::now() >= deadline;
+            let again = self.call(arguments)?;
+            if again.unordered != first.unordered {
+                return Some(Verdict::Unknown("its result changes from call to call"));
+            } else if again != first && is_permutation {
+                return Some(Verdict::Equal);
+            } else if is_last {
+                break;
+            }
+        }
+        Some(Verdict::Diverged)
+    }
+}

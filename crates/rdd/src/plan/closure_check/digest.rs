@@ -1,0 +1,46 @@
+//! Digests of a closure's results that tolerate the order of hash tables.
+
+use schema_codec::RowEncoder;
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+use crate::data::Data;
+use crate::storage::block::{check, decode, try_encode};
+
+/// The result of `flat_map` may be endless.
+const ITEMS_MAX: usize = 1 << 20;
+
+/// The digest of a call's output elements. Their order has no effect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ResultDigest {
+    exact: u64,
+    /// Also independent of the order of the bytes within an element.
+    pub(super) unordered: u64,
+}
+
+impl ResultDigest {
+    pub(super) fn of<T: Data>(elements: &mut dyn Iterator<Item = T>) -> Option<Self> {
+        let (mut digest, mut encoder, mut bytes) = (Self::default(), RowEncoder::new(), Vec::new());
+        for element in elements.take(ITEMS_MAX) {
+            bytes.clear();
+            if encoder.append_positional(&element, &mut bytes) {
+                digest.add(&bytes);
+                continue;
+            }
+            // Blocks do not sort a flattened hash table. A captured one has one order in each
+            // process; a decoded one has another in each call, which shows that it means nothing.
+            let copy: Vec<T> = decode(&try_encode(&[element]).ok()?).ok()?;
+            digest.add(check(&try_encode(&copy).ok()?).ok()?.1);
+        }
+        Some(digest)
+    }
+
+    fn add(&mut self, bytes: &[u8]) {
+        let hash = |mut number| seeded_rng::splitmix64(&mut number);
+        let sum = bytes
+            .iter()
+            .fold(0u64, |sum, byte| sum.wrapping_add(hash((*byte).into())));
+        self.unordered = self.unordered.wrapping_add(hash(sum));
+        self.exact = self.exact.wrapping_add(XxHash3_64::oneshot(bytes));
+    }
+}

@@ -1,0 +1,184 @@
+//! Wraps the closures of operators, one function for each signature, so that calls are sampled.
+//!
+//! An operator calls one of these before it creates its datasets. It has `#[track_caller]`, as do
+//! the operators that pass their closure on to it. A closure without captures costs nothing.
+
+use std::any::type_name;
+use std::panic::Location;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use serde::Serialize;
+
+use super::{ARGUMENT_BYTES_MAX, Closure, ResultDigest};
+use crate::data::Data;
+use crate::plan::context::Context;
+use crate::storage::block::{decode, try_encode};
+use crate::storage::size::deep_size;
+
+/// A closure of the program, and its entry in the context if it is checked.
+pub(crate) struct Checked<F> {
+    pub(crate) f: Arc<F>,
+    closure: Option<Arc<Closure>>,
+}
+
+impl<F> Checked<F> {
+    /// Counts a call with the arguments `borrowed`, of which `copy` returns a copy.
+    #[inline(always)]
+    pub(crate) fn observe<A: Data>(&self, borrowed: &impl Serialize, copy: impl FnOnce() -> A) {
+        if const { size_of::<F>() > 0 }
+            && let Some(closure) = &self.closure
+            && let Some(hash) = closure.next_call()
+        {
+            sample(closure, hash, borrowed, copy);
+        }
+    }
+}
+
+#[cold]
+fn sample<A: Data>(
+    closure: &Closure,
+    hash: u64,
+    borrowed: &impl Serialize,
+    copy: impl FnOnce() -> A,
+) {
+    let arguments = (deep_size(borrowed) <= ARGUMENT_BYTES_MAX).then(copy);
+    closure.add_sample(
+        hash,
+        arguments.and_then(|arguments| try_encode(&[arguments]).ok()),
+    );
+}
+
+impl Context {
+    /// Warns in the driver if `f`, whose calls cannot be compared, captures values.
+    #[track_caller]
+    pub(crate) fn warn_unchecked<F>(&self, f: &F) {
+        let checks = self.closure_checks();
+        let is_exempt = checks.is_worker || checks.is_exempt.load(Ordering::Relaxed);
+        if size_of_val(f) > 0 && checks.is_enabled && !is_exempt {
+            checks.warn(
+                &Location::caller().to_string(),
+                "it has no serializable arguments or result",
+            );
+        }
+    }
+
+    /// Registers `f`, which `call` applies to sampled arguments.
+    #[track_caller]
+    pub(crate) fn check<F: Send + Sync + 'static, A: Data, I: IntoIterator<Item: Data>>(
+        &self,
+        f: F,
+        call: impl Fn(&F, A) -> I + Send + Sync + 'static,
+    ) -> Checked<F> {
+        let (f, mut closure) = (Arc::new(f), None);
+        // A closure that returns `()` only has side effects, which a check would repeat in vain.
+        if const { size_of::<I>() == 0 } {
+            self.warn_unchecked(&*f);
+        } else if const { size_of::<F>() > 0 } && self.closure_checks().is_enabled {
+            let f = f.clone();
+            let evaluate = Box::new(move |arguments: &[u8]| {
+                ResultDigest::of(&mut call(&f, decode(arguments).ok()?.pop()?).into_iter())
+            });
+            let signature = type_name::<fn(A) -> I::Item>();
+            closure = Some(self.closure_checks().register(
+                self.dataset_count(),
+                signature,
+                evaluate,
+            ));
+        }
+        Checked { f, closure }
+    }
+
+    #[track_caller]
+    pub(crate) fn checked_map<A: Data, R: Data, F>(
+        &self,
+        f: F,
+    ) -> impl Fn(A) -> R + Send + Sync + 'static + use<A, R, F>
+    where
+        F: Fn(A) -> R + Send + Sync + 'static,
+    {
+        let checked = self.check(f, |f, a| [f(a)]);
+        move |a| {
+            checked.observe(&a, || a.clone());
+            (checked.f)(a)
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn checked_by_ref<A: Data, R: Data, F>(
+        &self,
+        f: F,
+    ) -> impl Fn(&A) -> R + Send + Sync + 'static + use<A, R, F>
+    where
+        F: Fn(&A) -> R + Send + Sync + 'static,
+    {
+        let checked = self.check(f, |f, a| [f(&a)]);
+        move |a| {
+            checked.observe(a, || a.clone());
+            (checked.f)(a)
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn checked_flat_map<A: Data, I: IntoIterator<Item: Data>, F>(
+        &self,
+        f: F,
+    ) -> impl Fn(A) -> I + Send + Sync + 'static + use<A, I, F>
+    where
+        F: Fn(A) -> I + Send + Sync + 'static,
+    {
+        let checked = self.check(f, |f, a| f(a));
+        move |a| {
+            checked.observe(&a, || a.clone());
+            (checked.f)(a)
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn checked_zip<A: Data, B: Data, I: IntoIterator<Item: Data>, F>(
+        &self,
+        f: F,
+    ) -> impl Fn(A, B) -> I + Send + Sync + 'static + use<A, B, I, F>
+    where
+        F: Fn(A, B) -> I + Send + Sync + 'static,
+    {
+        let checked = self.check(f, |f, (a, b)| f(a, b));
+        move |a, b| {
+            checked.observe(&(&a, &b), || (a.clone(), b.clone()));
+            (checked.f)(a, b)
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn checked_reduce<A: Data, F>(
+        &self,
+        f: F,
+    ) -> impl Fn(A, A) -> A + Send + Sync + 'static + use<A, F>
+    where
+        F: Fn(A, A) -> A + Send + Sync + 'static,
+    {
+        let checked = self.check(f, |f, (a, b)| [f(a, b)]);
+        move |a, b| {
+            checked.observe(&(&a, &b), || (a.clone(), b.clone()));
+            (checked.f)(a, b)
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn checked_update<A: Data, B: Data, F>(
+        &self,
+        f: F,
+    ) -> impl Fn(&mut A, B) + Send + Sync + 'static + use<A, B, F>
+    where
+        F: Fn(&mut A, B) + Send + Sync + 'static,
+    {
+        let checked = self.check(f, |f, (mut a, b)| {
+            f(&mut a, b);
+            [a]
+        });
+        move |a, b| {
+            checked.observe(&(&a, &b), || (a.clone(), b.clone()));
+            (checked.f)(a, b);
+        }
+    }
+}

@@ -1,0 +1,340 @@
+//! The context: creates datasets and runs their jobs.
+
+use std::any::type_name;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use crate::data::{Data, RddId, ShuffleId};
+use crate::plan::accumulator::Accumulators;
+use crate::plan::closure_check::ClosureChecks;
+use crate::plan::deep_drop::DeepDrop;
+use crate::plan::job::{Job, JobError};
+use crate::plan::lineage::{Dependency, Lineage, MapWork, Shuffle};
+use crate::plan::partitioner::PartitionerId;
+use crate::plan::rdd::{Compute, Rdd};
+use crate::plan::replay::ReplayLog;
+use crate::storage::batch::{CowSink, Sink, in_batches, in_slices};
+use crate::storage::block::Block;
+use crate::storage::task::{Halt, TaskContext};
+
+/// Runs jobs. Implemented by executors.
+pub trait Runner: Send + Sync {
+    /// Runs a job; returns the output of each partition of its last stage, in order.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError`] if the job fails.
+    fn run(&self, job: &Job) -> Result<Vec<Block>, JobError>;
+
+    /// Drops a shuffle that can no longer be read.
+    fn forget_shuffle(&self, shuffle: ShuffleId);
+
+    /// Drops the partitions of a dataset that is no longer persisted.
+    fn unpersist(&self, rdd: RddId);
+
+    /// Like [`Self::forget_shuffle`], for executors that serve several contexts.
+    fn remove_shuffle(&self, _context: ContextId, shuffle: ShuffleId) {
+        self.forget_shuffle(shuffle);
+    }
+
+    /// Like [`Self::unpersist`], for executors that serve several contexts.
+    fn remove_dataset(&self, _context: ContextId, rdd: RddId) {
+        self.unpersist(rdd);
+    }
+
+    /// Whether jobs run on `Processes`, for which the context must record the driver's values. A
+    /// runner that wraps another returns that one's answer.
+    fn uses_worker_processes(&self) -> bool {
+        false
+    }
+}
+
+/// ID of a context within its process. Each context numbers its datasets and shuffles from 0, so an
+/// executor stores their blocks under this ID too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct ContextId(pub(crate) u64);
+
+/// Creates datasets. Datasets of different contexts cannot be combined.
+#[derive(Clone)]
+pub struct Context(Arc<Inner>);
+
+struct Inner {
+    id: ContextId,
+    closure_checks: ClosureChecks,
+    runner: Arc<dyn Runner>,
+    replay_log: Option<Arc<dyn ReplayLog>>,
+    accumulators: Accumulators,
+    parallelism: usize,
+    rdds: AtomicU64,
+    shuffles: AtomicU64,
+}
+
+impl std::fmt::Debug for Context {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Context")
+            .field("parallelism", &self.0.parallelism)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Context {
+    /// Creates a context whose jobs are run by `runner`; `parallelism` is the default number of
+    /// partitions.
+    ///
+    /// # Panics
+    ///
+    /// If `parallelism` is 0.
+    pub fn new(runner: Arc<dyn Runner>, parallelism: usize) -> Self {
+        #[cfg(feature = "processes")]
+        if runner.uses_worker_processes() {
+            let log = Arc::new(crate::plan::value_log::RecordedValues::default());
+            return Self::with_replay_log(runner, parallelism, Some(log));
+        }
+        Self::with_replay_log(runner, parallelism, None)
+    }
+
+    pub(crate) fn with_replay_log(
+        runner: Arc<dyn Runner>,
+        parallelism: usize,
+        replay_log: Option<Arc<dyn ReplayLog>>,
+    ) -> Self {
+        static CONTEXTS: AtomicU64 = AtomicU64::new(0);
+        assert!(parallelism > 0, "a dataset has at least one partition");
+        Self(Arc::new(Inner {
+            id: ContextId(CONTEXTS.fetch_add(1, Ordering::Relaxed)),
+            closure_checks: ClosureChecks::new(replay_log.as_deref()),
+            runner,
+            replay_log,
+            accumulators: Accumulators::default(),
+            parallelism,
+            rdds: AtomicU64::new(0),
+            shuffles: AtomicU64::new(0),
+        }))
+    }
+
+    /// The default number of partitions.
+    pub fn parallelism(&self) -> usize {
+        self.0.parallelism
+    }
+
+    /// Creates a dataset of these values, split into `partitions` parts of about the same size.
+    ///
+    /// # Panics
+    ///
+    /// If `partitions` is 0.
+    #[track_caller]
+    pub fn parallelize<T: Data>(
+        &self,
+        values: impl IntoIterator<Item = T>,
+        partitions: usize,
+    ) -> Rdd<T> {
+        assert!(partitions > 0, "a dataset has at least one partition");
+        // Workers consume the iterator too, since the rest of the program may depend on that.
+        let values: Vec<T> = values.into_iter().collect();
+        let values = self.send_all(values);
+        self.stored_rdd(
+            "parallelize",
+            partitions,
+            vec![],
+            None,
+            move |partition, task, sink| {
+                let bound = |i: usize| i * values.len() / partitions;
+                let values = &values[bound(partition)..bound(partition + 1)];
+                in_slices(values, task, &mut |batch| sink(batch.into()))
+            },
+        )
+    }
+
+    /// Creates a dataset whose partition `p` contains the items of `make(p)`. `make` may run
+    /// several times, so it must return the same values each time.
+    ///
+    /// # Panics
+    ///
+    /// If `partitions` is 0.
+    #[track_caller]
+    pub fn generate<T: Data, I: IntoIterator<Item = T>>(
+        &self,
+        partitions: usize,
+        make: impl Fn(usize) -> I + Send + Sync + 'static,
+    ) -> Rdd<T> {
+        let make = self.checked_flat_map(make);
+        assert!(partitions > 0, "a dataset has at least one partition");
+        self.rdd(
+            "generate",
+            partitions,
+            vec![],
+            None,
+            move |partition, task, sink| in_batches(make(partition), task, sink),
+        )
+    }
+
+    /// The partitions of all `datasets`, in order; one empty partition if there are none.
+    ///
+    /// # Panics
+    ///
+    /// If a dataset is of another context.
+    pub fn union<T: Data>(&self, datasets: impl IntoIterator<Item = Rdd<T>>) -> Rdd<T> {
+        let (mut parents, mut dependencies, mut count) = (Vec::new(), Vec::new(), 0usize);
+        let mut ends = Vec::new();
+        for parent in datasets {
+            assert!(
+                self.is(&parent.context),
+                "datasets of two contexts cannot be combined"
+            );
+            dependencies.push(Dependency::Narrow(parent.lineage.clone()));
+            count += parent.num_partitions();
+            ends.push(count);
+            parents.push(parent);
+        }
+        self.rdd(
+            "union",
+            count.max(1),
+            dependencies,
+            None,
+            move |p, task, sink| match parents.as_slice() {
+                [] => Ok(()),
+                // The usual case in a chain of unions.
+                [first, ..] if p < first.num_partitions() => first.partition(p, task, sink),
+                _ => {
+                    let i = ends.partition_point(|end| *end <= p);
+                    parents[i].partition(p - ends[i - 1], task, sink)
+                }
+            },
+        )
+    }
+
+    pub(crate) fn id(&self) -> ContextId {
+        self.0.id
+    }
+
+    /// The number of datasets so far, which is also the ID of the next.
+    pub(crate) fn dataset_count(&self) -> u64 {
+        self.0.rdds.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn closure_checks(&self) -> &ClosureChecks {
+        &self.0.closure_checks
+    }
+
+    pub(crate) fn runner(&self) -> &Arc<dyn Runner> {
+        &self.0.runner
+    }
+
+    pub(crate) fn replay_log(&self) -> Option<&dyn ReplayLog> {
+        self.0.replay_log.as_deref()
+    }
+
+    pub(crate) fn accumulators(&self) -> &Accumulators {
+        &self.0.accumulators
+    }
+
+    pub(crate) fn rdd<T: Data>(
+        &self,
+        operator: &'static str,
+        partitions: usize,
+        dependencies: Vec<Dependency>,
+        partitioner: Option<PartitionerId>,
+        compute: impl Fn(usize, &TaskContext<'_>, Sink<'_, T>) -> Result<(), Halt>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Rdd<T> {
+        self.boxed_rdd(
+            operator,
+            partitions,
+            dependencies,
+            partitioner,
+            Box::new(compute),
+        )
+    }
+
+    /// Like [`Self::rdd`], for elements that exist already: they are only cloned for an operator
+    /// that needs ownership.
+    pub(crate) fn stored_rdd<T: Data>(
+        &self,
+        operator: &'static str,
+        partitions: usize,
+        dependencies: Vec<Dependency>,
+        partitioner: Option<PartitionerId>,
+        read: impl Fn(usize, &TaskContext<'_>, CowSink<'_, T>) -> Result<(), Halt>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Rdd<T> {
+        let read = Arc::new(DeepDrop::new(read));
+        let lent = read.clone();
+        let mut rdd = self.rdd(
+            operator,
+            partitions,
+            dependencies,
+            partitioner,
+            move |p, task, sink| read.get()(p, task, &mut |batch| sink(batch.into_owned())),
+        );
+        rdd.lend = Some(Arc::new(move |p, task, sink| lent.get()(p, task, sink)));
+        rdd
+    }
+
+    /// The part of [`Self::rdd`] that is compiled once per element type instead of per closure.
+    fn boxed_rdd<T: Data>(
+        &self,
+        operator: &'static str,
+        partitions: usize,
+        dependencies: Vec<Dependency>,
+        partitioner: Option<PartitionerId>,
+        compute: Box<Compute<T>>,
+    ) -> Rdd<T> {
+        let compute = DeepDrop::new(compute);
+        let lineage = Arc::new(Lineage {
+            stack_bytes: stack_bytes(&dependencies, size_of::<T>()),
+            read_persisted: OnceLock::new(),
+            id: RddId(self.0.rdds.fetch_add(1, Ordering::Relaxed)),
+            operator,
+            element: type_name::<T>(),
+            partitions,
+            dependencies,
+            partitioner,
+            level: AtomicU8::new(0),
+            copies: AtomicU8::new(1),
+            name: Mutex::new(None),
+        });
+        Rdd {
+            context: self.clone(),
+            lineage,
+            compute: Arc::new(move |p, task, sink| compute.get()(p, task, sink)),
+            lend: None,
+        }
+    }
+
+    pub(crate) fn shuffle(
+        &self,
+        parent: Arc<Lineage>,
+        reduces: usize,
+        map: MapWork,
+    ) -> Arc<Shuffle> {
+        let id = ShuffleId(self.0.shuffles.fetch_add(1, Ordering::Relaxed));
+        Arc::new(Shuffle {
+            id,
+            parent,
+            reduces,
+            map,
+            context: self.id(),
+            runner: Arc::downgrade(&self.0.runner),
+        })
+    }
+
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+/// Operators of one task call each other. The constants cover their frames without optimization.
+fn stack_bytes(dependencies: &[Dependency], element_bytes: usize) -> usize {
+    let parents = dependencies.iter().map(|dependency| match dependency {
+        Dependency::Narrow(parent) => parent.stack_bytes,
+        Dependency::Wide(_) => 0,
+    });
+    parents
+        .max()
+        .unwrap_or(0)
+        .saturating_add((8 << 10) + 32 * element_bytes)
+}

@@ -1,0 +1,196 @@
+//! Partitioners: they determine the partition of a key.
+
+use std::any::type_name;
+use std::sync::Arc;
+
+use twox_hash::XxHash3_64;
+
+use crate::data::{Data, Key, key_hash, scaled};
+use crate::storage::block::encode;
+
+/// Assigns keys to partitions. Two partitioners with equal ids must agree on every key: datasets
+/// with the same one are joined without a shuffle.
+pub trait Partitioner<K>: Send + Sync {
+    /// The number of partitions, at least 1.
+    fn partitions(&self) -> usize;
+
+    /// The partition of `key`, less than [`Self::partitions`].
+    fn partition(&self, key: &K) -> usize;
+
+    /// The partitioner's identity.
+    fn id(&self) -> PartitionerId;
+}
+
+/// Identifies a partitioner.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionerId {
+    /// `hash`, `range`, or the name of a custom one.
+    pub kind: String,
+    /// The number of partitions.
+    pub partitions: usize,
+    /// Digest of everything else that determines partitions, such as the bounds of ranges.
+    pub digest: u64,
+}
+
+/// A shared partitioner, converted from a number of partitions (by hash) or from any
+/// [`Partitioner`].
+#[derive(Clone)]
+pub struct SharedPartitioner<K>(pub(crate) Arc<dyn Partitioner<K>>);
+
+impl<K> std::fmt::Debug for SharedPartitioner<K> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.id().fmt(f)
+    }
+}
+
+impl<K> SharedPartitioner<K> {
+    pub(crate) fn id(&self) -> PartitionerId {
+        self.0.id()
+    }
+}
+
+impl<K: Key> SharedPartitioner<K> {
+    /// The same partitioner without dynamic dispatch, if it partitions by hash.
+    pub(crate) fn by_hash(&self) -> Option<HashPartitioner> {
+        let hash = HashPartitioner {
+            partitions: self.0.partitions(),
+        };
+        (self.id() == Partitioner::<K>::id(&hash)).then_some(hash)
+    }
+}
+
+impl<K: Key> From<usize> for SharedPartitioner<K> {
+    fn from(partitions: usize) -> Self {
+        Self(Arc::new(HashPartitioner::new(partitions)))
+    }
+}
+
+impl<K, P: Partitioner<K> + 'static> From<Arc<P>> for SharedPartitioner<K> {
+    fn from(partitioner: Arc<P>) -> Self {
+        Self(partitioner)
+    }
+}
+
+/// Partitions by the hash of the key.
+#[derive(Clone, Copy, Debug)]
+pub struct HashPartitioner {
+    partitions: usize,
+}
+
+impl HashPartitioner {
+    /// Creates a partitioner with `partitions` partitions.
+    ///
+    /// # Panics
+    ///
+    /// If `partitions` is 0.
+    pub fn new(partitions: usize) -> Self {
+        assert!(partitions > 0, "a dataset has at least one partition");
+        Self { partitions }
+    }
+}
+
+impl<K: Key> Partitioner<K> for HashPartitioner {
+    fn partitions(&self) -> usize {
+        self.partitions
+    }
+
+    fn partition(&self, key: &K) -> usize {
+        scaled(key_hash(key), self.partitions)
+    }
+
+    fn id(&self) -> PartitionerId {
+        PartitionerId {
+            kind: "hash".to_owned(),
+            partitions: self.partitions,
+            digest: 0,
+        }
+    }
+}
+
+/// Partitions by ranges of keys: partition `i` contains the keys up to and including bound `i`, the
+/// last one the rest.
+#[derive(Clone, Debug)]
+pub struct RangePartitioner<K> {
+    pub(crate) bounds: Vec<K>,
+    descending: bool,
+}
+
+impl<K: Data + Ord> RangePartitioner<K> {
+    /// Creates a partitioner with these bounds, which are sorted and deduplicated.
+    pub fn new(mut bounds: Vec<K>, descending: bool) -> Self {
+        bounds.sort();
+        bounds.dedup();
+        Self { bounds, descending }
+    }
+
+    /// Creates at most `partitions` partitions of about the same size, from a sample of the keys.
+    ///
+    /// # Panics
+    ///
+    /// If `partitions` is 0.
+    pub fn from_sample(sample: Vec<K>, partitions: usize, descending: bool) -> Self {
+        let alike = sample.into_iter().map(|key| (key, 1)).collect();
+        Self::from_weighted_sample(alike, partitions, descending)
+    }
+
+    /// Creates at most `partitions` partitions of about the same size, from a sample of the keys
+    /// with weights: the number of keys that each represents.
+    ///
+    /// # Panics
+    ///
+    /// If `partitions` is 0.
+    pub fn from_weighted_sample(
+        mut sample: Vec<(K, u64)>,
+        partitions: usize,
+        descending: bool,
+    ) -> Self {
+        assert!(partitions > 0, "a dataset has at least one partition");
+        sample.sort_by(|(a, _), (b, _)| a.cmp(b));
+        Self::from_sorted_sample(&sample, partitions, descending)
+    }
+
+    pub(crate) fn from_sorted_sample(
+        sample: &[(K, u64)],
+        partitions: usize,
+        descending: bool,
+    ) -> Self {
+        let whole: u128 = sample.iter().map(|(_, weight)| u128::from(*weight)).sum();
+        let mut bounds = Vec::new();
+        let (mut before, mut quantile) = (0, 1);
+        for (key, weight) in sample {
+            before += u128::from(*weight);
+            // A key's weight may span several quantiles, and equal keys may follow.
+            while quantile < partitions && before * partitions as u128 > whole * quantile as u128 {
+                if bounds.last().is_none_or(|last| last < key) {
+                    bounds.push(key.clone());
+                }
+                quantile += 1;
+            }
+        }
+        Self { bounds, descending }
+    }
+}
+
+impl<K: Data + Ord> Partitioner<K> for RangePartitioner<K> {
+    fn partitions(&self) -> usize {
+        self.bounds.len() + 1
+    }
+
+    fn partition(&self, key: &K) -> usize {
+        let ascending = self.bounds.partition_point(|bound| bound < key);
+        if self.descending {
+            self.bounds.len() - ascending
+        } else {
+            ascending
+        }
+    }
+
+    fn id(&self) -> PartitionerId {
+        let digest = XxHash3_64::oneshot(&encode(&self.bounds)) ^ u64::from(self.descending);
+        PartitionerId {
+            kind: format!("range of {}", type_name::<K>()),
+            partitions: self.bounds.len() + 1,
+            digest,
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! `Rdd<T>`: a lazy dataset, and how its partitions are computed.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use crate::data::Data;
+use crate::plan::context::Context;
+use crate::plan::lineage::{Dependency, Lineage};
+use crate::plan::partitioner::PartitionerId;
+use crate::storage::batch::{CowSink, Reader, Sink};
+use crate::storage::block_reader::OpenBlock;
+use crate::storage::block_writer::BlockWriter;
+use crate::storage::disk_block::ChunkedBlock;
+use crate::storage::task::{Halt, StorageLevel, TaskContext};
+
+/// A partitioned dataset, described by how it is computed. Nothing is computed until an action
+/// runs.
+///
+/// Clones share the description.
+pub struct Rdd<T> {
+    pub(crate) context: Context,
+    pub(crate) lineage: Arc<Lineage>,
+    pub(crate) compute: Arc<Compute<T>>,
+    /// Set if batches can be passed by reference, so that their memory is reused.
+    pub(crate) lend: Option<Arc<ComputeRef<T>>>,
+}
+
+pub(crate) type Compute<T> =
+    dyn Fn(usize, &TaskContext<'_>, Sink<'_, T>) -> Result<(), Halt> + Send + Sync;
+pub(crate) type ComputeRef<T> =
+    dyn Fn(usize, &TaskContext<'_>, CowSink<'_, T>) -> Result<(), Halt> + Send + Sync;
+type ReadPersisted<T> = fn(&Rdd<T>, usize, &TaskContext<'_>, CowSink<'_, T>) -> Result<(), Halt>;
+
+impl<T> Clone for Rdd<T> {
+    fn clone(&self) -> Self {
+        Self {
+            context: self.context.clone(),
+            lineage: self.lineage.clone(),
+            compute: self.compute.clone(),
+            lend: self.lend.clone(),
+        }
+    }
+}
+
+impl<T> std::fmt::Debug for Rdd<T> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.lineage.to_debug_string())
+    }
+}
+
+impl<T: Data> Rdd<T> {
+    /// The dataset's lineage.
+    pub fn lineage(&self) -> &Arc<Lineage> {
+        &self.lineage
+    }
+
+    /// The dataset's context.
+    pub fn context(&self) -> &Context {
+        &self.context
+    }
+
+    /// The number of partitions.
+    pub fn num_partitions(&self) -> usize {
+        self.lineage.partitions
+    }
+
+    /// The lineage as text. See [`Lineage::to_debug_string`].
+    pub fn to_debug_string(&self) -> String {
+        self.lineage.to_debug_string()
+    }
+
+    /// Sets the dataset's name, for errors and drawings.
+    #[must_use]
+    pub fn set_name(self, name: &str) -> Self {
+        *self
+            .lineage
+            .name
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner) = Some(name.to_owned());
+        self
+    }
+
+    /// Keeps computed partitions in memory.
+    #[must_use]
+    pub fn cache(self) -> Self {
+        self.persist(StorageLevel::MemoryOnly)
+    }
+
+    /// Keeps computed partitions as `level` says.
+    #[must_use]
+    pub fn persist(self, level: StorageLevel) -> Self {
+        self.persist_copies(level, 1)
+    }
+
+    /// Like [`persist`](Self::persist), on `copies` workers, like Spark's levels that end in `_2`:
+    /// partitions of a lost worker need not be recomputed if another worker has them.
+    /// [`Threads`](crate::Threads) share their memory, so there a copy only counts as one more user
+    /// of it. `Processes` write copies to files.
+    #[must_use]
+    pub fn persist_copies(self, level: StorageLevel, copies: u8) -> Self {
+        let number = match level {
+            StorageLevel::None => 0,
+            StorageLevel::MemoryOnly => 1,
+            StorageLevel::MemoryAndDisk => 2,
+            StorageLevel::DiskOnly => 3,
+        };
+        let read: ReadPersisted<T> = Self::read_persisted;
+        self.lineage.read_persisted.get_or_init(|| Box::new(read));
+        self.lineage.level.store(number, Ordering::Relaxed);
+        self.lineage.copies.store(copies.max(1), Ordering::Relaxed);
+        self
+    }
+
+    /// Drops the persisted partitions. They are recomputed when needed.
+    pub fn unpersist(&self) {
+        self.lineage.level.store(0, Ordering::Relaxed);
+        self.context
+            .runner()
+            .remove_dataset(self.context.id(), self.lineage.id);
+    }
+
+    /// Computes one partition into `sink`, or reads it if it is persisted.
+    pub(crate) fn partition(
+        &self,
+        partition: usize,
+        task: &TaskContext<'_>,
+        sink: Sink<'_, T>,
+    ) -> Result<(), Halt> {
+        match self.persisted_reader() {
+            None => (self.compute)(partition, task, sink),
+            Some(read) => read(self, partition, task, &mut |batch| sink(batch.into_owned())),
+        }
+    }
+
+    /// Like [`Self::partition`], for readers that need no ownership: persisted partitions are not
+    /// copied.
+    pub(crate) fn partition_ref(
+        &self,
+        partition: usize,
+        task: &TaskContext<'_>,
+        sink: Reader<'_, T>,
+    ) -> Result<(), Halt> {
+        self.partition_cow(partition, task, &mut |batch| sink(&batch))
+    }
+
+    /// Like [`Self::partition_ref`], but passes on ownership where that needs no copy.
+    pub(crate) fn partition_cow(
+        &self,
+        partition: usize,
+        task: &TaskContext<'_>,
+        sink: CowSink<'_, T>,
+    ) -> Result<(), Halt> {
+        match (self.persisted_reader(), &self.lend) {
+            (None, Some(lend)) => lend(partition, task, sink),
+            (None, None) => (self.compute)(partition, task, &mut |batch| sink(batch.into())),
+            (Some(read), _) => read(self, partition, task, sink),
+        }
+    }
+
+    fn persisted_reader(&self) -> Option<ReadPersisted<T>> {
+        if self.lineage.level() == StorageLevel::None {
+            return None;
+        }
+        self.lineage.read_persisted.get()?.downcast_ref().copied()
+    }
+
+    fn read_persisted(
+        &self,
+        partition: usize,
+        task: &TaskContext<'_>,
+        sink: CowSink<'_, T>,
+    ) -> Result<(), Halt> {
+        self.get_or_compute(partition, task)?
+            .read(task, &Halt::from, sink)
+    }
+
+    /// Returns a partition of a persisted dataset, and computes it first if necessary.
+    fn get_or_compute(
+        &self,
+        partition: usize,
+        task: &TaskContext<'_>,
+    ) -> Result<OpenBlock<T>, Halt> {
+        let level = self.lineage.level();
+        // A file is verified first: once elements are passed on, it is too late to recompute them.
+        if let Some(block) = task.env().cached(self.lineage.id, partition)
+            && block.chunked().is_none_or(ChunkedBlock::is_intact)
+            && let Ok(block) = OpenBlock::new(&block)
+        {
+            return Ok(block);
+        }
+        let mut writer = BlockWriter::new(task, 1);
+        (self.compute)(partition, task, &mut |batch| {
+            for value in batch {
+                writer.push(0, value)?;
+            }
+            Ok(())
+        })?;
+        let output = writer.finish()?.remove(0);
+        let block = OpenBlock::new(&output.block())?;
+        let copies = self.lineage.copies.load(Ordering::Relaxed);
+        task.env()
+            .cache_copies(self.lineage.id, partition, (level, copies), output);
+        Ok(block)
+    }
+
+    /// Returns all elements of one partition.
+    pub(crate) fn collected(
+        &self,
+        partition: usize,
+        task: &TaskContext<'_>,
+    ) -> Result<Vec<T>, Halt> {
+        let mut all = Vec::new();
+        self.partition(partition, task, &mut |batch| {
+            append(&mut all, batch);
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    /// Creates a dataset that is computed from this one, partition by partition.
+    pub(crate) fn narrow<U: Data>(
+        &self,
+        operator: &'static str,
+        partitioner: Option<PartitionerId>,
+        compute: impl Fn(usize, &TaskContext<'_>, Sink<'_, U>) -> Result<(), Halt>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Rdd<U> {
+        let dependencies = vec![Dependency::Narrow(self.lineage.clone())];
+        self.context.rdd(
+            operator,
+            self.num_partitions(),
+            dependencies,
+            partitioner,
+            compute,
+        )
+    }
+}
+
+/// Appends a batch, without copying if `all` is empty.
+pub(crate) fn append<T>(all: &mut Vec<T>, batch: Vec<T>) {
+    if all.is_empty() && all.capacity() < batch.len() {
+        *all = batch;
+    } else {
+        all.extend(batch);
+    }
+}

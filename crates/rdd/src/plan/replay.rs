@@ -1,0 +1,114 @@
+//! Values that must be equal in the driver and in the copies of the program that a cluster runs.
+
+use std::any::type_name;
+use std::cell::{LazyCell, RefCell};
+use std::io;
+use std::panic::Location;
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use twox_hash::XxHash3_64;
+
+use crate::data::Data;
+use crate::plan::context::Context;
+use crate::storage::block::{decode, try_encode};
+
+/// The call that sends a value.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ValueSite {
+    /// The number of datasets that the context had.
+    pub(crate) datasets: u64,
+    pub(crate) type_name: String,
+    pub(crate) location: String,
+}
+
+/// A value as an encoded block.
+pub(crate) type DriverValue = (ValueSite, ByteBuf);
+
+/// The sequence of values that the driver records and its workers replay.
+pub(crate) trait ReplayLog: Send + Sync {
+    fn is_worker(&self) -> bool;
+
+    /// In the driver, records the result of `make` and returns `None`; a failure is reported by the
+    /// next action. In a worker, returns the recorded bytes, if the driver has made this call.
+    fn step(
+        &self,
+        site: ValueSite,
+        make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
+    ) -> Option<Vec<u8>>;
+
+    /// The values that a new worker gets at its start.
+    #[cfg_attr(
+        not(feature = "processes"),
+        expect(dead_code, reason = "a cluster stores them")
+    )]
+    fn values(&self) -> io::Result<Vec<DriverValue>> {
+        Ok(Vec::new())
+    }
+}
+
+const INTACT: &str = "the driver's values arrive intact";
+
+impl Context {
+    /// Runs `f` once, in the program that the user started, and returns its result.
+    ///
+    /// Workers in other processes run the program again to get its closures; there this returns the
+    /// driver's result without calling `f`. Use it for side effects such as writing or deleting
+    /// files, for input that only the driver has, and for values that decide which datasets the
+    /// program builds. `f` must not use the context.
+    #[track_caller]
+    pub fn on_driver<T: Data>(&self, f: impl FnOnce() -> T) -> T {
+        let values = LazyCell::new(|| RefCell::new(vec![f()]));
+        match self.replay(type_name::<T>(), &mut || try_encode(&values.borrow())) {
+            Some(bytes) => decode(&bytes).expect(INTACT).remove(0),
+            None => values.take().remove(0),
+        }
+    }
+
+    /// Returns the driver's value in every process.
+    #[track_caller]
+    pub(crate) fn send<T: Data>(&self, value: T) -> T {
+        self.send_all(vec![value]).remove(0)
+    }
+
+    /// Like [`Self::send`], for several values.
+    #[track_caller]
+    pub(crate) fn send_all<T: Data>(&self, own: Vec<T>) -> Vec<T> {
+        match self.replay(type_name::<T>(), &mut || try_encode(&own)) {
+            Some(bytes) if try_encode(&own).ok().as_ref() != Some(&bytes) => {
+                decode(&bytes).expect(INTACT)
+            }
+            // Equal values of this process also have the fields that serde skips.
+            _ => own,
+        }
+    }
+
+    /// Like [`Self::send`]; also returns whether the value iterates in the driver's order. A
+    /// `HashMap` usually does not.
+    #[track_caller]
+    pub(crate) fn send_capture<T: Data>(&self, value: T) -> (T, bool) {
+        let value = self.send(value);
+        // Unlike blocks, postcard keeps the order of hash tables.
+        let order = || Some(XxHash3_64::oneshot(&postcard::to_stdvec(&value).ok()?));
+        let is_exact = match self.replay("the order of a value", &mut || try_encode(&[order()])) {
+            Some(bytes) => order().is_some_and(|order| decode(&bytes) == Ok(vec![Some(order)])),
+            None => !self.replay_log().is_some_and(ReplayLog::is_worker),
+        };
+        (value, is_exact)
+    }
+
+    #[track_caller]
+    fn replay(
+        &self,
+        type_name: &str,
+        make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
+    ) -> Option<Vec<u8>> {
+        let log = self.replay_log()?;
+        let site = ValueSite {
+            datasets: self.dataset_count(),
+            type_name: type_name.to_owned(),
+            location: Location::caller().to_string(),
+        };
+        log.step(site, make)
+    }
+}

@@ -1,0 +1,53 @@
+//! The driver's values, which each worker process receives at its start.
+
+use std::io;
+use std::sync::Mutex;
+
+use crate::plan::replay::{DriverValue, ReplayLog, ValueSite};
+use crate::sync::locked;
+
+/// The log of the driver.
+#[derive(Default)]
+pub(crate) struct RecordedValues(Mutex<Vec<Result<DriverValue, String>>>);
+
+impl ReplayLog for RecordedValues {
+    fn is_worker(&self) -> bool {
+        false
+    }
+
+    fn step(
+        &self,
+        site: ValueSite,
+        make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
+    ) -> Option<Vec<u8>> {
+        let value = make().map(|bytes| (site, bytes.into()));
+        locked(&self.0).push(value.map_err(|error| error.to_string()));
+        None
+    }
+
+    fn values(&self) -> io::Result<Vec<DriverValue>> {
+        let values: Result<_, _> = locked(&self.0).iter().cloned().collect();
+        values.map_err(io::Error::other)
+    }
+}
+
+/// The log of a worker.
+pub(crate) struct ReceivedValues(pub(crate) Mutex<Vec<DriverValue>>);
+
+impl ReplayLog for ReceivedValues {
+    fn is_worker(&self) -> bool {
+        true
+    }
+
+    /// The worker's function must create the program's datasets, but may omit its other steps, and
+    /// may be a copy of its code. So the source location only decides between candidates.
+    fn step(&self, site: ValueSite, _: &mut dyn FnMut() -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
+        let mut values = locked(&self.0);
+        let (index, _) = (values.iter().map(|(other, _)| other).enumerate())
+            .filter(|(_, other)| {
+                other.datasets == site.datasets && other.type_name == site.type_name
+            })
+            .min_by_key(|(_, other)| other.location != site.location)?;
+        Some(values.remove(index).1.into_vec())
+    }
+}

@@ -1,0 +1,288 @@
+//! Batches, in which operators pass elements on. They are bounded in number and in bytes.
+
+use std::mem::needs_drop;
+
+use crate::data::Data;
+use crate::storage::size::deep_size;
+use crate::storage::task::{Halt, TaskContext};
+
+/// Receives a partition in batches. Narrow operators call each other through it once per batch, not
+/// per element.
+pub(crate) type Sink<'a, T> = &'a mut dyn FnMut(Vec<T>) -> Result<(), Halt>;
+/// Receives batches by reference.
+pub(crate) type Reader<'a, T> = &'a mut dyn FnMut(&[T]) -> Result<(), Halt>;
+/// Receives stored batches by reference, and decoded ones by value.
+pub(crate) type CowSink<'a, T> = &'a mut dyn FnMut(CowBatch<'_, T>) -> Result<(), Halt>;
+
+/// Number of elements in a source's batch: large enough to make the call's cost negligible, small
+/// enough for the first-level cache.
+pub(crate) const BATCH: usize = 1024;
+/// A batch ends early when its elements take about this much memory.
+pub(crate) const BATCH_BYTES: usize = 512 << 10;
+
+/// Like [`BATCH`], but less for large elements: allocators treat more than 64 KiB specially.
+///
+/// Elements with heap data come in batches under 1 KiB. A larger allocation makes glibc merge its
+/// small free chunks, which the next batch would otherwise reuse at little cost.
+pub(crate) fn batch_of<T>() -> usize {
+    let (bytes, least) = if needs_drop::<T>() {
+        (1_000, 4)
+    } else {
+        (32 << 10, 16)
+    };
+    (bytes / size_of::<T>().max(1)).clamp(least, BATCH)
+}
+
+/// Like `Cow<[T]>`, which would put a bound on the definition of `Rdd`.
+pub(crate) enum CowBatch<'a, T> {
+    Owned(Vec<T>),
+    Borrowed(&'a [T]),
+}
+
+impl<T: Clone> CowBatch<'_, T> {
+    pub(crate) fn into_owned(self) -> Vec<T> {
+        match self {
+            Self::Owned(batch) => batch,
+            Self::Borrowed(batch) => batch.to_vec(),
+        }
+    }
+}
+
+impl<T> std::ops::Deref for CowBatch<'_, T> {
+    type Target = [T];
+
+    fn deref(&self) -> &[T] {
+        match self {
+            Self::Owned(batch) => batch,
+            Self::Borrowed(batch) => batch,
+        }
+    }
+}
+
+impl<T> From<Vec<T>> for CowBatch<'_, T> {
+    fn from(batch: Vec<T>) -> Self {
+        Self::Owned(batch)
+    }
+}
+
+impl<'a, T> From<&'a [T]> for CowBatch<'a, T> {
+    fn from(batch: &'a [T]) -> Self {
+        Self::Borrowed(batch)
+    }
+}
+
+/// Collects elements, and passes them on whenever a batch is full.
+pub(crate) struct Batcher<'a, T> {
+    batch: Vec<T>,
+    capacity: usize,
+    bytes: usize,
+    sink: Sink<'a, T>,
+}
+
+impl<'a, T: Data> Batcher<'a, T> {
+    /// Batches have at most `capacity` elements, and at most [`batch_of`].
+    pub(crate) fn new(capacity: usize, sink: Sink<'a, T>) -> Self {
+        Self {
+            capacity: capacity.min(batch_of::<T>()),
+            ..Self::large(sink)
+        }
+    }
+
+    /// For a sink with a high cost for each batch.
+    pub(crate) fn large(sink: Sink<'a, T>) -> Self {
+        Self {
+            batch: Vec::new(),
+            capacity: BATCH,
+            bytes: 0,
+            sink,
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn push(&mut self, value: T) -> Result<(), Halt> {
+        // A vector of zero-sized elements has unlimited capacity.
+        let capacity = if size_of::<T>() == 0 {
+            self.capacity
+        } else {
+            self.batch.capacity()
+        };
+        if self.batch.len() == capacity {
+            self.start_batch()?;
+        }
+        if const { needs_drop::<T>() } {
+            self.bytes += deep_size(&value);
+        }
+        self.batch.push(value);
+        if needs_drop::<T>() && self.bytes > BATCH_BYTES {
+            return self.flush();
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn start_batch(&mut self) -> Result<(), Halt> {
+        self.flush()?;
+        self.batch = Vec::with_capacity(self.capacity);
+        Ok(())
+    }
+
+    /// Passes the remaining elements on.
+    pub(crate) fn flush(&mut self) -> Result<(), Halt> {
+        self.bytes = 0;
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        (self.sink)(std::mem::take(&mut self.batch))
+    }
+}
+
+/// Outputs `f` of each element. The results may be far larger than the elements.
+pub(crate) fn map_batch<T, U: Data>(
+    batch: Vec<T>,
+    f: impl Fn(T) -> U,
+    sink: Sink<'_, U>,
+) -> Result<(), Halt> {
+    if const { needs_drop::<U>() } {
+        let mut out = Batcher::new(batch.len().min(BATCH), sink);
+        for value in batch {
+            out.push(f(value))?;
+        }
+        out.flush()
+    } else {
+        sink(batch.into_iter().map(f).collect())
+    }
+}
+
+/// Like [`Vec::retain`], but small elements are moved without a branch, which the processor could
+/// not predict.
+pub(crate) fn filter_batch<T: Data>(batch: &mut Vec<T>, keep: impl Fn(&T) -> bool) {
+    if const { needs_drop::<T>() || size_of::<T>() > 32 } {
+        return batch.retain(keep);
+    }
+    let (values, mut kept) = (batch.as_mut_slice(), 0);
+    for index in 0..values.len() {
+        let value = values[index].clone();
+        let is_kept = keep(&value);
+        values[kept] = value;
+        kept += usize::from(is_kept);
+    }
+    batch.truncate(kept);
+}
+
+/// Passes each element to `f`: moved if the batch is owned, otherwise cloned.
+#[inline]
+pub(crate) fn each_owned<T: Clone>(
+    batch: CowBatch<'_, T>,
+    f: impl FnMut(T) -> Result<(), Halt>,
+) -> Result<(), Halt> {
+    match batch {
+        CowBatch::Owned(batch) if const { needs_drop::<T>() } => batch.into_iter().try_for_each(f),
+        batch => batch.iter().cloned().try_for_each(f),
+    }
+}
+
+/// Outputs the elements of a source in batches.
+pub(crate) fn in_batches<T: Data>(
+    values: impl IntoIterator<Item = T>,
+    task: &TaskContext<'_>,
+    sink: Sink<'_, T>,
+) -> Result<(), Halt> {
+    let mut sink = counting(task, sink);
+    if const { needs_drop::<T>() } {
+        let mut out = Batcher::new(BATCH, &mut sink);
+        for value in values {
+            out.push(value)?;
+        }
+        out.flush()
+    } else {
+        let mut values = values.into_iter();
+        loop {
+            let batch: Vec<T> = values.by_ref().take(BATCH).collect();
+            if batch.is_empty() {
+                return Ok(());
+            }
+            sink(batch)?;
+        }
+    }
+}
+
+/// Reads a partition for a reader with a high cost for each batch.
+#[cfg(feature = "parquet")]
+pub(crate) fn in_large_batches<T: Data>(
+    rdd: &crate::Rdd<T>,
+    partition: usize,
+    task: &TaskContext<'_>,
+    reader: Reader<'_, T>,
+) -> Result<(), Halt> {
+    let mut sink = |batch: Vec<T>| reader(&batch);
+    let mut out = Batcher::large(&mut sink);
+    rdd.partition_cow(partition, task, &mut |batch| {
+        each_owned(batch, |value| out.push(value))
+    })?;
+    out.flush()
+}
+
+/// A sink that counts the task's records.
+pub(crate) fn counting<T>(
+    task: &TaskContext<'_>,
+    sink: Sink<'_, T>,
+) -> impl FnMut(Vec<T>) -> Result<(), Halt> {
+    move |batch| {
+        task.count_records(batch.len())?;
+        sink(batch)
+    }
+}
+
+/// Passes `values` on in slices that are small enough to copy.
+pub(crate) fn in_slices<T: Data>(
+    mut values: &[T],
+    task: &TaskContext<'_>,
+    reader: Reader<'_, T>,
+) -> Result<(), Halt> {
+    while !values.is_empty() {
+        let length = prefix_length(&values[..values.len().min(batch_of::<T>())], BATCH_BYTES);
+        task.count_records(length)?;
+        reader(&values[..length])?;
+        values = &values[length..];
+    }
+    Ok(())
+}
+
+/// The number of leading values that take about `limit` bytes; at least one, if there is one.
+pub(crate) fn prefix_length<T: Data>(values: &[T], limit: usize) -> usize {
+    if const { !needs_drop::<T>() } {
+        return values.len().min(limit.div_ceil(size_of::<T>().max(1)));
+    }
+    let (mut length, mut bytes) = (0, 0);
+    while length < values.len() && bytes < limit {
+        bytes += deep_size(&values[length]);
+        length += 1;
+    }
+    length
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_are_limited_in_number_and_bytes() {
+        assert_eq!([batch_of::<u8>(), batch_of::<[u8; 64]>()], [1024, 512]);
+        assert_eq!(prefix_length(&[0u64; 9], 17), 3);
+        for (bytes, expected) in [(100, [4, 1]), (256 << 10, [3, 2])] {
+            let values = vec!["x".repeat(bytes - deep_size(&String::new())); 5];
+            assert_eq!(prefix_length(&values, 2 * bytes), 2);
+            let mut lengths = Vec::new();
+            let mut sink = |batch: Vec<String>| {
+                lengths.push(batch.len());
+                Ok(())
+            };
+            let mut batcher = Batcher::new(4, &mut sink);
+            for value in values {
+                batcher.push(value).unwrap();
+            }
+            batcher.flush().unwrap();
+            assert_eq!(lengths, expected);
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Collects the values of a task's blocks within its memory budget.
+//!
+//! A shuffle encodes values with heap data at once if that loses nothing. Their allocations are
+//! then freed while they are still in the processor's cache, by the thread that made them, and
+//! the blocks take a fraction of the memory. Other values are encoded only when they spill.
+
+use std::io;
+use std::mem::{needs_drop, take};
+use std::path::PathBuf;
+
+use schema_codec::RowEncoder;
+
+use crate::data::Data;
+use crate::storage::block::{HEADER, positional_block, try_encode};
+use crate::storage::disk_block::{Chunk, ChunkWriter, ChunkedBlock, encode_chunks};
+use crate::storage::lossless::Lossless;
+use crate::storage::output::{Assemble, Output};
+use crate::storage::size::{deep_size, total_size};
+use crate::storage::task::{Halt, TaskContext, TaskError};
+
+/// Size of the chunks that are encoded value by value, unless the budget asks for less.
+const ENCODED_CHUNK_BYTES: usize = 16 << 10;
+
+/// Estimated memory of the values that are copied to their buckets together.
+const STAGING_BYTES: usize = 1 << 20;
+
+/// When values are encoded.
+#[derive(Clone, Copy, PartialEq)]
+enum Encoding {
+    OnSpill,
+    /// At once, while that loses nothing.
+    Lossless(Lossless),
+    /// At once, since the blocks are on disk anyway.
+    Spilled,
+}
+
+/// Has a bucket for each piece of each block.
+pub(crate) struct BlockWriter<T> {
+    pieces: usize,
+    assemble: Assemble<T>,
+    limit: usize,
+    directory: PathBuf,
+    /// The values of each bucket that are not encoded. They follow those in chunks.
+    values: Vec<Vec<T>>,
+    /// A shuffle's latest values with heap data, and their buckets. See [`Self::unstage`].
+    staged: Option<Vec<(usize, T)>>,
+    staged_bytes: usize,
+    /// Estimated memory of `values` and `staged`.
+    bytes: usize,
+    encoding: Encoding,
+    encoder: RowEncoder<T>,
+    /// The unfinished chunk of each bucket, after room for its header, and its number of values.
+    /// Empty if values cannot be encoded at once.
+    unfinished: Vec<(Vec<u8>, usize)>,
+    chunk_bytes: usize,
+    writer: ChunkWriter,
+    /// The chunks of each block, and the estimated memory of its spilled `values`.
+    chunks: Vec<(Vec<Chunk>, usize)>,
+}
+
+impl<T: Data> BlockWriter<T> {
+    /// Creates a writer of blocks that keep their values while they fit into memory.
+    pub(crate) fn new(task: &TaskContext<'_>, blocks: usize) -> Self {
+        let (limit, directory) = task.spill_policy();
+        Self {
+            pieces: 1,
+            assemble: Output::single_piece,
+            limit,
+            directory,
+            values: vec![Vec::new(); blocks],
+            staged: None,
+            staged_bytes: 0,
+            bytes: 0,
+            encoding: Encoding::OnSpill,
+            encoder: RowEncoder::new(),
+            unfinished: Vec::new(),
+            chunk_bytes: 0,
+            writer: ChunkWriter::default(),
+            chunks: vec![(Vec::new(), 0); blocks],
+        }
+    }
+
+    pub(crate) fn for_shuffle(
+        task: &TaskContext<'_>,
+        blocks: usize,
+        pieces: usize,
+        assemble: Assemble<T>,
+    ) -> Self {
+        let mut writer = Self {
+            pieces,
+            assemble,
+            ..Self::new(task, blocks)
+        };
+        let buckets = blocks * pieces;
+        writer.values.resize(buckets, Vec::new());
+        if const { needs_drop::<T>() } {
+            writer.staged = Some(Vec::new());
+            writer.encoding = Lossless::of::<T>().map_or(Encoding::OnSpill, Encoding::Lossless);
+            writer.unfinished = vec![(vec![0; HEADER], 0); buckets];
+            writer.chunk_bytes = (writer.limit / 4 / buckets).clamp(256, ENCODED_CHUNK_BYTES);
+        }
+        writer
+    }
+
+    pub(crate) fn with_limit(self, limit: usize) -> Self {
+        Self { limit, ..self }
+    }
+
+    /// Adds a value to piece `bucket % pieces` of block `bucket / pieces`.
+    #[inline(always)]
+    pub(crate) fn push(&mut self, bucket: usize, value: T) -> Result<(), Halt> {
+        if const { needs_drop::<T>() } && self.encoding != Encoding::OnSpill {
+            let is_allowed = match self.encoding {
+                Encoding::Lossless(lossless) => lossless.holds_for(&value),
+                _ => true,
+            };
+            let (bytes, count) = &mut self.unfinished[bucket];
+            // A block of values without bytes needs a schema.
+            if is_allowed && self.encoder.append_positional(&value, bytes) && bytes.len() > HEADER {
+                *count += 1;
+                if bytes.len() >= self.chunk_bytes {
+                    self.end_chunk(bucket)
+                        .map_err(TaskError::spill(&self.directory))?;
+                }
+                return Ok(());
+            }
+            self.stop_encoding()?;
+        }
+        self.push_value(bucket, value)
+    }
+
+    #[inline(always)]
+    fn push_value(&mut self, bucket: usize, value: T) -> Result<(), Halt> {
+        let bytes = deep_size(&value);
+        self.bytes += bytes;
+        if const { needs_drop::<T>() }
+            && let Some(staged) = &mut self.staged
+        {
+            staged.push((bucket, value));
+            self.staged_bytes += bytes;
+            if self.staged_bytes > STAGING_BYTES.min(self.limit / 8) {
+                self.unstage();
+            }
+        } else {
+            self.values[bucket].push(value);
+        }
+        if self.bytes > self.limit {
+            self.spill().map_err(TaskError::spill(&self.directory))?;
+        }
+        Ok(())
+    }
+
+    /// Copies the staged values bucket by bucket while they are in the cache. The copies have no
+    /// spare capacity, which estimates miss, and their heap data is adjacent in the order in which
+    /// it will be read and freed.
+    #[inline(never)]
+    fn unstage(&mut self) {
+        if const { needs_drop::<T>() }
+            && let Some(staged) = &mut self.staged
+        {
+            for (bucket, index) in by_bucket(staged.iter().map(|pair| pair.0).zip(0..).collect()) {
+                self.values[bucket].push(staged[index].1.clone());
+            }
+            staged.clear();
+            self.staged_bytes = 0;
+        }
+    }
+
+    #[inline(never)]
+    fn end_chunk(&mut self, bucket: usize) -> io::Result<()> {
+        let (bytes, count) = &mut self.unfinished[bucket];
+        if *count == 0 {
+            return Ok(());
+        }
+        *bytes = positional_block(take(bytes), *count);
+        let chunk = self
+            .writer
+            .write(bucket % self.pieces, take(count), bytes)?;
+        self.chunks[bucket / self.pieces].0.push(chunk);
+        bytes.truncate(HEADER);
+        if bytes.capacity() > 4 * self.chunk_bytes {
+            *bytes = vec![0; HEADER];
+        }
+        // The other half is for the unfinished chunks.
+        if self.writer.memory() > self.limit / 2 {
+            self.writer.spill(&self.directory)?;
+        }
+        Ok(())
+    }
+
+    fn end_chunks(&mut self) -> Result<(), TaskError> {
+        let ended = (0..self.unfinished.len()).try_for_each(|bucket| self.end_chunk(bucket));
+        self.unfinished = Vec::new();
+        ended.map_err(TaskError::spill(&self.directory))
+    }
+
+    /// Ends encoding at once for good. A block in memory is either values or chunks, so its chunks
+    /// are decoded.
+    #[cold]
+    fn stop_encoding(&mut self) -> Result<(), Halt> {
+        self.encoding = Encoding::OnSpill;
+        if self.writer.is_on_disk() {
+            return Ok(self.end_chunks()?);
+        }
+        for (i, (block, _)) in self.take_blocks()?.into_iter().enumerate() {
+            for chunk in &block.chunks {
+                for value in block.read(chunk)? {
+                    self.push_value(i * self.pieces + chunk.piece, value)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn spill(&mut self) -> io::Result<()> {
+        self.unstage();
+        self.writer.spill(&self.directory)?;
+        for (i, bucket) in self.values.iter_mut().enumerate() {
+            let values = take(bucket);
+            let (chunks, bytes) = &mut self.chunks[i / self.pieces];
+            *bytes += total_size(&values);
+            encode_chunks(i % self.pieces, &values, &mut |piece, count, bytes| {
+                chunks.push(self.writer.write(piece, count, bytes)?);
+                Ok(())
+            })?;
+        }
+        self.bytes = 0;
+        if !self.unfinished.is_empty() {
+            self.encoding = Encoding::Spilled;
+        }
+        Ok(())
+    }
+
+    fn take_blocks(&mut self) -> Result<Vec<(ChunkedBlock, usize)>, TaskError> {
+        self.end_chunks()?;
+        let location = take(&mut self.writer).finish();
+        let location = location.map_err(TaskError::spill(&self.directory))?;
+        let blocks = self.chunks.iter_mut().map(take);
+        Ok(blocks
+            .map(|(chunks, bytes)| (ChunkedBlock::new(location.clone(), chunks), bytes))
+            .collect())
+    }
+
+    pub(crate) fn finish(mut self) -> Result<Vec<Output>, Halt> {
+        self.unstage();
+        let empty = (self.assemble)(vec![Vec::new(); self.pieces]);
+        let mut outputs = vec![empty; self.chunks.len()];
+        if self.writer.is_on_disk() {
+            self.spill().map_err(TaskError::spill(&self.directory))?;
+        }
+        if self.writer.is_on_disk() || self.encoding != Encoding::OnSpill {
+            for (output, (block, bytes)) in outputs.iter_mut().zip(self.take_blocks()?) {
+                if !block.chunks.is_empty() {
+                    *output = Output::chunked(block, self.pieces, bytes, self.assemble);
+                }
+            }
+            return Ok(outputs);
+        }
+        // A type that cannot be read back must fail with little data too, not only when it spills.
+        if let Some(bucket) = self.values.iter().find(|bucket| !bucket.is_empty()) {
+            try_encode(&bucket[..1]).map_err(TaskError::encoding)?;
+        }
+        for (output, pieces) in outputs.iter_mut().zip(self.values.chunks_mut(self.pieces)) {
+            if pieces.iter().any(|piece| !piece.is_empty()) {
+                *output = (self.assemble)(pieces.iter_mut().map(take).collect());
+            }
+        }
+        Ok(outputs)
+    }
+}
+
+/// Not generic, so that the sort is compiled once.
+fn by_bucket(mut order: Vec<(usize, usize)>) -> Vec<(usize, usize)> {
+    order.sort_by_key(|entry| entry.0);
+    order
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::test_env::TestEnv;
+
+    #[test]
+    fn output_is_the_same_in_memory_and_spilled() {
+        for (limit, files, shallow) in [(48, 0, 24), (47, 1, 0)] {
+            let env = TestEnv::new(limit);
+            let task = TaskContext::new(&env, 0);
+            let mut writer = BlockWriter::for_shuffle(&task, 2, 2, Output::pieces);
+            for (bucket, value) in [0, 1, 1, 2, 3, 3].into_iter().zip(0u64..) {
+                writer.push(bucket, value).unwrap();
+            }
+            let output = writer.finish().unwrap().remove(1);
+            assert_eq!(
+                (
+                    env.spill_files(),
+                    output.bytes_shallow(),
+                    output.deep_size()
+                ),
+                (files, shallow, 24)
+            );
+            assert_eq!(
+                crate::decode(&output.bytes()),
+                Ok(vec![vec![3u64], vec![4, 5]])
+            );
+        }
+    }
+}

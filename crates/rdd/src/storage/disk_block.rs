@@ -1,0 +1,224 @@
+//! Encoded blocks in small chunks, so that neither writer nor reader holds all of their values.
+//!
+//! Each chunk is an encoded block of its own. The blocks of one task share a file or a buffer.
+
+use std::borrow::Cow;
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+use schema_codec::take_positional;
+use serde::{Deserialize, Serialize};
+use tempfile::TempPath;
+
+use crate::data::Data;
+use crate::storage::batch::{BATCH, Batcher, Sink, prefix_length};
+use crate::storage::block::{Block, BlockError, check, decode, is_positional, try_encode};
+use crate::storage::task::Halt;
+
+/// Estimated memory of a chunk's values.
+pub(crate) const CHUNK_BYTES: usize = 128 << 10;
+
+/// The location of a chunk in its file or buffer.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Chunk {
+    /// The piece of the block; 0 unless the shuffle combines or sorts.
+    pub(crate) piece: usize,
+    pub(crate) count: usize,
+    pub(crate) offset: u64,
+    pub(crate) length: u64,
+}
+
+/// Receives the piece, the number of values, and the bytes of each chunk.
+pub(crate) type ChunkSink<'a> = &'a mut dyn FnMut(usize, usize, &[u8]) -> io::Result<()>;
+
+/// A path that may own a temporary file.
+pub(crate) type SharedPath = Arc<dyn AsRef<Path> + Send + Sync>;
+
+/// Encodes the values of one piece as chunks.
+pub(crate) fn encode_chunks<T: Data>(
+    piece: usize,
+    mut values: &[T],
+    sink: ChunkSink<'_>,
+) -> io::Result<()> {
+    while !values.is_empty() {
+        let (chunk, rest) = values.split_at(prefix_length(values, CHUNK_BYTES));
+        sink(piece, chunk.len(), &try_encode(chunk)?)?;
+        values = rest;
+    }
+    Ok(())
+}
+
+/// Decodes a chunk a few values at a time, so that they reuse the allocations of earlier ones.
+pub(crate) fn decode_in_batches<T: Data>(
+    bytes: &[u8],
+    damaged: &dyn Fn(BlockError) -> Halt,
+    sink: Sink<'_, T>,
+) -> Result<(), Halt> {
+    if const { !std::mem::needs_drop::<T>() } || !is_positional(bytes) {
+        return sink(decode(bytes).map_err(damaged)?);
+    }
+    let (count, mut rest) = check(bytes).map_err(damaged)?;
+    let invalid = || damaged(BlockError::Payload { count });
+    let mut out = Batcher::new(BATCH, sink);
+    for _ in 0..count {
+        out.push(take_positional(&mut rest).map_err(|_| invalid())?)?;
+    }
+    if rest.is_empty() {
+        out.flush()
+    } else {
+        Err(invalid())
+    }
+}
+
+/// Where chunks are.
+#[derive(Clone)]
+pub(crate) enum Location {
+    Memory(Arc<Vec<u8>>),
+    File(SharedPath),
+}
+
+/// Creates a file that is deleted when its path is dropped.
+pub(crate) fn temporary_file(directory: &Path) -> io::Result<(File, TempPath)> {
+    let file = tempfile::Builder::new()
+        .prefix("rdd-block-")
+        .tempfile_in(directory)?;
+    Ok(file.into_parts())
+}
+
+/// Appends chunks to a buffer, and to a file after [`Self::spill`].
+#[derive(Default)]
+pub(crate) struct ChunkWriter {
+    buffer: Vec<u8>,
+    file: Option<(BufWriter<File>, TempPath)>,
+    length: u64,
+}
+
+impl ChunkWriter {
+    pub(crate) fn memory(&self) -> usize {
+        self.buffer.len()
+    }
+
+    pub(crate) fn is_on_disk(&self) -> bool {
+        self.file.is_some()
+    }
+
+    pub(crate) fn spill(&mut self, directory: &Path) -> io::Result<()> {
+        if self.file.is_none() {
+            let (mut file, path) = temporary_file(directory)?;
+            file.write_all(&std::mem::take(&mut self.buffer))?;
+            self.file = Some((BufWriter::with_capacity(CHUNK_BYTES, file), path));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn write(&mut self, piece: usize, count: usize, bytes: &[u8]) -> io::Result<Chunk> {
+        match &mut self.file {
+            Some((file, _)) => file.write_all(bytes)?,
+            None => self.buffer.extend_from_slice(bytes),
+        }
+        let (offset, length) = (self.length, bytes.len() as u64);
+        self.length += length;
+        Ok(Chunk {
+            piece,
+            count,
+            offset,
+            length,
+        })
+    }
+
+    pub(crate) fn finish(mut self) -> io::Result<Location> {
+        if let Some((mut file, path)) = self.file {
+            file.flush()?;
+            return Ok(Location::File(Arc::new(path)));
+        }
+        self.buffer.shrink_to_fit();
+        Ok(Location::Memory(Arc::new(self.buffer)))
+    }
+}
+
+/// A block of encoded chunks.
+pub(crate) struct ChunkedBlock {
+    pub(crate) location: Location,
+    /// Sorted by piece.
+    pub(crate) chunks: Box<[Chunk]>,
+}
+
+impl From<ChunkedBlock> for Block {
+    fn from(block: ChunkedBlock) -> Self {
+        Self::Values(Arc::new(block))
+    }
+}
+
+impl Block {
+    /// A block without values, of any type. It allocates nothing.
+    #[cfg(any(feature = "threads", feature = "processes"))]
+    pub(crate) fn empty() -> Self {
+        use std::sync::LazyLock;
+
+        static EMPTY: LazyLock<Block> = LazyLock::new(|| {
+            ChunkedBlock::new(Location::Memory(Arc::default()), Vec::new()).into()
+        });
+        EMPTY.clone()
+    }
+}
+
+impl ChunkedBlock {
+    pub(crate) fn new(location: Location, mut chunks: Vec<Chunk>) -> Self {
+        chunks.sort_by_key(|chunk| chunk.piece);
+        Self {
+            location,
+            chunks: chunks.into(),
+        }
+    }
+
+    pub(crate) fn is_on_disk(&self) -> bool {
+        matches!(self.location, Location::File(_))
+    }
+
+    pub(crate) fn chunks_of(&self, piece: usize) -> &[Chunk] {
+        let start = |piece| self.chunks.partition_point(|chunk| chunk.piece < piece);
+        &self.chunks[start(piece)..start(piece + 1)]
+    }
+
+    /// A file is opened for each chunk, since a task may hold more blocks than descriptors.
+    pub(crate) fn bytes(&self, chunk: &Chunk) -> io::Result<Cow<'_, [u8]>> {
+        match &self.location {
+            Location::File(path) => {
+                read_range((**path).as_ref(), chunk.offset, chunk.length).map(Cow::Owned)
+            }
+            Location::Memory(buffer) => {
+                let index = |at: u64| usize::try_from(at).expect("an offset in memory");
+                Ok(buffer[index(chunk.offset)..][..index(chunk.length)].into())
+            }
+        }
+    }
+
+    /// Decodes a chunk. A file that cannot be read counts as truncated.
+    pub(crate) fn read<T: Data>(&self, chunk: &Chunk) -> Result<Vec<T>, BlockError> {
+        decode(&self.bytes(chunk).unwrap_or_default())
+    }
+
+    pub(crate) fn read_all<T: Data>(&self, piece: usize) -> Result<Vec<T>, BlockError> {
+        let mut all = Vec::new();
+        for chunk in self.chunks_of(piece) {
+            all.append(&mut self.read(chunk)?);
+        }
+        Ok(all)
+    }
+
+    pub(crate) fn is_intact(&self) -> bool {
+        let intact = |chunk| self.bytes(chunk).is_ok_and(|bytes| check(&bytes).is_ok());
+        self.chunks.iter().all(intact)
+    }
+}
+
+/// Reads up to `length` bytes. A false length allocates at most one chunk too much.
+pub(crate) fn read_range(path: &Path, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+    let mut file = File::open(path)?;
+    file.seek(SeekFrom::Start(offset))?;
+    let mut bytes = Vec::with_capacity(usize::try_from(length).unwrap_or(0).min(CHUNK_BYTES));
+    file.take(length).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}

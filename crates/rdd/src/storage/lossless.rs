@@ -1,0 +1,356 @@
+//! Decides whether encoding and decoding gives a value that cannot be told from the original.
+//!
+//! Only such values are encoded while they fit into memory. Comparing serialized forms is not
+//! enough, since that does not show `#[serde(skip)]` fields. Accepted are numbers, strings, and
+//! their vectors, options and boxes; and tuples and structs of accepted types, if a struct has a
+//! derived `Deserialize` without conversions, and its serialized fields fill all of its bytes. A
+//! skipped field could hide in padding.
+
+use std::any::type_name;
+use std::fmt::Error;
+use std::marker::PhantomData;
+use std::ops::Range;
+use std::panic::catch_unwind;
+
+use serde::de::{self, DeserializeSeed, Deserializer, Visitor, value};
+use serde::ser::{self, Impossible, Serialize, Serializer};
+
+use crate::data::Data;
+use crate::storage::abbreviation::refuse;
+
+/// Evidence that a type's `Deserialize` only stores what it reads.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct Lossless {
+    /// Number of fields in all structs of the type.
+    fields: usize,
+}
+
+impl Lossless {
+    pub(crate) fn of<T: Data>() -> Option<Self> {
+        // A `Deserialize` that is not derived may unwrap the tracer's error.
+        let traced = catch_unwind(|| trace(PhantomData::<T>).map(|(_, fields)| Self { fields }));
+        traced.ok()?.ok()
+    }
+
+    /// Whether `value` serializes each field as it is. For a derived `Serialize`, the compiler
+    /// reduces this to a constant.
+    #[inline]
+    pub(crate) fn holds_for<T: Serialize>(self, value: &T) -> bool {
+        stored_fields(value) == self.fields
+    }
+}
+
+/// Whether a type consists of standard types whose serialized form has their whole value.
+fn is_standard(name: &str) -> bool {
+    let known = [
+        type_name::<String>(),
+        type_name::<Vec<()>>(),
+        type_name::<Option<()>>(),
+        type_name::<Box<()>>(),
+    ];
+    name.split(['<', '>', '(', ')', '[', ']', ',', ';', ' '])
+        .filter(|path| path.contains("::"))
+        .all(|path| {
+            known
+                .iter()
+                .any(|known| known.split('<').next() == Some(path))
+        })
+}
+
+/// Deserializes zeros and empty values, and fails before a user's conversion could receive one.
+struct Tracer {
+    /// The type that is being deserialized.
+    expected: &'static str,
+    /// The number of fields, once the type is accepted. A user's code may ignore errors.
+    accepted: Option<usize>,
+}
+
+/// Returns a value of an accepted type, and the number of fields in its structs.
+fn trace<'de, S: DeserializeSeed<'de>>(seed: S) -> Result<(S::Value, usize), value::Error> {
+    let mut tracer = Tracer {
+        expected: type_name::<S::Value>(),
+        accepted: None,
+    };
+    require(!tracer.expected.contains("__DeserializeWith"))?;
+    let value = seed.deserialize(&mut tracer)?;
+    require(tracer.accepted.is_some())?;
+    Ok((value, tracer.accepted.unwrap_or(0)))
+}
+
+fn require(condition: bool) -> Result<(), value::Error> {
+    if condition {
+        Ok(())
+    } else {
+        Err(de::Error::custom("not lossless"))
+    }
+}
+
+macro_rules! standard {
+    ($($($method:ident)* => $visit:ident $arguments:tt;)*) => {$($(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, value::Error> {
+            require(is_standard(self.expected))?;
+            self.accepted = Some(0);
+            visitor.$visit $arguments
+        }
+    )*)*};
+}
+
+impl<'de> Deserializer<'de> for &mut Tracer {
+    type Error = value::Error;
+
+    standard! {
+        deserialize_any => visit_u64(0);
+        deserialize_bool => visit_bool(false);
+        deserialize_char deserialize_string => visit_str(" ");
+        deserialize_option deserialize_unit => visit_unit();
+        deserialize_seq => visit_seq(value::SeqDeserializer::new(std::iter::empty::<()>()));
+    }
+
+    serde::forward_to_deserialize_any! {
+        i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 str bytes byte_buf unit_struct
+        newtype_struct tuple_struct map enum identifier ignored_any
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(
+        self,
+        _: usize,
+        visitor: V,
+    ) -> Result<V::Value, value::Error> {
+        require(self.expected.starts_with(['(', '[']))?;
+        let mut members = Members::default();
+        let value = visitor.visit_seq(&mut members)?;
+        self.accepted = Some(members.nested_fields);
+        Ok(value)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, value::Error> {
+        require(type_name::<V::Value>() == self.expected && is_derived(type_name::<V>()))?;
+        let mut members = Members::default();
+        let value = visitor.visit_seq(&mut members)?;
+        require(members.count > 0)?;
+        self.accepted = Some(members.count + members.nested_fields);
+        Ok(value)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+/// If serde or the compiler changes these names, structs are merely no longer accepted.
+fn is_derived(visitor: &str) -> bool {
+    visitor.contains("Deserialize")
+        && visitor.contains(" for ")
+        && visitor.contains("::deserialize::__Visitor")
+}
+
+/// As many members as the visitor asks for.
+#[derive(Default)]
+struct Members {
+    count: usize,
+    nested_fields: usize,
+}
+
+impl<'de> de::SeqAccess<'de> for Members {
+    type Error = value::Error;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, value::Error> {
+        let (value, fields) = trace(seed)?;
+        self.count += 1;
+        self.nested_fields += fields;
+        Ok(Some(value))
+    }
+}
+
+/// Counts the fields of those structs in `value` that consist of exactly their serialized fields.
+#[inline]
+fn stored_fields<T: Serialize + ?Sized>(value: &T) -> usize {
+    let mut layout = Layout {
+        addresses: addresses(value),
+        covered: 0,
+        fields: 0,
+    };
+    value.serialize(&mut layout).map_or(0, |()| layout.fields)
+}
+
+#[inline]
+fn addresses<T: ?Sized>(value: &T) -> Range<usize> {
+    let start = std::ptr::from_ref(value).addr();
+    start..start + size_of_val(value)
+}
+
+/// Visits one tuple or struct.
+struct Layout {
+    addresses: Range<usize>,
+    /// Bytes of the fields so far.
+    covered: usize,
+    fields: usize,
+}
+
+impl Serializer for &mut Layout {
+    type Ok = ();
+    type Error = Error;
+    type SerializeTuple = Self;
+    type SerializeStruct = Self;
+
+    #[inline]
+    fn serialize_tuple(self, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    #[inline]
+    fn serialize_struct(self, _: &str, _: usize) -> Result<Self, Error> {
+        Ok(self)
+    }
+
+    refuse!(serialize_str(&str),);
+    refuse!(others);
+}
+
+impl ser::SerializeTuple for &mut Layout {
+    type Ok = ();
+    type Error = Error;
+
+    #[inline]
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        self.fields += stored_fields(value);
+        Ok(())
+    }
+
+    #[inline]
+    fn end(self) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+impl ser::SerializeStruct for &mut Layout {
+    type Ok = ();
+    type Error = Error;
+
+    #[inline]
+    fn serialize_field<T: Serialize + ?Sized>(&mut self, _: &str, value: &T) -> Result<(), Error> {
+        // `serialize_with` and `into` pass temporary values, which lie elsewhere.
+        let field = addresses(value);
+        if field.start < self.addresses.start || field.end > self.addresses.end {
+            return Err(Error);
+        }
+        self.covered += field.len();
+        self.fields += 1 + stored_fields(value);
+        Ok(())
+    }
+
+    #[inline]
+    fn end(self) -> Result<(), Error> {
+        if self.covered == self.addresses.len() {
+            Ok(())
+        } else {
+            Err(Error)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    fn is_lossless<T: Data + Default>() -> bool {
+        Lossless::of::<T>().is_some_and(|lossless| lossless.holds_for(&T::default()))
+    }
+
+    /// Whether a pair with a struct of a string and this field is lossless.
+    macro_rules! with_field {
+        ($(#[$attribute:meta])? $type:ty) => {{
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            struct Row {
+                name: String,
+                $(#[$attribute])?
+                _field: $type,
+            }
+            is_lossless::<(u8, Row)>()
+        }};
+    }
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Pair<T> {
+        first: T,
+        second: T,
+    }
+
+    #[test]
+    fn standard_types_and_complete_structs_are_accepted() {
+        assert!(is_lossless::<(
+            String,
+            Box<str>,
+            char,
+            bool,
+            (),
+            [f32; 2],
+            i128
+        )>());
+        assert!(with_field!(Option<Vec<(u8, String)>>));
+        assert!(with_field!(
+            #[serde(rename = "other", default)]
+            usize
+        ));
+        assert!(with_field!(Pair<String>));
+    }
+
+    #[test]
+    fn hidden_fields_and_conversions_are_refused() {
+        #[derive(Clone, Default, Serialize, Deserialize)]
+        struct InPadding {
+            number: u32,
+            #[serde(skip)]
+            _flag: bool,
+            small: u8,
+        }
+
+        #[derive(Clone, Default, Serialize)]
+        struct Lenient(u64);
+
+        impl<'de> Deserialize<'de> for Lenient {
+            fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                Ok(Self(u64::deserialize(from).unwrap_or(0).min(9)))
+            }
+        }
+
+        assert!(!with_field!(
+            #[serde(skip)]
+            u64
+        ));
+        assert!(!with_field!(
+            #[serde(skip_deserializing)]
+            u64
+        ));
+        assert!(!with_field!(
+            #[serde(deserialize_with = "u64::deserialize")]
+            u64
+        ));
+        assert!(!with_field!(
+            #[serde(serialize_with = "u64::serialize")]
+            u64
+        ));
+        assert!(!with_field!(
+            #[serde(skip_serializing_if = "String::is_empty")]
+            String
+        ));
+        assert!(!with_field!(InPadding));
+        assert!(!with_field!(Vec<InPadding>));
+        assert!(!with_field!(Box<InPadding>));
+        assert!(!with_field!(Lenient));
+        // Its order would change.
+        assert!(!with_field!(HashSet<u64>));
+    }
+}

@@ -1,0 +1,252 @@
+//! The output of a task, without its element type.
+#![cfg_attr(
+    not(any(feature = "threads", feature = "processes")),
+    expect(
+        dead_code,
+        reason = "only the executors of this crate store outputs in chunks"
+    )
+)]
+
+use std::io;
+use std::mem::needs_drop;
+use std::sync::Arc;
+
+use crate::data::Data;
+use crate::storage::block::{Block, HEADER, try_encode};
+use crate::storage::disk_block::{ChunkSink, ChunkedBlock, encode_chunks};
+use crate::storage::size::total_size;
+
+/// Estimated memory of the allocations that each stored output has.
+const HANDLE_BYTES: usize = 256;
+
+/// The output of a task: values in memory, or in a temporary file if they exceeded its budget.
+#[derive(Clone)]
+pub struct Output {
+    contents: Arc<dyn Contents>,
+    bytes_shallow: usize,
+}
+
+trait Contents: Send + Sync {
+    fn block(&self) -> Block;
+    fn encode(&self) -> io::Result<Vec<u8>>;
+    fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()>;
+    fn deep_size(&self) -> usize;
+    /// Memory besides that of decoded values; `None` if there are no values.
+    fn overhead(&self) -> Option<usize>;
+    /// A copy in memory; `None` if a file is damaged, or a copy would be no smaller.
+    fn load(&self) -> Option<Output>;
+}
+
+/// Creates an output in memory from the pieces of a block.
+pub(crate) type Assemble<T> = fn(Vec<Vec<T>>) -> Output;
+
+impl Output {
+    /// Creates an output from values.
+    pub fn of<T: Data>(values: Vec<T>) -> Self {
+        Self {
+            bytes_shallow: size_of_val(values.as_slice()),
+            contents: Arc::new(Values(Arc::new(values))),
+        }
+    }
+
+    pub(crate) fn single_piece<T: Data>(mut pieces: Vec<Vec<T>>) -> Self {
+        Self::of(pieces.remove(0))
+    }
+
+    /// Creates an output of values in pieces, which a reader gets as a `Vec<Vec<T>>`.
+    pub(crate) fn pieces<T: Data>(pieces: Vec<Vec<T>>) -> Self {
+        Self {
+            bytes_shallow: pieces.iter().map(Vec::len).sum::<usize>() * size_of::<T>(),
+            contents: Arc::new(Pieces(Arc::new(pieces))),
+        }
+    }
+
+    pub(crate) fn chunked<T: Data>(
+        block: ChunkedBlock,
+        pieces: usize,
+        deep_size: usize,
+        assemble: Assemble<T>,
+    ) -> Self {
+        Self {
+            bytes_shallow: 0,
+            contents: Arc::new(Chunked {
+                block: Arc::new(block),
+                pieces,
+                deep_size,
+                assemble,
+            }),
+        }
+    }
+
+    /// The output as a block of values.
+    pub fn block(&self) -> Block {
+        self.contents.block()
+    }
+
+    /// The output as an encoded block. If it was spilled and its file is damaged, so is the block.
+    ///
+    /// # Panics
+    ///
+    /// As [`encode`](crate::encode) does.
+    pub fn bytes(&self) -> Vec<u8> {
+        self.try_bytes().unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Size of the values in memory, excluding data that they point to.
+    pub fn bytes_shallow(&self) -> usize {
+        self.bytes_shallow
+    }
+
+    pub(crate) fn try_bytes(&self) -> io::Result<Vec<u8>> {
+        self.contents.encode()
+    }
+
+    pub(crate) fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
+        self.contents.each_chunk(sink)
+    }
+
+    /// Estimated memory of the values, also if they are on disk now.
+    pub(crate) fn deep_size(&self) -> usize {
+        self.contents.deep_size()
+    }
+
+    /// Estimated memory that keeping this output as it is takes; 0 if it is empty.
+    pub(crate) fn memory(&self) -> usize {
+        let values = || {
+            if self.block().chunked().is_some() {
+                0
+            } else {
+                self.deep_size()
+            }
+        };
+        self.contents
+            .overhead()
+            .map_or(0, |bytes| HANDLE_BYTES + bytes + values())
+    }
+
+    /// The same output in memory, if it can be read, without spare capacity in its elements.
+    pub(crate) fn compacted(&self) -> Self {
+        self.contents.load().unwrap_or_else(|| self.clone())
+    }
+}
+
+impl std::fmt::Debug for Output {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Output")
+            .field("bytes_shallow", &self.bytes_shallow)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Spare capacity beyond a few pages is not resident.
+fn vector_overhead<T>(values: &Vec<T>) -> usize {
+    let spare = (values.capacity() - values.len()) * size_of::<T>();
+    size_of::<Vec<T>>() + spare.min(16 << 10)
+}
+
+struct Values<T>(Arc<Vec<T>>);
+
+impl<T: Data> Contents for Values<T> {
+    fn block(&self) -> Block {
+        Block::Values(self.0.clone())
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        try_encode(&self.0)
+    }
+
+    fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
+        encode_chunks(0, &self.0, sink)
+    }
+
+    fn deep_size(&self) -> usize {
+        total_size(&self.0)
+    }
+
+    fn overhead(&self) -> Option<usize> {
+        (!self.0.is_empty()).then(|| vector_overhead(&self.0))
+    }
+
+    fn load(&self) -> Option<Output> {
+        needs_drop::<T>().then(|| Output::of(self.0.to_vec()))
+    }
+}
+
+struct Pieces<T>(Arc<Vec<Vec<T>>>);
+
+impl<T: Data> Contents for Pieces<T> {
+    fn block(&self) -> Block {
+        Block::Values(self.0.clone())
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        try_encode(&self.0)
+    }
+
+    fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
+        for (piece, values) in self.0.iter().enumerate() {
+            encode_chunks(piece, values, sink)?;
+        }
+        Ok(())
+    }
+
+    fn deep_size(&self) -> usize {
+        self.0.iter().map(|piece| total_size(piece)).sum()
+    }
+
+    fn overhead(&self) -> Option<usize> {
+        let has_values = self.0.iter().any(|piece| !piece.is_empty());
+        has_values.then(|| self.0.iter().map(vector_overhead).sum())
+    }
+
+    fn load(&self) -> Option<Output> {
+        needs_drop::<T>().then(|| Output::pieces(self.0.to_vec()))
+    }
+}
+
+struct Chunked<T> {
+    block: Arc<ChunkedBlock>,
+    pieces: usize,
+    deep_size: usize,
+    assemble: Assemble<T>,
+}
+
+impl<T: Data> Contents for Chunked<T> {
+    fn block(&self) -> Block {
+        Block::Values(self.block.clone())
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        match self.load() {
+            Some(output) => output.try_bytes(),
+            // The reader finds no magic number, and has the block recomputed.
+            None => Ok(vec![0; HEADER]),
+        }
+    }
+
+    fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
+        for chunk in self.block.chunks.iter() {
+            sink(chunk.piece, chunk.count, &self.block.bytes(chunk)?)?;
+        }
+        Ok(())
+    }
+
+    fn deep_size(&self) -> usize {
+        self.deep_size
+    }
+
+    fn overhead(&self) -> Option<usize> {
+        let chunks = &*self.block.chunks;
+        let in_memory = chunks.iter().filter(|_| !self.block.is_on_disk());
+        let encoded = usize::try_from(in_memory.map(|chunk| chunk.length).sum::<u64>());
+        Some(size_of_val(chunks) + encoded.expect("bytes in memory"))
+    }
+
+    fn load(&self) -> Option<Output> {
+        let mut pieces = Vec::new();
+        for piece in 0..self.pieces {
+            pieces.push(self.block.read_all(piece).ok()?);
+        }
+        Some((self.assemble)(pieces))
+    }
+}

@@ -1,0 +1,189 @@
+//! Runs: sorted elements on disk, in checksummed blocks, each preceded by a 32-bit little-endian
+//! length.
+
+use std::cmp::Ordering;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+
+use tempfile::TempPath;
+
+use crate::data::Data;
+use crate::storage::batch::Batcher;
+use crate::storage::block::{BlockError, decode};
+use crate::storage::disk_block::{CHUNK_BYTES, encode_chunks};
+use crate::storage::task::{Halt, TaskError};
+
+/// The order of the elements in runs.
+pub(crate) type Compare<'a, T> = &'a dyn Fn(&T, &T) -> Ordering;
+type Each<'a, T> = &'a mut dyn FnMut(T) -> Result<(), Halt>;
+
+/// Sorted runs in temporary files.
+pub(crate) struct Runs {
+    directory: PathBuf,
+    files: Vec<TempPath>,
+    /// Memory for merging, which holds one block of each run.
+    limit: usize,
+    largest_block: usize,
+}
+
+impl Runs {
+    pub(crate) fn new(limit: usize, directory: PathBuf) -> Self {
+        Self {
+            directory,
+            files: Vec::new(),
+            limit,
+            largest_block: CHUNK_BYTES,
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
+    /// Writes sorted values as a new run.
+    pub(crate) fn add<T: Data>(&mut self, values: &[T]) -> Result<(), Halt> {
+        let mut file = self.create()?;
+        self.append(&mut file, values)
+    }
+
+    fn create(&mut self) -> Result<File, TaskError> {
+        let file = tempfile::Builder::new()
+            .prefix("rdd-run-")
+            .tempfile_in(&self.directory);
+        let (file, path) = file
+            .map_err(TaskError::spill(&self.directory))?
+            .into_parts();
+        self.files.push(path);
+        Ok(file)
+    }
+
+    fn append<T: Data>(&mut self, file: &mut File, values: &[T]) -> Result<(), Halt> {
+        let written = encode_chunks(0, values, &mut |_, _, block| {
+            self.largest_block = self.largest_block.max(block.len());
+            let length = u32::try_from(block.len()).or(Err(io::ErrorKind::FileTooLarge))?;
+            file.write_all(&length.to_le_bytes())?;
+            file.write_all(block)
+        });
+        Ok(written.map_err(TaskError::spill(&self.directory))?)
+    }
+
+    /// Outputs all elements in order, equal ones in the order of their runs, and deletes the runs.
+    pub(crate) fn merge<T: Data>(
+        &mut self,
+        compare: Compare<'_, T>,
+        each: Each<'_, T>,
+    ) -> Result<(), Halt> {
+        // The upper bound limits open files.
+        let fan_in = (self.limit / self.largest_block).clamp(8, 64);
+        while self.files.len() > fan_in {
+            for group in std::mem::take(&mut self.files).chunks(fan_in) {
+                let mut file = self.create()?;
+                let mut append = |batch: Vec<T>| self.append(&mut file, &batch);
+                let mut out = Batcher::large(&mut append);
+                merge_files(group, compare, &mut |value| out.push(value))?;
+                out.flush()?;
+            }
+        }
+        merge_files(&std::mem::take(&mut self.files), compare, each)
+    }
+}
+
+fn merge_files<T: Data>(
+    files: &[TempPath],
+    compare: Compare<'_, T>,
+    each: Each<'_, T>,
+) -> Result<(), Halt> {
+    let mut readers = Vec::new();
+    for path in files {
+        let file = File::open(path).map_err(TaskError::spill(path))?;
+        readers.push(RunReader::<T, _>::new(file, path.to_path_buf()));
+    }
+    // The next element of each run, least last.
+    let mut heads = Vec::new();
+    let mut advance = |heads: &mut Vec<(T, usize)>, run: usize| {
+        if let Some(value) = readers[run].next().transpose()? {
+            let at = heads
+                .partition_point(|head| compare(&head.0, &value).then(head.1.cmp(&run)).is_gt());
+            heads.insert(at, (value, run));
+        }
+        Ok::<(), TaskError>(())
+    };
+    for run in 0..files.len() {
+        advance(&mut heads, run)?;
+    }
+    while let Some((value, run)) = heads.pop() {
+        each(value)?;
+        advance(&mut heads, run)?;
+    }
+    Ok(())
+}
+
+/// Reads the elements of a run, with one block in memory at a time.
+#[derive(Debug)]
+pub struct RunReader<T, R> {
+    from: R,
+    path: PathBuf,
+    block: std::vec::IntoIter<T>,
+    over: bool,
+}
+
+impl<T: Data, R: Read> RunReader<T, R> {
+    /// Creates a reader of the run in `from`; `path` is for errors only.
+    pub fn new(from: R, path: PathBuf) -> Self {
+        Self {
+            from,
+            path,
+            block: Vec::new().into_iter(),
+            over: false,
+        }
+    }
+
+    fn block(&mut self) -> Result<Option<Vec<T>>, TaskError> {
+        let spill = |source| TaskError::Spill {
+            path: self.path.clone(),
+            source,
+        };
+        let mut length = [0; 4];
+        let mut found = 0;
+        while found < 4 {
+            match self.from.read(&mut length[found..]).map_err(spill)? {
+                0 if found == 0 => return Ok(None),
+                0 => return Err(BlockError::Truncated { length: found }.into()),
+                n => found += n,
+            }
+        }
+        let length = u32::from_le_bytes(length);
+        // Beyond one chunk, memory is allocated for the bytes read, not for the stated length.
+        let mut bytes = Vec::with_capacity(CHUNK_BYTES.min(length as usize));
+        self.from
+            .by_ref()
+            .take(u64::from(length))
+            .read_to_end(&mut bytes)
+            .map_err(spill)?;
+        Ok(Some(decode(&bytes)?))
+    }
+}
+
+impl<T: Data, R: Read> Iterator for RunReader<T, R> {
+    type Item = Result<T, TaskError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            if let Some(value) = self.block.next() {
+                return Some(Ok(value));
+            }
+            if self.over {
+                return None;
+            }
+            match self.block() {
+                Ok(Some(block)) => self.block = block.into_iter(),
+                Ok(None) => self.over = true,
+                Err(error) => {
+                    self.over = true;
+                    return Some(Err(error));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,346 @@
+//! Blocks kept by an executor within a memory budget: in memory while they fit, then on disk.
+
+use std::collections::HashMap;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tempfile::TempPath;
+
+use crate::data::RddId;
+use crate::storage::block::Block;
+use crate::storage::block_file;
+use crate::storage::disk_block::{ChunkedBlock, temporary_file};
+use crate::storage::output::Output;
+use crate::storage::task::StorageLevel;
+
+/// A block that is kept. Dropping it frees its memory or file.
+///
+/// A shuffle has one for each pair of a map and a reduce task, so it takes only three words unless
+/// the budget counts it.
+#[derive(Debug)]
+pub(crate) enum StoredBlock {
+    Memory(Box<(Output, Reservation)>),
+    /// A range of a file, whose list of chunks is read on demand.
+    File(Arc<TempPath>, Range<u32>),
+    /// A block outside the budget: empty, on disk, or a result that the program is about to receive.
+    Uncounted(Block),
+}
+
+impl StoredBlock {
+    pub(crate) fn block(&self) -> Block {
+        match self {
+            Self::Memory(kept) => kept.0.block(),
+            Self::File(path, range) => open(path, range.start.into()..range.end.into()),
+            Self::Uncounted(block) => block.clone(),
+        }
+    }
+}
+
+/// A damaged file gives a block that its reader finds truncated.
+fn open(path: &Arc<TempPath>, range: Range<u64>) -> Block {
+    block_file::open_shared(path.clone(), range).unwrap_or_else(|| Block::Bytes(Arc::default()))
+}
+
+fn is_on_disk(block: &Block) -> bool {
+    block.chunked().is_some_and(ChunkedBlock::is_on_disk)
+}
+
+/// A part of the budget, returned on drop.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    bytes: usize,
+    used: Arc<AtomicUsize>,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.used.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// The blocks of persisted datasets, and the memory budget, which they share with shuffle blocks.
+#[derive(Debug)]
+pub(crate) struct BlockStore {
+    directory: PathBuf,
+    budget: usize,
+    used: Arc<AtomicUsize>,
+    cached: Mutex<Cached>,
+}
+
+#[derive(Debug, Default)]
+struct Cached {
+    entries: HashMap<(RddId, usize), Entry>,
+    clock: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    kept: StoredBlock,
+    level: StorageLevel,
+    /// The threads that have the block.
+    holders: Vec<usize>,
+    used_at: u64,
+}
+
+impl BlockStore {
+    pub(crate) fn new(directory: &Path, budget: usize) -> Self {
+        Self {
+            directory: directory.to_owned(),
+            budget,
+            used: Arc::default(),
+            cached: Mutex::default(),
+        }
+    }
+
+    /// Keeps the blocks of a map task: in memory up to half of the budget, otherwise on disk.
+    pub(crate) fn keep(&self, outputs: &[Output]) -> io::Result<Vec<StoredBlock>> {
+        // Blocks that spilled need memory only for their lists of chunks, and are costly to copy.
+        let spilled = outputs.iter().any(|output| is_on_disk(&output.block()));
+        let limit = if spilled {
+            self.capacity()
+        } else {
+            self.budget / 2
+        };
+        let reservations = outputs
+            .iter()
+            .map(|output| self.reserve(output.memory(), limit));
+        let Some(reservations) = reservations.collect::<Option<Vec<_>>>() else {
+            return self.write(outputs);
+        };
+        let blocks = outputs
+            .iter()
+            .zip(reservations)
+            .map(|(output, reservation)| {
+                if reservation.bytes == 0 {
+                    StoredBlock::Uncounted(Block::empty())
+                } else {
+                    StoredBlock::Memory(Box::new((output.clone(), reservation)))
+                }
+            });
+        Ok(blocks.collect())
+    }
+
+    pub(crate) fn cached(&self, rdd: RddId, partition: usize) -> Option<Block> {
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        cached.clock += 1;
+        let clock = cached.clock;
+        let entry = cached.entries.get_mut(&(rdd, partition))?;
+        entry.used_at = clock;
+        Some(entry.kept.block())
+    }
+
+    /// Keeps a partition of a persisted dataset according to its level. If the disk is full, it is
+    /// not kept.
+    pub(crate) fn cache(
+        &self,
+        (rdd, partition): (RddId, usize),
+        level: StorageLevel,
+        output: &Output,
+        holders: Vec<usize>,
+    ) {
+        let bytes = output.deep_size();
+        let mut in_memory = None;
+        if level != StorageLevel::DiskOnly && bytes <= self.capacity() {
+            self.evict(bytes, rdd);
+            let reservation = self.reserve(bytes, self.capacity());
+            in_memory = reservation.map(|reservation| self.as_values(output, reservation));
+        }
+        let kept = match (level, in_memory) {
+            (StorageLevel::None, _) | (StorageLevel::MemoryOnly, None) => return,
+            (_, Some(kept)) => kept,
+            (_, None) => match self.on_disk(output) {
+                Ok(kept) => kept,
+                Err(_) => return,
+            },
+        };
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        cached.clock += 1;
+        let used_at = cached.clock;
+        cached.entries.insert(
+            (rdd, partition),
+            Entry {
+                kept,
+                level,
+                holders,
+                used_at,
+            },
+        );
+    }
+
+    pub(crate) fn unpersist(&self, rdd: RddId) {
+        self.cached
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entries
+            .retain(|(other, _), _| *other != rdd);
+    }
+
+    /// Drops the blocks that only this thread kept.
+    pub(crate) fn lose(&self, thread: usize) {
+        self.cached
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entries
+            .retain(|_, entry| {
+                entry.holders.retain(|keeper| *keeper != thread);
+                !entry.holders.is_empty()
+            });
+    }
+
+    /// Bytes currently in memory.
+    pub(crate) fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// The part of the budget for all blocks. The rest is for the buffers of tasks.
+    fn capacity(&self) -> usize {
+        self.budget - self.budget / 3
+    }
+
+    fn fits(&self, bytes: usize) -> bool {
+        self.used().saturating_add(bytes) <= self.capacity()
+    }
+
+    /// Drops the least recently used blocks or moves them to disk, except those of the dataset that
+    /// is being kept: it would evict its own partitions one after the other.
+    fn evict(&self, bytes: usize, of: RddId) {
+        while !self.fits(bytes) {
+            let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+            let oldest = cached
+                .entries
+                .iter()
+                .filter(|((rdd, _), entry)| {
+                    *rdd != of && matches!(entry.kept, StoredBlock::Memory(_))
+                })
+                .min_by_key(|(_, entry)| entry.used_at)
+                .map(|(key, _)| *key);
+            let Some(entry) = oldest.and_then(|key| cached.entries.remove(&key)) else {
+                return;
+            };
+            if let (StorageLevel::MemoryAndDisk, StoredBlock::Memory(kept)) =
+                (entry.level, &entry.kept)
+                && let (Ok(kept), Some(key)) = (self.on_disk(&kept.0), oldest)
+            {
+                cached.entries.insert(key, Entry { kept, ..entry });
+            }
+        }
+    }
+
+    /// Reserves `bytes`, unless more than `limit` would then be in use.
+    fn reserve(&self, bytes: usize, limit: usize) -> Option<Reservation> {
+        let before = self.used.fetch_add(bytes, Ordering::Relaxed);
+        let reservation = Reservation {
+            bytes,
+            used: self.used.clone(),
+        };
+        (bytes == 0 || before + bytes <= limit).then_some(reservation)
+    }
+
+    fn as_values(&self, output: &Output, reservation: Reservation) -> StoredBlock {
+        // Estimates miss spare capacity, which may double a string. Removing it costs a copy, so
+        // that is done only when a significant part of the budget is in use.
+        let compact = self.used() > self.budget / 8 || is_on_disk(&output.block());
+        let output = if compact {
+            output.compacted()
+        } else {
+            output.clone()
+        };
+        StoredBlock::Memory(Box::new((output, reservation)))
+    }
+
+    fn on_disk(&self, output: &Output) -> io::Result<StoredBlock> {
+        match output.block() {
+            block if is_on_disk(&block) => Ok(StoredBlock::Uncounted(block)),
+            _ => Ok(self.write(std::slice::from_ref(output))?.remove(0)),
+        }
+    }
+
+    /// Writes outputs to one file.
+    fn write(&self, outputs: &[Output]) -> io::Result<Vec<StoredBlock>> {
+        let (mut file, path) = temporary_file(&self.directory)?;
+        let (ends, path) = (block_file::write(&mut file, outputs)?, Arc::new(path));
+        let blocks = (0..ends.len()).map(|index| {
+            let range = block_file::range(&ends, index).expect("an index of `ends`");
+            match (u32::try_from(range.start), u32::try_from(range.end)) {
+                (Ok(start), Ok(end)) => StoredBlock::File(path.clone(), start..end),
+                _ => StoredBlock::Uncounted(open(&path, range)),
+            }
+        });
+        Ok(blocks.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::task::StorageLevel::{DiskOnly, MemoryAndDisk, MemoryOnly};
+
+    /// Partition 0 of datasets 0 to 3: in memory, on disk, or absent.
+    fn places(store: &BlockStore) -> String {
+        let place = |block: Block| if is_on_disk(&block) { 'd' } else { 'm' };
+        (0..4)
+            .map(|rdd| store.cached(RddId(rdd), 0).map_or('-', place))
+            .collect()
+    }
+
+    #[test]
+    fn least_recently_used_blocks_of_other_datasets_are_evicted() {
+        let directory = tempfile::tempdir().unwrap();
+        // Two thirds of the budget are for blocks.
+        let store = BlockStore::new(directory.path(), 300);
+        for (rdd, partition, level, bytes, expected) in [
+            (1, 0, MemoryOnly, 100, "-m--"),
+            (0, 0, MemoryAndDisk, 100, "mm--"),
+            (2, 0, MemoryOnly, 201, "mm--"),
+            (3, 0, DiskOnly, 1, "mm-d"),
+            (2, 0, MemoryOnly, 100, "dmmd"),
+            (1, 1, MemoryOnly, 100, "dm-d"),
+            (1, 2, MemoryOnly, 100, "dm-d"),
+        ] {
+            let output = Output::of(vec![0u8; bytes]);
+            let holders = vec![5, usize::from(level == DiskOnly)];
+            store.cache((RddId(rdd), partition), level, &output, holders);
+            assert_eq!(places(&store), expected);
+        }
+        for (thread, expected) in [(5, "dm-d"), (1, "dm--")] {
+            store.lose(thread);
+            assert_eq!((&*places(&store), store.used()), (expected, 200));
+        }
+        store.unpersist(RddId(1));
+        assert_eq!((&*places(&store), store.used()), ("d---", 0));
+    }
+
+    #[test]
+    fn shuffle_blocks_take_half_of_the_budget_and_empty_ones_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let values = [vec![], vec![7u8], vec![]];
+        let outputs = values.clone().map(Output::of);
+        let bytes = outputs[1].memory();
+        let (store, mut kept) = (BlockStore::new(directory.path(), 4 * bytes), Vec::new());
+        for blocks in [1, 2, 2] {
+            let stored = store.keep(&outputs).unwrap();
+            for (stored, values) in stored.iter().zip(&values) {
+                assert_eq!(*stored.block().values::<u8>().unwrap(), *values);
+            }
+            assert_eq!(store.used(), blocks * bytes);
+            kept.extend(stored);
+        }
+        assert!(matches!(&kept[8], StoredBlock::File(_, range) if range.is_empty()));
+        assert!(size_of::<StoredBlock>() <= 24);
+    }
+
+    #[test]
+    fn persisted_blocks_are_compacted_above_an_eighth_of_the_budget() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = BlockStore::new(directory.path(), 8 * 48);
+        for (partition, capacity) in [(0, 99), (1, 0)] {
+            let output = Output::of(vec![String::with_capacity(99)]);
+            store.cache((RddId(0), partition), MemoryOnly, &output, vec![0]);
+            let block = store.cached(RddId(0), partition).unwrap();
+            assert_eq!(block.values::<String>().unwrap()[0].capacity(), capacity);
+        }
+    }
+}

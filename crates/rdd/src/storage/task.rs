@@ -1,0 +1,238 @@
+//! A task: computes one partition of one stage, in an environment that provides its inputs.
+
+use std::cell::Cell;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::data::{RddId, ShuffleId};
+use crate::storage::block::{Block, BlockError};
+use crate::storage::output::Output;
+
+/// Provides the outputs of other tasks. The executor creates one for each attempt.
+pub trait TaskEnv {
+    /// Returns the block that map task `map` of `shuffle` produced for partition `reduce`.
+    ///
+    /// # Errors
+    ///
+    /// [`FetchError`] if the block is lost or damaged: the scheduler then has it recomputed.
+    fn fetch(&self, shuffle: ShuffleId, map: usize, reduce: usize) -> Result<Block, FetchError>;
+
+    /// Returns a partition that was kept by an earlier task, if it is still available.
+    fn cached(&self, rdd: RddId, partition: usize) -> Option<Block>;
+
+    /// Offers a computed partition of a persisted dataset. The environment may decline.
+    fn cache(&self, rdd: RddId, partition: usize, level: StorageLevel, values: Output);
+
+    /// Like [`cache`](Self::cache), for a partition to keep on several workers. By default only one
+    /// keeps it.
+    fn cache_copies(
+        &self,
+        rdd: RddId,
+        partition: usize,
+        (level, _copies): (StorageLevel, u8),
+        values: Output,
+    ) {
+        self.cache(rdd, partition, level, values);
+    }
+
+    /// Returns whether this attempt's result is no longer needed.
+    fn cancelled(&self) -> bool {
+        false
+    }
+
+    /// Called from time to time with the number of records read so far.
+    fn progress(&self, records: u64) {
+        let _ = records;
+    }
+
+    /// Size limit in bytes for each table, sort buffer and shuffle buffer of a task, heap data
+    /// included, before it is written to disk.
+    fn table_bytes(&self) -> usize {
+        usize::MAX
+    }
+
+    /// The directory for runs when a table is full.
+    fn spill_folder(&self) -> Option<PathBuf> {
+        None
+    }
+}
+
+/// How a persisted dataset is kept.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StorageLevel {
+    /// Not persisted.
+    #[default]
+    None,
+    /// As values in memory. The least recently used are dropped when the memory budget is used up.
+    MemoryOnly,
+    /// As values in memory. The least recently used are moved to disk instead of dropped.
+    MemoryAndDisk,
+    /// Encoded, on disk only.
+    DiskOnly,
+}
+
+/// The context of a running task.
+pub struct TaskContext<'a> {
+    env: &'a dyn TaskEnv,
+    partition: usize,
+    records: Cell<u64>,
+}
+
+impl std::fmt::Debug for TaskContext<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TaskContext")
+            .field("partition", &self.partition)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<'a> TaskContext<'a> {
+    /// Creates a context for the task that computes `partition`.
+    pub fn new(env: &'a dyn TaskEnv, partition: usize) -> Self {
+        Self {
+            env,
+            partition,
+            records: Cell::new(0),
+        }
+    }
+
+    /// The partition that this task computes.
+    pub fn partition(&self) -> usize {
+        self.partition
+    }
+
+    pub(crate) fn env(&self) -> &'a dyn TaskEnv {
+        self.env
+    }
+
+    /// A buffer's limit and the directory for the excess. Without a directory it is unlimited.
+    pub(crate) fn spill_policy(&self) -> (usize, PathBuf) {
+        match self.env.spill_folder() {
+            Some(directory) => (self.env.table_bytes(), directory),
+            None => (usize::MAX, PathBuf::new()),
+        }
+    }
+
+    /// Counts records read from a source or a shuffle, and stops a task whose result is no longer
+    /// needed.
+    pub(crate) fn count_records(&self, records: usize) -> Result<(), Halt> {
+        self.records.set(self.records.get() + records as u64);
+        self.env.progress(self.records.get());
+        if self.env.cancelled() {
+            Err(Halt::Failed(TaskError::Cancelled))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// A block that is not available.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("block {map} -> {reduce} of shuffle {} is missing", shuffle.0)]
+pub struct FetchError {
+    /// The shuffle of the block.
+    pub shuffle: ShuffleId,
+    /// The map task that produced the block.
+    pub map: usize,
+    /// The partition that the block was produced for.
+    pub reduce: usize,
+    /// Set if the block is damaged, `None` if it is missing.
+    pub source: Option<BlockError>,
+}
+
+/// Why an attempt of a task failed.
+#[derive(Debug, thiserror::Error)]
+pub enum TaskError {
+    /// A closure of the program panicked.
+    #[error("a closure panicked: {message}")]
+    Panicked {
+        /// The panic's text.
+        message: String,
+    },
+    /// A source cannot be read.
+    #[error("cannot read {}", path.display())]
+    Source {
+        /// The source file that cannot be read.
+        path: PathBuf,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+    /// A line is not UTF-8.
+    #[error("{} is not UTF-8 in the line at byte {offset}", path.display())]
+    NotUtf8 {
+        /// The file with the invalid line.
+        path: PathBuf,
+        /// Offset of the line in the file.
+        offset: u64,
+    },
+    /// A shuffle block is missing or damaged.
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    /// A block, or a part of a checkpoint or saved dataset, cannot be written or read.
+    #[error("cannot write or read {name}")]
+    Storage {
+        /// The name of the block or part.
+        name: String,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+    /// A table exceeded its budget and could not be written to disk.
+    #[error("cannot spill to {}", path.display())]
+    Spill {
+        /// The spill directory or file.
+        path: PathBuf,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+    /// A table exceeded its budget, and there is no directory for its data.
+    #[error("a table needs more than {budget} bytes and there is no directory to spill to")]
+    Budget {
+        /// The budget in bytes.
+        budget: usize,
+    },
+    /// A block that this task wrote or received cannot be read.
+    #[error(transparent)]
+    Block(#[from] BlockError),
+    /// Two partitions to zip differ in length.
+    #[error("zip of partitions with {left} and {right} elements")]
+    UnequalZip {
+        /// Number of elements on the left.
+        left: usize,
+        /// Number of elements on the right.
+        right: usize,
+    },
+    /// Another attempt was faster, or the job ended.
+    #[error("the attempt was cancelled")]
+    Cancelled,
+}
+
+impl TaskError {
+    pub(crate) fn encoding(source: io::Error) -> Self {
+        Self::Storage {
+            name: "a block".to_owned(),
+            source,
+        }
+    }
+
+    pub(crate) fn spill(path: &Path) -> impl Fn(io::Error) -> Self {
+        move |source| Self::Spill {
+            path: path.to_owned(),
+            source,
+        }
+    }
+}
+
+/// Why a computation stops early.
+#[derive(Debug)]
+pub(crate) enum Halt {
+    /// The receiver needs no more elements.
+    Enough,
+    /// The computation failed.
+    Failed(TaskError),
+}
+
+impl<E: Into<TaskError>> From<E> for Halt {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}
