@@ -27,7 +27,7 @@ def write_totals(rows: Iterable[tuple[str, int]], output: Path) -> None:
 
 
 def run_polars(job: str, directory: Path) -> None:
-    import polars as pl
+    import polars as pl  # type: ignore[import-not-found]
 
     start = time.process_time()
     sales = pl.scan_csv(directory / "sales.csv")
@@ -44,7 +44,7 @@ def run_polars(job: str, directory: Path) -> None:
 
 
 def run_duckdb(job: str, directory: Path) -> None:
-    import duckdb
+    import duckdb  # type: ignore[import-not-found]
 
     os.chdir(directory)
     database = duckdb.connect(config={"threads": 2})
@@ -116,7 +116,7 @@ def main() -> None:
         return
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("ours")
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--percent", type=int, default=100)
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
