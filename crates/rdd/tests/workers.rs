@@ -99,3 +99,24 @@ fn block_directories_are_private() {
     });
     assert_eq!(modes, Ok(vec![0o700; 2]));
 }
+
+#[test]
+fn accumulator_updates_on_other_threads_are_refused() {
+    if isolate().is_some() {
+        return;
+    }
+    let build = |context: &Context, case| {
+        let counter = context.counter();
+        counter.add(1);
+        context
+            .parallelize([case], 1)
+            .with(&counter)
+            .map(|counter, case| match case {
+                0 => counter.add(1),
+                _ => thread::scope(|scope| _ = scope.spawn(|| counter.add(1))),
+            })
+    };
+    assert_eq!(collect_case(&processes(), 0, build), Ok(vec![()]));
+    let error = collect_case(&processes(), 1, build).unwrap_err();
+    assert!(error.to_string().contains("another thread"), "{error}");
+}

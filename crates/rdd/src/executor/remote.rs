@@ -38,7 +38,14 @@ impl<B> TaskReport<B> {
         env: &dyn TaskEnv,
         store: impl FnOnce(ShuffleId, &[Output]) -> Result<(B, u64), TaskError>,
     ) -> Result<Self, TaskFailure> {
+        // The driver has made the updates so far itself. Those during a task would never reach it.
+        job.take_direct_updates();
         let (outputs, updates) = job.run_task(stage, partition, env)?;
+        if job.take_direct_updates() {
+            let message = "another thread than the task's added to an accumulator: return the \
+                           amount from that thread, and add it in the closure";
+            return Err(TaskFailure::Other(message.to_owned()));
+        }
         let output = if let Some(shuffle) = job.shuffle(stage) {
             let (blocks, digest) = store(shuffle, &outputs)?;
             ReportedOutput::Shuffle(blocks, digest)

@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::cell::RefCell;
 use std::slice;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use crate::data::Data;
@@ -20,6 +21,8 @@ struct Total<T> {
     number: usize,
     join: Box<Join<T>>,
     value: Mutex<T>,
+    /// Set when a thread that runs no task adds an amount.
+    has_direct_update: AtomicBool,
 }
 
 type Join<T> = dyn Fn(&mut T, T) + Send + Sync;
@@ -54,6 +57,7 @@ impl Context {
             number: known.len(),
             join: Box::new(join),
             value: Mutex::new(zero),
+            has_direct_update: AtomicBool::new(false),
         });
         known.push(Arc::downgrade(&total) as Weak<dyn Known>);
         Accumulator(total)
@@ -62,11 +66,15 @@ impl Context {
 
 impl<T: Data> Accumulator<T> {
     /// Adds an amount. In a closure that a task runs, it counts once the task is done; elsewhere,
-    /// at once.
+    /// at once. A thread that a task starts must return its amounts to the task: adding there counts
+    /// for every attempt, and in a worker process it fails the task.
     pub fn add(&self, amount: T) {
         TASK.with_borrow_mut(|task| match task {
             Some(counts) => counts.add(&self.0, amount),
-            None => self.0.add(amount),
+            None => {
+                self.0.has_direct_update.store(true, Ordering::Relaxed);
+                self.0.add(amount);
+            }
         });
     }
 
@@ -142,6 +150,13 @@ type Encoded = (usize, Vec<u8>);
 pub(crate) struct Accumulators(Arc<Mutex<Vec<Weak<dyn Known>>>>);
 
 impl Accumulators {
+    /// Whether a thread that runs no task has added an amount since the last call.
+    pub(crate) fn take_direct_updates(&self) -> bool {
+        let known = locked(&self.0);
+        let totals = known.iter().filter_map(Weak::upgrade);
+        totals.fold(false, |any, total| any | total.take_direct_update())
+    }
+
     /// Adds the output of [`Counts::encode`]. Amounts for dropped accumulators are ignored.
     pub(crate) fn add(&self, counts: &[u8]) -> Result<(), BlockError> {
         let known = locked(&self.0).clone();
@@ -176,10 +191,15 @@ impl<T: Data> Part for Added<T> {
 }
 
 trait Known: Send + Sync {
+    fn take_direct_update(&self) -> bool;
     fn add_encoded(&self, amount: &[u8]) -> Result<(), BlockError>;
 }
 
 impl<T: Data> Known for Total<T> {
+    fn take_direct_update(&self) -> bool {
+        self.has_direct_update.swap(false, Ordering::Relaxed)
+    }
+
     fn add_encoded(&self, amount: &[u8]) -> Result<(), BlockError> {
         decode(amount)?
             .into_iter()

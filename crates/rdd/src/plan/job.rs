@@ -375,6 +375,10 @@ impl Job {
         pinned.is_none_or(|pinned| *pinned.get_or_init(|| version) == version)
     }
 
+    pub(crate) fn take_direct_updates(&self) -> bool {
+        self.context.accumulators().take_direct_updates()
+    }
+
     pub(crate) fn closure_checks(&self) -> &ClosureChecks {
         self.context.closure_checks()
     }
