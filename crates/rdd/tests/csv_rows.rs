@@ -242,6 +242,18 @@ fn saved_csv_follows_rfc_4180() {
     assert_fails(saved(vec![(1, vec![2])], &format), "one cell");
     assert_fails(saved(vec![1], &format.clone().skip_lines(1)), "for reading");
     assert_fails(saved(vec![1], &format.clone().delimiter(b'"')), "different");
+    assert_fails(saved(vec![Some(String::new())], &format), "CsvFormat::null");
+    for format in [format.clone(), format.clone().null("NA")] {
+        assert_fails(
+            saved(vec![(1, Some(None::<u8>))], &format),
+            "Option::flatten",
+        );
+    }
+    for text in ["a;b", "\u{feff}a"] {
+        let (format, rows) = (format.clone().header(false), vec![vec![text.to_owned()]; 2]);
+        let file = saved(rows.clone(), &format).unwrap();
+        assert_eq!(read_with(&[file], &format, 2), Ok(rows));
+    }
     let (format, rows) = (
         format.null("NA"),
         vec![None, Some("NA".to_owned()), Some(String::new())],
@@ -250,4 +262,13 @@ fn saved_csv_follows_rfc_4180() {
         read_with(&[saved(rows.clone(), &format).unwrap()], &format, 2),
         Ok(rows)
     );
+}
+
+#[test]
+fn the_text_for_null_is_not_a_value() {
+    let format = CsvFormat::default().null("-9");
+    let read = |row| read_with(&[format!("town,cents,other\n{row}")], &format, 1);
+    assert_eq!(read("\"-9\",1,-9"), Ok(vec![sale("-9", 1)]));
+    assert_fails(read("a,-9,"), "column cents: no value");
+    assert_fails(read("-9,1,"), "column town: no value");
 }

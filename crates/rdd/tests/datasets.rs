@@ -310,3 +310,24 @@ fn bad_json_lines_are_located() {
         );
     }
 }
+
+#[test]
+fn only_none_is_saved_as_null_in_json() {
+    let context = Context::local(1).unwrap();
+    let round_trip = |row: Option<Vec<Option<Option<f32>>>>| {
+        let directory = tempdir().unwrap();
+        let path = directory.path().join("out");
+        let saved = context.parallelize([row], 1).save_as_json_lines(&path);
+        assert_eq!(path.exists(), saved.is_ok());
+        saved.and_then(|()| context.read_json_lines(&path).unwrap().collect())
+    };
+    let row = Some(vec![None, Some(Some(f32::MAX))]);
+    assert_eq!(round_trip(row.clone()), Ok(vec![row]));
+    for (value, message) in [
+        (Some(f32::NAN), "JSON has no NaN"),
+        (Some(f32::NEG_INFINITY), "JSON has no -inf"),
+        (None, "Option::flatten"),
+    ] {
+        assert_fails(round_trip(Some(vec![Some(value)])), message);
+    }
+}

@@ -7,6 +7,10 @@ use serde::Deserializer;
 use serde::de::value::StrDeserializer;
 use serde::de::{self, Visitor};
 
+/// Text formats have only one null.
+pub(crate) const NESTED_NULL: &str =
+    "Some(None) or Some(()) would be read as None: use Option::flatten or is_some first";
+
 /// Why a row cannot be converted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RowError {
@@ -58,7 +62,22 @@ pub(crate) struct Cell<'a> {
     pub(crate) is_null: bool,
 }
 
-impl Cell<'_> {
+impl<'a> Cell<'a> {
+    /// The text for a field that is not an `Option`. A null such as `NA` or `-999` is not a value.
+    #[inline]
+    fn required(self, expected: &str) -> Result<&'a str, RowError> {
+        if self.is_null && !self.text.is_empty() {
+            return Err(self.invalid(expected));
+        }
+        Ok(self.text)
+    }
+
+    #[inline]
+    fn number<N: FromStr>(self) -> Result<N, RowError> {
+        let text = self.required(std::any::type_name::<N>())?;
+        text.parse().or_else(|_| self.parse_padded())
+    }
+
     /// Accepts surrounding spaces, and `5.0` for 5: pandas writes that in columns with nulls.
     #[cold]
     fn parse_padded<N: FromStr>(self) -> Result<N, RowError> {
@@ -86,7 +105,7 @@ macro_rules! numbers {
     ($($method:ident $visit:ident)*) => {$(
         #[inline]
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
-            visitor.$visit(self.text.parse().or_else(|_| self.parse_padded())?)
+            visitor.$visit(self.number()?)
         }
     )*};
 }
@@ -95,7 +114,7 @@ macro_rules! strings {
     ($($method:ident)*) => {$(
         #[inline]
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
-            visitor.visit_str(self.text)
+            visitor.visit_str(self.required("String")?)
         }
     )*};
 }
@@ -132,11 +151,15 @@ impl<'de> Deserializer<'de> for Cell<'_> {
 
     strings! {
         deserialize_char deserialize_str deserialize_string deserialize_identifier
-        deserialize_bytes deserialize_byte_buf deserialize_ignored_any
+        deserialize_bytes deserialize_byte_buf
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
+        visitor.visit_unit()
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
-        match self.text.trim_ascii() {
+        match self.required("bool")?.trim_ascii() {
             "true" | "True" | "TRUE" | "t" | "1" => visitor.visit_bool(true),
             "false" | "False" | "FALSE" | "f" | "0" => visitor.visit_bool(false),
             _ => Err(self.invalid("bool")),
@@ -162,11 +185,11 @@ impl<'de> Deserializer<'de> for Cell<'_> {
 
     fn deserialize_enum<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        name: &'static str,
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, RowError> {
-        visitor.visit_enum(StrDeserializer::new(self.text))
+        visitor.visit_enum(StrDeserializer::new(self.required(name)?))
     }
 
     serde::forward_to_deserialize_any! { unit unit_struct seq tuple tuple_struct map struct }

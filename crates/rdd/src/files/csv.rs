@@ -71,7 +71,7 @@ impl CsvFormat {
     }
 
     /// Sets the unquoted text that stands for `None`, such as `NA`. By default an empty cell does,
-    /// so `Some("")` needs this setting.
+    /// so saving `Some("")` fails without this setting. Only an `Option` field accepts the text.
     pub fn null(mut self, text: &str) -> Self {
         self.null = text.to_owned();
         self
@@ -196,7 +196,8 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails, the destination exists, a field holds a collection or a
-    /// struct, or rows differ in their columns.
+    /// struct, rows differ in their columns, or a `Some` would be read as `None`: see
+    /// [`CsvFormat::null`].
     pub fn save_as_csv(&self, location: impl Into<Location>) -> Result<(), JobError> {
         self.save_as_csv_with(location, &CsvFormat::default())
     }

@@ -1,5 +1,7 @@
 //! JSON Lines: one JSON value in each line.
 
+mod null_check;
+
 use std::io;
 
 use serde_json::error::Category;
@@ -64,14 +66,15 @@ fn describe(error: &serde_json::Error) -> String {
 }
 
 impl<T: Data> Rdd<T> {
-    /// Like [`Self::save_as_text_file`], to files `part-00000.jsonl` and so on. JSON has no NaN or
-    /// infinity: they are written as `null`.
+    /// Like [`Self::save_as_text_file`], to files `part-00000.jsonl` and so on.
     ///
     /// # Errors
     ///
-    /// [`JobError`] if the job fails, the destination exists, or an element has no form in JSON.
+    /// [`JobError`] if the job fails, the destination exists, or an element has no form in JSON,
+    /// as with NaN, infinities and `Some(None)`.
     pub fn save_as_json_lines(&self, location: impl Into<Location>) -> Result<(), JobError> {
         self.save_lines(&location.into(), ".jsonl", |value, line| {
+            null_check::check(value)?;
             Ok(serde_json::to_writer(line, value)?)
         })
     }

@@ -12,7 +12,7 @@ use crate::files::text_input::{NOT_UTF8, TextInput};
 use crate::storage::task::Halt;
 
 /// In order of preference.
-const DELIMITERS: &[u8] = b",;\t|";
+pub(super) const DELIMITERS: &[u8] = b",;\t|";
 const DEFAULT_MAX_ROW_BYTES: usize = 2 << 20;
 /// How far before a split the search for its first record starts at first.
 const LOOKBACK_BYTES: u64 = 256;

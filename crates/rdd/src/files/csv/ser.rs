@@ -6,7 +6,8 @@ use serde::ser::{self, Error, Impossible};
 use serde::{Serialize, Serializer};
 
 use super::CsvFormat;
-use crate::files::cell::RowError;
+use super::file::DELIMITERS;
+use crate::files::cell::{NESTED_NULL, RowError};
 use crate::files::row_type::RowType;
 
 type Result<T = ()> = std::result::Result<T, RowError>;
@@ -21,6 +22,8 @@ pub(super) struct RowWriter<'a> {
     /// The columns of the first row, which all others must have.
     columns: Vec<ColumnName>,
     is_first_row: bool,
+    /// The header is being written, or the first row of a file without one.
+    is_first_line: bool,
     /// The number of cells in the current row so far.
     cells: usize,
     /// The name of the field that is being serialized.
@@ -40,6 +43,7 @@ impl<'a> RowWriter<'a> {
             needs_quotes,
             columns: Vec::new(),
             is_first_row: true,
+            is_first_line: !format.header,
             cells: 0,
             field: None,
         }
@@ -75,6 +79,7 @@ impl<'a> RowWriter<'a> {
         self.output.push(b'\n');
         if std::mem::take(&mut self.is_first_row) {
             self.prepend_header()?;
+            self.is_first_line = false;
         }
         Ok(())
     }
@@ -83,6 +88,7 @@ impl<'a> RowWriter<'a> {
         if !self.format.header {
             return Ok(());
         }
+        self.is_first_line = true;
         let row = std::mem::take(&mut self.output);
         for (index, name) in self.columns.clone().into_iter().enumerate() {
             self.output.extend((index > 0).then_some(self.delimiter));
@@ -114,11 +120,23 @@ impl<'a> RowWriter<'a> {
         let is_special = text.bytes().fold(false, |any, byte| {
             any | self.needs_quotes[usize::from(byte)]
         });
-        if is_special || (!text.is_empty() && text == self.format.null) {
+        if is_special
+            || (self.is_first_line && self.misleads_detection(text))
+            || (!text.is_empty() && text == self.format.null)
+        {
             return self.write_quoted(text);
         }
         self.output.extend_from_slice(text.as_bytes());
         Ok(())
+    }
+
+    /// Readers detect the delimiter and the byte-order mark in the first line.
+    #[cold]
+    fn misleads_detection(&self, text: &str) -> bool {
+        let has_delimiter = text.bytes().any(|byte| DELIMITERS.contains(&byte));
+        // Without quotes, a reader with the same explicit delimiter is still right.
+        let is_explicit = self.format.quote.is_none() && self.format.delimiter.is_some();
+        text.starts_with('\u{feff}') || (has_delimiter && !is_explicit)
     }
 
     fn write_quoted(&mut self, text: &str) -> Result {
@@ -208,7 +226,15 @@ impl Serializer for &mut RowWriter<'_> {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
-        value.serialize(self)
+        let (cells, start) = (self.cells, self.output.len() + usize::from(self.cells > 0));
+        value.serialize(&mut *self)?;
+        if self.cells != cells + 1 || self.output[start..] != *self.format.null.as_bytes() {
+            return Ok(());
+        }
+        Err(RowError::custom(match serde_json::to_value(value) {
+            Ok(serde_json::Value::Null) => NESTED_NULL,
+            _ => "Some(\"\") would be read as None: set CsvFormat::null, or map it to None",
+        }))
     }
 
     fn serialize_unit(self) -> Result {
