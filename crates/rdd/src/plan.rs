@@ -9,6 +9,7 @@ pub(crate) mod job;
 pub(crate) mod lineage;
 pub(crate) mod lineage_graph;
 pub(crate) mod partitioner;
+mod persisted_updates;
 pub(crate) mod rdd;
 pub(crate) mod replay;
 #[cfg(feature = "processes")]

@@ -254,3 +254,72 @@ fn workers_use_the_files_and_formats_of_the_driver() {
     assert_eq!(rows.unwrap().collect().unwrap(), [Some(1), None, Some(2)]);
     assert_eq!(bad.count(), 1);
 }
+
+#[test]
+fn checkpoint_is_in_the_storage_of_the_driver_or_refused() {
+    let (context, directory) = (context(), tempfile::tempdir().unwrap());
+    let (numbers, name) = (context.parallelize(0..4u64, 1), id().to_string());
+    let own = Arc::new(Directory::new(directory.path()).unwrap());
+    let result = numbers
+        .checkpoint(own.clone(), "own")
+        .and_then(|rdd| rdd.count());
+    assert_fails_only_on_a_cluster(result, 4, "not the driver's");
+    let path = context.on_driver(|| directory.path().to_owned());
+    let shared = Arc::new(Directory::new(&path).unwrap());
+    numbers.checkpoint(shared.clone(), &name).unwrap();
+    assert_eq!(
+        context.restore::<u64>(shared, &name).unwrap().count(),
+        Ok(4)
+    );
+    let later = Context::local(1).unwrap().restore::<u64>(own, &name);
+    assert_eq!(later.unwrap().count(), Ok(4));
+    assert_eq!(path.join(name).read_dir().unwrap().count(), 2);
+}
+
+#[test]
+fn branch_with_another_closure_is_refused() {
+    let numbers = context().parallelize(0..4u64, 1);
+    let kept = if Cluster::is_worker() {
+        numbers.filter(|n| *n > 1)
+    } else {
+        numbers.filter(|n| *n > 0)
+    };
+    assert_fails_only_on_a_cluster(kept.count(), 3, "diverged");
+}
+
+#[test]
+fn branch_with_another_action_is_refused() {
+    let numbers = context().parallelize(0..4u64, 1);
+    let found = if Cluster::is_worker() {
+        numbers.take_ordered(1)
+    } else {
+        numbers.top(1)
+    };
+    assert_fails_only_on_a_cluster(found.map(|found| found[0]), 3, "diverged");
+}
+
+#[test]
+fn broadcasts_in_another_order_are_refused() {
+    let (context, index) = (context(), usize::from(Cluster::is_worker()));
+    let limits = [1, 2].map(|limit| context.broadcast_value(limit));
+    let numbers = context.parallelize(0..4u64, 1).with(&limits[index]);
+    assert_fails_only_on_a_cluster(
+        numbers.filter(|limit, n| n < limit).count(),
+        1,
+        "fixed order",
+    );
+}
+
+#[test]
+fn updates_of_the_wrong_accumulator_are_refused() {
+    let context = context();
+    let counters = [context.counter(), context.counter()];
+    for (counter, message) in [
+        (&Context::local(1).unwrap().counter(), "another context"),
+        (&counters[usize::from(Cluster::is_worker())], "fixed order"),
+    ] {
+        let numbers = context.parallelize(0..4u64, 1).with(counter);
+        let result = numbers.foreach(|counter, _| counter.add(1));
+        assert_fails_only_on_a_cluster(result.map(|()| counter.value().unsigned_abs()), 4, message);
+    }
+}

@@ -222,3 +222,15 @@ fn only_the_driver_lists_and_commits_files() {
         2 + 3
     );
 }
+
+#[test]
+fn workers_with_other_storage_code_or_variables_are_refused() {
+    run(
+        "checkpoint_is_in_the_storage_of_the_driver_or_refused",
+        false,
+    );
+    run("branch_with_another_closure_is_refused", false);
+    run("branch_with_another_action_is_refused", false);
+    run("broadcasts_in_another_order_are_refused", false);
+    run("updates_of_the_wrong_accumulator_are_refused", false);
+}

@@ -244,3 +244,24 @@ fn positions_are_refused_if_a_partition_changes_its_length() {
     let error = rows.zip_with_index().unwrap().collect().unwrap_err();
     assert!(error.to_string().contains("checkpoint it first"), "{error}");
 }
+
+#[test]
+fn retry_counts_the_updates_of_partitions_that_its_task_has_persisted() {
+    let context = threads(None).1;
+    let (calls, failure) = (context.counter(), std::sync::Mutex::new(Some(())));
+    let count = |rows: &Rdd<u64>| {
+        let rows = rows.with(&calls).map(|calls, n| {
+            calls.add(1);
+            n
+        });
+        rows.cache()
+    };
+    let inner = count(&context.parallelize(0..8, 2));
+    let rows = count(&inner).zip(&inner).map(move |_| {
+        let failure = failure.lock().unwrap().take();
+        assert!(failure.is_none());
+    });
+    for _ in 0..2 {
+        assert_eq!((rows.count(), calls.value()), (Ok(8), 16));
+    }
+}

@@ -133,6 +133,7 @@ impl<'a, B> ActiveJob<'a, B> {
         tracker: &'a MapOutputTracker<B>,
         stats: &'a ExecutorStats,
     ) -> Self {
+        job.clear_persisted_updates();
         let mut active = Self {
             job,
             tracker,

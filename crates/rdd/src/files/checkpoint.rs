@@ -4,6 +4,7 @@
 //! The manifest is written last: without it the checkpoint does not exist.
 
 use std::any::type_name;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::Arc;
 
@@ -79,8 +80,9 @@ impl<T: Data> Rdd<T> {
     /// # Errors
     ///
     /// [`JobError`] of the job; [`JobError::Checkpoint`] if a complete checkpoint of that name
-    /// exists.
+    /// exists. On a cluster, the job fails if a worker's `storage` is not the driver's.
     pub fn checkpoint(&self, storage: Arc<dyn Storage>, name: &str) -> Result<Self, JobError> {
+        let name = &self.context.send(name.to_owned());
         let failed = |message: &str| JobError::Checkpoint {
             name: name.to_owned(),
             message: message.to_owned(),
@@ -91,8 +93,23 @@ impl<T: Data> Rdd<T> {
                 Err(error) => Err(failed(&error.to_string())),
                 Ok(_) => Err(failed("a checkpoint of this name already exists")),
             })?;
+        // Parts that a worker writes elsewhere would be missed only when they are needed.
+        let marker = self.context.on_driver(|| {
+            if self.context.replay_log().is_none() {
+                return Ok(None);
+            }
+            let marker = format!("{name}/started-{:016x}", RandomState::new().hash_one(0));
+            let written = storage.write(&marker, &[]);
+            written
+                .map(|()| Some(marker))
+                .map_err(|error| failed(&error.to_string()))
+        })?;
+        let own_marker = marker.clone();
         let (rdd, into, own_name) = (self.clone(), storage.clone(), name.to_owned());
         let write = move |p: usize, task: &TaskContext<'_>| {
+            if let Some(marker) = &own_marker {
+                check_shared(&*into, marker)?;
+            }
             let bytes =
                 encode_with_schema(&rdd.collected(p, task)?).map_err(TaskError::encoding)?;
             let digest = digest(&bytes);
@@ -101,11 +118,11 @@ impl<T: Data> Rdd<T> {
                 .map_err(|source| TaskError::Storage { name: part, source })?;
             Ok(Output::of(vec![digest]))
         };
-        let outputs = self
-            .context
-            .runner()
-            .run(&Job::new(self, Box::new(write)))?;
-        let digests = digests(outputs).map_err(|error| failed(&error.to_string()))?;
+        let outputs = self.context.runner().run(&Job::new(self, Box::new(write)));
+        // A marker that stays does no harm.
+        self.context
+            .on_driver(|| _ = marker.map(|marker| storage.remove(&marker)));
+        let digests = digests(outputs?).map_err(|error| failed(&error.to_string()))?;
         let manifest = Manifest {
             element: element_name::<T>(),
             digests,
@@ -143,6 +160,7 @@ impl Context {
         storage: Arc<dyn Storage>,
         name: &str,
     ) -> Result<Rdd<T>, JobError> {
+        let name = &self.send(name.to_owned());
         let manifest = self.on_driver(|| Manifest::read(&*storage, name))?;
         if manifest.element != element_name::<T>() {
             return Err(JobError::Checkpoint {
@@ -176,6 +194,19 @@ pub fn remove_checkpoint(storage: &dyn Storage, name: &str) -> Result<(), JobErr
             name: name.to_owned(),
             message: error.to_string(),
         })
+}
+
+/// Fails unless this process sees the `marker` that the driver has written.
+fn check_shared(storage: &dyn Storage, marker: &str) -> Result<(), TaskError> {
+    let advice = "the worker's storage is not the driver's: use one that all hosts share, and get \
+                  its path from Context::on_driver";
+    let source = match storage.read(marker) {
+        Ok(_) => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => io::Error::other(advice),
+        Err(error) => error,
+    };
+    let name = marker.to_owned();
+    Err(TaskError::Storage { name, source })
 }
 
 fn read<T: Data>(

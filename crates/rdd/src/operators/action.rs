@@ -259,6 +259,8 @@ impl<T: Data> Rdd<T> {
         zero: C,
         step: impl Fn(&mut C, Vec<T>) + Send + Sync + 'static,
     ) -> Result<Vec<C>, JobError> {
+        let checks = self.context.closure_checks();
+        checks.record_code(std::any::type_name_of_val(&step));
         let rdd = self.clone();
         let result = move |p: usize, task: &crate::storage::task::TaskContext<'_>| {
             let mut all = zero.clone();

@@ -44,6 +44,7 @@ impl<T: Data> Capture for &Broadcast<T> {
             Some((sender, _)) if sender == context.id() => self.clone(),
             _ => context.broadcast_value(T::clone(self)),
         };
+        context.assert_same_number::<Broadcast<T>>(broadcast.number);
         *is_exact &= matches!(broadcast.sent, Some((_, true)));
         broadcast
     }
@@ -52,7 +53,8 @@ impl<T: Data> Capture for &Broadcast<T> {
 impl<T: Data> Capture for &Accumulator<T> {
     type Value = Accumulator<T>;
 
-    fn send(self, _: &Context, _: &mut bool) -> Accumulator<T> {
+    fn send(self, context: &Context, _: &mut bool) -> Accumulator<T> {
+        context.assert_same_number::<Accumulator<T>>(self.number());
         self.clone()
     }
 }

@@ -78,6 +78,10 @@ impl<T: Data> Accumulator<T> {
         });
     }
 
+    pub(crate) fn number(&self) -> usize {
+        self.0.number
+    }
+
     /// The total over all finished jobs. On threads it also includes the finished tasks of a
     /// running job that read no shuffle; others may still be rolled back.
     pub fn value(&self) -> T {
@@ -121,6 +125,19 @@ impl Counts {
         encode(&self.0.iter().map(|part| part.encode()).collect::<Vec<_>>())
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn copy(&self) -> Self {
+        Self(self.0.iter().map(|part| part.copy()).collect())
+    }
+
+    /// Adds the amounts to those of the task that this thread runs.
+    pub(crate) fn add_to_task(self) {
+        self.0.into_iter().for_each(Part::add_to_task);
+    }
+
     fn add<T: Data>(&mut self, total: &Arc<Total<T>>, amount: T) {
         let parts = self.0.iter_mut().filter_map(|part| {
             let part: &mut dyn Any = &mut **part;
@@ -157,6 +174,12 @@ impl Accumulators {
         totals.fold(false, |any, total| any | total.take_direct_update())
     }
 
+    /// Whether all amounts are for these accumulators. Other contexts use the same numbers.
+    pub(crate) fn contains_all(&self, counts: &Counts) -> bool {
+        let known = locked(&self.0);
+        counts.0.iter().all(|part| part.is_for_one_of(&known))
+    }
+
     /// Adds the output of [`Counts::encode`]. Amounts for dropped accumulators are ignored.
     pub(crate) fn add(&self, counts: &[u8]) -> Result<(), BlockError> {
         let known = locked(&self.0).clone();
@@ -170,6 +193,7 @@ impl Accumulators {
     }
 }
 
+#[derive(Clone)]
 struct Added<T> {
     total: Arc<Total<T>>,
     amount: T,
@@ -177,12 +201,28 @@ struct Added<T> {
 
 trait Part: Any + Send {
     fn apply(self: Box<Self>);
+    fn add_to_task(self: Box<Self>);
+    fn copy(&self) -> Box<dyn Part>;
+    fn is_for_one_of(&self, known: &[Weak<dyn Known>]) -> bool;
     fn encode(&self) -> Encoded;
 }
 
 impl<T: Data> Part for Added<T> {
     fn apply(self: Box<Self>) {
         self.total.add(self.amount);
+    }
+
+    fn add_to_task(self: Box<Self>) {
+        Accumulator(self.total).add(self.amount);
+    }
+
+    fn copy(&self) -> Box<dyn Part> {
+        Box::new(self.clone())
+    }
+
+    fn is_for_one_of(&self, known: &[Weak<dyn Known>]) -> bool {
+        let total = known.get(self.total.number);
+        total.is_some_and(|total| std::ptr::addr_eq(total.as_ptr(), Arc::as_ptr(&self.total)))
     }
 
     fn encode(&self) -> Encoded {

@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::data::Data;
 use crate::plan::context::{Context, ContextId};
@@ -11,6 +12,8 @@ pub struct Broadcast<T> {
     value: Arc<T>,
     /// The context that has sent the value, and whether it has the driver's order here.
     pub(crate) sent: Option<(ContextId, bool)>,
+    /// Identifies a sent value in all processes.
+    pub(crate) number: usize,
 }
 
 impl Context {
@@ -30,10 +33,12 @@ impl Context {
     /// ```
     #[track_caller]
     pub fn broadcast_value<T: Data>(&self, value: T) -> Broadcast<T> {
+        static NEXT: AtomicUsize = AtomicUsize::new(0);
         let (value, is_exact) = self.send_capture(value);
         Broadcast {
             value: Arc::new(value),
             sent: Some((self.id(), is_exact)),
+            number: self.send_number::<Broadcast<T>>(NEXT.fetch_add(1, Ordering::Relaxed)),
         }
     }
 }
@@ -43,6 +48,7 @@ impl<T> Broadcast<T> {
         Self {
             value: Arc::new(value),
             sent: None,
+            number: 0,
         }
     }
 }
@@ -52,6 +58,7 @@ impl<T> Clone for Broadcast<T> {
         Self {
             value: self.value.clone(),
             sent: self.sent,
+            number: self.number,
         }
     }
 }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use twox_hash::XxHash3_64;
 
 use crate::plan::accumulator::counted;
 use crate::plan::job::JobError;
@@ -60,6 +61,8 @@ pub(crate) struct ClosureChecks {
     /// Workers build their lineage on one thread. In the driver, it only affects warnings.
     is_exempt: AtomicBool,
     closures: Mutex<BTreeMap<ClosureId, Weak<Closure>>>,
+    /// A digest of the types and source locations of all closures so far, with or without captures.
+    code: AtomicU64,
     /// The source locations that have had a warning.
     warned: Mutex<Vec<String>>,
 }
@@ -123,6 +126,20 @@ impl ClosureChecks {
             &self.is_exempt,
             self.is_exempt.swap(is_exempt, Ordering::Relaxed),
         )
+    }
+
+    /// Two branches of a program may build lineages that differ only in their closures.
+    #[track_caller]
+    pub(crate) fn record_code(&self, type_name: &str) {
+        if self.is_enabled {
+            let code = format!("{} {type_name}", Location::caller());
+            let digest = XxHash3_64::oneshot_with_seed(self.code_digest(), code.as_bytes());
+            self.code.store(digest, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn code_digest(&self) -> u64 {
+        self.code.load(Ordering::Relaxed)
     }
 
     #[track_caller]

@@ -11,6 +11,7 @@ use crate::plan::accumulator::{Counts, counted};
 use crate::plan::closure_check::ClosureChecks;
 use crate::plan::context::{Context, ContextId};
 use crate::plan::lineage::{Dependency, Lineage, Shuffle};
+use crate::plan::persisted_updates::PersistedUpdates;
 use crate::plan::rdd::Rdd;
 use crate::scheduler::{Failure, StageId, StagePlan};
 use crate::storage::block::BlockError;
@@ -27,6 +28,7 @@ pub struct Job {
     action: String,
     /// The version of the shuffles that the result stage reads, shared by the jobs of one action.
     input_version: Option<Arc<OnceLock<u64>>>,
+    persisted_updates: PersistedUpdates,
 }
 
 struct Stage {
@@ -156,6 +158,7 @@ impl Job {
             context: context.clone(),
             action: Location::caller().to_string(),
             input_version: None,
+            persisted_updates: PersistedUpdates::default(),
         }
     }
 
@@ -327,7 +330,7 @@ impl Job {
         partition: usize,
         env: &dyn TaskEnv,
     ) -> Result<(Vec<Output>, Counts), TaskError> {
-        let stage = &self.stages[stage.0];
+        let (id, stage) = ((stage, partition), &self.stages[stage.0]);
         assert!(
             partition < stage.tasks,
             "the stage has {} tasks",
@@ -338,6 +341,7 @@ impl Job {
             Work::Shuffle(shuffle) => (shuffle.map)(partition, &task),
             Work::Result(result) => result(partition, &task).map(|output| vec![output]),
         };
+        let run = || self.persisted_updates.run_attempt(id, run);
         let (result, counts) = counted(|| catch_unwind(AssertUnwindSafe(run)));
         match result {
             Ok(Ok(outputs)) => Ok((outputs, counts)),
@@ -373,6 +377,15 @@ impl Job {
     pub(crate) fn pin_input_version(&self, version: u64) -> bool {
         let pinned = self.input_version.as_ref();
         pinned.is_none_or(|pinned| *pinned.get_or_init(|| version) == version)
+    }
+
+    /// A job may run again, and then reads its persisted partitions like any later job.
+    pub(crate) fn clear_persisted_updates(&self) {
+        self.persisted_updates.clear();
+    }
+
+    pub(crate) fn has_accumulators_of(&self, updates: &Counts) -> bool {
+        self.context.accumulators().contains_all(updates)
     }
 
     pub(crate) fn take_direct_updates(&self) -> bool {

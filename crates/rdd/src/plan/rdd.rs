@@ -7,6 +7,7 @@ use crate::data::Data;
 use crate::plan::context::Context;
 use crate::plan::lineage::{Dependency, Lineage};
 use crate::plan::partitioner::PartitionerId;
+use crate::plan::persisted_updates::record_updates;
 use crate::storage::batch::{CowSink, Reader, Sink};
 use crate::storage::block_reader::OpenBlock;
 use crate::storage::block_writer::BlockWriter;
@@ -189,11 +190,13 @@ impl<T: Data> Rdd<T> {
             return Ok(block);
         }
         let mut writer = BlockWriter::new(task, 1);
-        (self.compute)(partition, task, &mut |batch| {
-            for value in batch {
-                writer.push(0, value)?;
-            }
-            Ok(())
+        record_updates((self.lineage.id, partition), &mut || {
+            (self.compute)(partition, task, &mut |batch| {
+                for value in batch {
+                    writer.push(0, value)?;
+                }
+                Ok(())
+            })
         })?;
         let output = writer.finish()?.remove(0);
         let block = OpenBlock::new(&output.block())?;

@@ -97,6 +97,24 @@ impl Context {
         (value, is_exact)
     }
 
+    /// Returns the driver's number for a broadcast or accumulator of type `H`.
+    #[track_caller]
+    pub(crate) fn send_number<H>(&self, own: usize) -> usize {
+        let sent = self.replay(type_name::<H>(), &mut || try_encode(&[own]));
+        sent.map_or(own, |bytes| decode(&bytes).expect(INTACT)[0])
+    }
+
+    /// Ends a worker that uses another broadcast or accumulator here than the driver. They are
+    /// matched by their order of creation, so it would read or update the wrong one.
+    #[track_caller]
+    pub(crate) fn assert_same_number<H>(&self, own: usize) {
+        assert!(
+            self.send_number::<&H>(own) == own,
+            "the program diverged: the worker passes another broadcast or accumulator than the \
+             driver; create them in a fixed order, not in that of a HashMap or HashSet"
+        );
+    }
+
     #[track_caller]
     fn replay(
         &self,

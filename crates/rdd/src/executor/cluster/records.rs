@@ -86,9 +86,10 @@ impl Outcome {
 /// The label of an action's step.
 pub(super) fn label(runner: &ClusterRunner, job: &Job) -> String {
     format!(
-        "the action {} on lineage {:016x} of context {}",
+        "the action {} on lineage {:016x} with closures {:016x} of context {}",
         job.action(),
         job.fingerprint(),
+        job.closure_checks().code_digest(),
         runner.number
     )
 }

@@ -54,6 +54,7 @@ impl Context {
     #[track_caller]
     pub(crate) fn warn_unchecked<F>(&self, f: &F) {
         let checks = self.closure_checks();
+        checks.record_code(type_name::<F>());
         let is_exempt = checks.is_worker || checks.is_exempt.load(Ordering::Relaxed);
         if size_of_val(f) > 0 && checks.is_enabled && !is_exempt {
             checks.warn(
@@ -70,6 +71,7 @@ impl Context {
         f: F,
         call: impl Fn(&F, A) -> I + Send + Sync + 'static,
     ) -> Checked<F> {
+        self.closure_checks().record_code(type_name::<F>());
         let (f, mut closure) = (Arc::new(f), None);
         // A closure that returns `()` only has side effects, which a check would repeat in vain.
         if const { size_of::<I>() == 0 } {

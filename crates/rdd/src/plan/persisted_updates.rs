@@ -1,0 +1,100 @@
+//! The accumulator updates that were made while persisted partitions were computed.
+//!
+//! Such a partition outlives an attempt that fails, loses against its backup, or is rolled back.
+//! The task's next attempt only reads it, so that attempt must take over the updates.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use crate::data::RddId;
+use crate::plan::accumulator::{Counts, counted};
+use crate::scheduler::StageId;
+use crate::storage::task::Halt;
+use crate::sync::locked;
+
+type TaskId = (StageId, usize);
+type PartitionId = (RddId, usize);
+
+/// The updates of one job in this process.
+#[derive(Clone, Default)]
+pub(crate) struct PersistedUpdates(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    /// The task that has computed each partition last. Only its entry stays in `updates`.
+    owners: BTreeMap<PartitionId, TaskId>,
+    updates: BTreeMap<TaskId, BTreeMap<PartitionId, Counts>>,
+}
+
+struct Attempt {
+    job: PersistedUpdates,
+    task: TaskId,
+    computed: BTreeSet<PartitionId>,
+    /// Kept apart until the end, or the updates of a partition would include its ancestors'.
+    updates: Vec<Counts>,
+}
+
+thread_local! {
+    static ATTEMPT: RefCell<Option<Attempt>> = const { RefCell::new(None) };
+}
+
+impl PersistedUpdates {
+    /// Runs an attempt, then adds the updates of the partitions that its task has persisted.
+    pub(crate) fn run_attempt<R>(&self, task: TaskId, run: impl FnOnce() -> R) -> R {
+        struct Restore(Option<Attempt>);
+
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                ATTEMPT.set(self.0.take());
+            }
+        }
+
+        let _outer = Restore(ATTEMPT.replace(Some(Attempt {
+            job: self.clone(),
+            task,
+            computed: BTreeSet::new(),
+            updates: Vec::new(),
+        })));
+        let result = run();
+        let mut attempt = ATTEMPT.take().expect("set above");
+        for (partition, updates) in locked(&self.0).updates.get(&task).into_iter().flatten() {
+            if !attempt.computed.contains(partition) {
+                attempt.updates.push(updates.copy());
+            }
+        }
+        attempt.updates.into_iter().for_each(Counts::add_to_task);
+        result
+    }
+
+    pub(crate) fn clear(&self) {
+        *locked(&self.0) = State::default();
+    }
+}
+
+/// Computes a partition that is about to be persisted, and records its updates.
+pub(crate) fn record_updates(
+    partition: PartitionId,
+    compute: &mut dyn FnMut() -> Result<(), Halt>,
+) -> Result<(), Halt> {
+    if ATTEMPT.with_borrow(Option::is_none) {
+        return compute();
+    }
+    let (result, updates) = counted(compute);
+    result?;
+    ATTEMPT.with_borrow_mut(|attempt| {
+        let attempt = attempt.as_mut().expect("checked above");
+        let mut state = locked(&attempt.job.0);
+        if let Some(owner) = state.owners.remove(&partition) {
+            state.updates.entry(owner).or_default().remove(&partition);
+        }
+        attempt.computed.insert(partition);
+        if !updates.is_empty() {
+            state.owners.insert(partition, attempt.task);
+            let of_task = state.updates.entry(attempt.task).or_default();
+            of_task.insert(partition, updates.copy());
+            attempt.updates.push(updates);
+        }
+    });
+    Ok(())
+}
