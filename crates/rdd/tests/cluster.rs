@@ -323,3 +323,25 @@ fn updates_of_the_wrong_accumulator_are_refused() {
         assert_fails_only_on_a_cluster(result.map(|()| counter.value().unsigned_abs()), 4, message);
     }
 }
+
+#[test]
+fn rollback_keeps_the_updates_of_persisted_partitions() {
+    let mut options = ClusterOptions::default();
+    options.lose_worker_at = Some(8);
+    let context = match std::env::var("RDD_ADDRESS") {
+        Ok(address) => Cluster::connect(&address, options)
+            .unwrap()
+            .context()
+            .clone(),
+        Err(_) => context(),
+    };
+    let (numbers, calls) = (context.parallelize(0..400u64, 4), context.counter());
+    let counted = numbers.with(&calls).map(|calls, n| {
+        calls.add(1);
+        n
+    });
+    let counted = counted.persist_copies(StorageLevel::MemoryOnly, 2);
+    let unordered = numbers.map_partitions(std::collections::HashSet::<u64>::from_iter);
+    let rows = unordered.repartition(4).zip(&counted).repartition(2);
+    assert_eq!((rows.count(), calls.value()), (Ok(400), 400));
+}

@@ -207,6 +207,7 @@ fn failing_task_gets_four_attempts() {
 #[test]
 fn lost_executor_causes_a_rollback() {
     run("seeded_lineages_survive_a_killed_executor", true);
+    run("rollback_keeps_the_updates_of_persisted_partitions", true);
 }
 
 #[test]

@@ -26,7 +26,7 @@ pub(crate) struct TaskInputs<B> {
     /// The key of the stored partitions of each persisted dataset. It depends on the context, and
     /// on the version of the shuffles that the dataset reads.
     pub(crate) cache_keys: BTreeMap<RddId, RddId>,
-    version: u64,
+    pub(crate) version: u64,
 }
 
 impl<B> TaskInputs<B> {
@@ -364,6 +364,12 @@ impl<'a, B> ActiveJob<'a, B> {
     /// Ends the job with an error, unless it has ended.
     pub(crate) fn fail(&mut self, error: JobError) {
         self.outcome.get_or_insert(Err(error));
+    }
+
+    /// Whether the outcome of this attempt is still wanted.
+    #[cfg(all(unix, feature = "cluster"))]
+    pub(crate) fn is_running(&self, attempt: AttemptId) -> bool {
+        self.running.contains_key(&attempt)
     }
 
     pub(crate) fn is_over(&self) -> bool {

@@ -77,6 +77,11 @@ impl<B> TaskReport<B> {
         })?
     }
 
+    #[cfg(all(unix, feature = "cluster"))]
+    pub(crate) fn has_updates(&self) -> bool {
+        *self.updates != crate::plan::accumulator::Counts::default().encode()
+    }
+
     pub(crate) fn into_completion(self, records: u64) -> Completion<B> {
         let output = match self.output {
             ReportedOutput::Shuffle(blocks, digest) => TaskOutput::Shuffle {

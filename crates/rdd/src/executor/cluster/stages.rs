@@ -54,6 +54,7 @@ pub(super) fn run(
         sender,
         unreachable: BTreeSet::new(),
         fetch_error: None,
+        counted_in: BTreeMap::new(),
     };
     driver.record(Event::WorkerJoined {
         worker: WorkerId(0),
@@ -89,6 +90,9 @@ struct JobDriver<'a> {
     unreachable: BTreeSet<String>,
     /// The partition and cause of the last failed fetch.
     fetch_error: Option<(usize, String)>,
+    /// For each partition that an attempt with accumulator updates has persisted, its input version;
+    /// `None` if it was cancelled. A rollback discards the updates, so the stage computes it again.
+    counted_in: BTreeMap<(StageId, RddId, usize), Option<u64>>,
 }
 
 impl JobDriver<'_> {
@@ -189,7 +193,10 @@ impl JobDriver<'_> {
         for (rdd, key) in &task.inputs.cache_keys {
             let files = persisted.get(&(self.job.context(), *rdd, *key));
             for (partition, file) in files.into_iter().flatten() {
-                inputs.insert((Stored::Persisted(rdd.0), *partition), file.clone());
+                let counted_in = self.counted_in.get(&(task.stage, *key, *partition));
+                if counted_in.is_none_or(|version| *version == Some(task.inputs.version)) {
+                    inputs.insert((Stored::Persisted(rdd.0), *partition), file.clone());
+                }
             }
         }
         Stage {
@@ -264,6 +271,12 @@ impl JobDriver<'_> {
             if let Some(key) = task.inputs.cache_keys.get(&RddId(rdd)) {
                 let files = persisted.entry((self.job.context(), RddId(rdd), *key));
                 files.or_default().insert(partition, file);
+                if completion.has_updates() {
+                    let is_counted = self.active.is_running(task.attempt);
+                    let version = is_counted.then_some(task.inputs.version);
+                    self.counted_in
+                        .insert((task.stage, *key, partition), version);
+                }
             }
         }
         Ok(completion.into_completion(0))
