@@ -238,6 +238,13 @@ impl<'a> Comparison<'a> {
             let has_field = old.fields.iter().any(|field| field.0 == *name);
             !has_field && (self.reader.is_buffered || stored().all(|member| member.name != *name))
         };
+        // The value that `skip_serializing_if` left out is unknown, but usually empty or zero.
+        let is_invented = |(name, value): &&&Field<'_>| !is_new(&&**name) && !value.is_empty();
+        if let Some((name, _)) = added.iter().find(is_invented) {
+            let reason = "it was skipped, and its default may be another value; keep its \
+                          skip_serializing_if and its default";
+            return Err(Error::new(reason).within(name));
+        }
         if let Some(name) = names.find(is_new) {
             changes.added.get_or_insert_with(|| name.to_string());
         }

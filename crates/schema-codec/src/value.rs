@@ -81,6 +81,20 @@ impl Number {
 }
 
 impl<'a> Value<'a> {
+    /// Whether the value consists only of zeros, `false`, `None` and empty containers.
+    pub(crate) fn is_empty(&self) -> bool {
+        match self {
+            Self::Unit | Self::None | Self::Bool(false) => true,
+            Self::Bool(true) | Self::Some(_) | Self::Variant(..) => false,
+            Self::Number(number, _) => *number == Number::unsigned(0u8),
+            Self::Text(text) => text.is_empty(),
+            Self::Bytes(bytes) => bytes.is_empty(),
+            Self::Collection(values) => values.is_empty(),
+            Self::Tuple(values) => values.iter().all(Self::is_empty),
+            Self::Record(record) => record.fields.iter().all(|field| field.1.is_empty()),
+        }
+    }
+
     /// Parses a value of node `id`. A type has read these bytes before, which bounds the depth.
     pub(crate) fn parse(reader: &mut Reader<'a>, id: usize) -> Result<Self> {
         let node = reader.node(id)?;

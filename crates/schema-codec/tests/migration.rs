@@ -248,3 +248,26 @@ fn values_of_a_hash_map_are_migrated() {
     let new: HashMap<_, _> = (0..500).map(|cents| (cents, Reduced { cents })).collect();
     assert_eq!(migrate(old), Ok(new));
 }
+
+#[test]
+fn skipped_value_does_not_become_another_default() {
+    fn guest() -> String {
+        "guest".into()
+    }
+    types! {
+        struct Sparse { #[serde(default, skip_serializing_if = "String::is_empty")] role: String }
+        struct Dense { #[serde(default)] role: String }
+        struct Guest { #[serde(default = "guest")] role: String }
+    }
+    for roles in [["admin", ""], ["", "admin"]] {
+        let bytes = to_bytes(&roles.map(|role| Sparse { role: role.into() })).unwrap();
+        assert_eq!(
+            from_bytes::<Dense>(&bytes).unwrap(),
+            roles.map(|role| Dense { role: role.into() })
+        );
+        assert_eq!(
+            field(from_bytes::<Guest>(&bytes).unwrap_err()),
+            "record.role"
+        );
+    }
+}
