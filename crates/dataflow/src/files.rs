@@ -112,6 +112,15 @@ impl Output for FileOutput {
         Some(self.path.display().to_string())
     }
 
+    fn length_at(&self, location: &str) -> io::Result<Option<u64>> {
+        match std::fs::metadata(location) {
+            Ok(metadata) => Ok(Some(metadata.len())),
+            Err(_) if location.starts_with("kafka:") => Err(ErrorKind::Unsupported.into()),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     fn read_back(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         File::open(&self.path)?.read_exact_at(buffer, offset)
     }

@@ -237,7 +237,7 @@ impl Job {
     /// Lets a sink resume into an empty output at another
     /// [location](crate::Output::output_location) than in the snapshot, as for a second deployment
     /// from a savepoint. That output gets the records after the snapshot. The old output is not
-    /// touched: if the job was killed before its last commit, resume it once without the move.
+    /// changed, and the move is refused if that lacks the snapshot's last commit.
     ///
     /// The outputs of added sinks and tasks need no permission.
     #[must_use]

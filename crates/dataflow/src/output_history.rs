@@ -3,7 +3,8 @@
 //! Invariant: a manifest lists every output that holds records of the job, in a sink's state or in
 //! its notes. After a rollback, the manifests of the abandoned runs stay in the storage until the
 //! outputs are restored. An output that only they list holds records that will be produced again,
-//! so it is emptied as soon as the job has its operator.
+//! so it is emptied as soon as the job has its operator. If the sink has moved, the job is refused
+//! instead: it changes only outputs that the program opens.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::notes::Notes;
 use crate::operators::{OperatorName, writer_of};
-use crate::output_state::{OutputState, SinkState};
+use crate::output_state::{FormerOutput, OutputState, SinkState};
 use crate::{Job, RestoreError, TaskError};
 
 /// An output that holds records of the job.
@@ -29,6 +30,9 @@ pub(crate) struct UsedOutput {
 pub(crate) struct OutputHistory {
     states: BTreeMap<(OperatorName, u32), OutputState>,
     used: BTreeMap<(OperatorName, u32), UsedOutput>,
+    former: Vec<(OperatorName, FormerOutput)>,
+    /// Every output that abandoned runs have written, of which a subtask may have several.
+    abandoned: Vec<UsedOutput>,
     /// Other runs may have written to the outputs since the snapshot.
     pub(crate) is_rollback: bool,
 }
@@ -37,6 +41,7 @@ impl OutputHistory {
     pub(crate) fn of(job: &Job, manifest: &Manifest, notes: &Notes) -> Result<Self, TaskError> {
         let (mut states, mut used, mut is_rollback) =
             (BTreeMap::new(), notes.detached.clone(), true);
+        let mut former = Vec::new();
         for (task, part) in manifest
             .parts
             .iter()
@@ -45,6 +50,7 @@ impl OutputHistory {
             let sink = SinkState::from_bytes(&part.transactions, task.subtask)?;
             is_rollback = sink.snapshot != Some(manifest.id);
             let operator = writer_of(job, notes, task.operator).ok_or(TaskError::Snapshot)?;
+            former.extend(sink.former.into_iter().map(|old| (operator.clone(), old)));
             for state in sink.outputs {
                 if !state.is_empty() {
                     used.push(UsedOutput {
@@ -60,6 +66,12 @@ impl OutputHistory {
         let by_task = |output: UsedOutput| ((output.operator.clone(), output.subtask), output);
         Ok(Self {
             states,
+            former,
+            abandoned: used
+                .iter()
+                .filter(|output| output.is_abandoned)
+                .cloned()
+                .collect(),
             used: used.into_iter().map(by_task).collect(),
             is_rollback,
         })
@@ -69,8 +81,45 @@ impl OutputHistory {
     pub(crate) fn abandon(&mut self, other: Self) {
         for (task, mut output) in other.used {
             output.is_abandoned = true;
+            self.abandoned.push(output.clone());
             self.used.entry(task).or_insert(output);
         }
+        let moves = other
+            .former
+            .into_iter()
+            .filter(|old| !self.former.contains(old));
+        self.abandoned
+            .extend(moves.map(|(operator, old)| UsedOutput {
+                operator,
+                subtask: old.subtask,
+                location: Some(old.location),
+                is_abandoned: true,
+            }));
+    }
+
+    /// The abandoned outputs of an operator, except those that the snapshot continues.
+    fn abandoned_by(&self, operator: &OperatorName) -> impl Iterator<Item = FormerOutput> {
+        let own = self
+            .abandoned
+            .iter()
+            .filter(move |output| output.operator == *operator);
+        own.filter_map(|output| {
+            let is_same =
+                |used: &UsedOutput| !used.is_abandoned && used.location == output.location;
+            if self.used.values().any(is_same) {
+                return None;
+            }
+            let location = output.location.clone()?;
+            let former = self
+                .former
+                .iter()
+                .rfind(|(_, old)| old.location == location);
+            Some(FormerOutput {
+                subtask: output.subtask,
+                location,
+                length: former.map_or(0, |(_, old)| old.length),
+            })
+        })
     }
 
     /// Replaces the sinks' states in `manifest`, whose operators are those of `job`. Returns the
@@ -80,19 +129,28 @@ impl OutputHistory {
         job: &Job,
         manifest: &mut Manifest,
     ) -> Result<Vec<UsedOutput>, RestoreError> {
-        let mut sinks: BTreeMap<TaskId, Vec<OutputState>> = BTreeMap::new();
+        let mut sinks: BTreeMap<TaskId, SinkState> = BTreeMap::new();
         for ((operator, tasks), described) in job.parallelism().into_iter().zip(job.described()) {
             let Some(name) = described.sink_name() else {
                 continue;
             };
             // Even without outputs, a state tells a task that the job is not starting anew.
-            sinks.extend((0..tasks).map(|subtask| (TaskId { operator, subtask }, Vec::new())));
+            let task = |subtask| TaskId {
+                operator,
+                subtask: subtask % tasks,
+            };
+            sinks.extend((0..tasks).map(|subtask| (task(subtask), SinkState::default())));
+            for (_, old) in self.former.iter().filter(|(writer, _)| *writer == name) {
+                let sink = sinks.entry(task(old.subtask)).or_default();
+                sink.former.push(old.clone());
+            }
+            for old in self.abandoned_by(&name) {
+                let sink = sinks.entry(task(old.subtask)).or_default();
+                sink.abandoned.push(old);
+            }
             for state in self.take(&name, tasks)? {
-                let subtask = state.subtask % tasks;
-                sinks
-                    .entry(TaskId { operator, subtask })
-                    .or_default()
-                    .push(state);
+                let sink = sinks.entry(task(state.subtask)).or_default();
+                sink.outputs.push(state);
             }
         }
         for ((OperatorName(name, _), _), state) in self.states {
@@ -105,9 +163,8 @@ impl OutputHistory {
             .values_mut()
             .for_each(|part| part.transactions.clear());
         let snapshot = (!self.is_rollback).then_some(manifest.id);
-        for (task, outputs) in sinks {
-            parts.entry(task).or_default().transactions =
-                SinkState { snapshot, outputs }.to_bytes();
+        for (task, sink) in sinks {
+            parts.entry(task).or_default().transactions = SinkState { snapshot, ..sink }.to_bytes();
         }
         manifest.parts.extend(parts);
         Ok(self.used.into_values().collect())

@@ -16,6 +16,18 @@ pub(crate) struct SinkState {
     pub(crate) snapshot: Option<u64>,
     /// The task's own output, and those of tasks that a rescale has removed.
     pub(crate) outputs: Vec<OutputState>,
+    /// The outputs that moves have left behind.
+    pub(crate) former: Vec<FormerOutput>,
+    /// Set by a rollback: outputs of the abandoned runs, which the task must reset or check.
+    pub(crate) abandoned: Vec<FormerOutput>,
+}
+
+/// An output of an earlier run, with the length that it should have.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FormerOutput {
+    pub(crate) subtask: u32,
+    pub(crate) location: String,
+    pub(crate) length: u64,
 }
 
 impl SinkState {
@@ -40,8 +52,8 @@ impl SinkState {
             ..OutputState::empty(subtask, None)
         };
         Ok(Self {
-            snapshot: None,
             outputs: vec![output],
+            ..Self::default()
         })
     }
 }
@@ -80,6 +92,12 @@ impl OutputState {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.committed == 0 && self.prepared.is_empty()
+    }
+
+    /// The length after all prepared transactions.
+    pub(crate) fn end(&self) -> u64 {
+        let lengths = self.prepared.iter().map(|bytes| bytes.len() as u64);
+        lengths.fold(self.committed, u64::saturating_add)
     }
 
     /// Counts `bytes` as committed.
@@ -128,8 +146,7 @@ impl OutputState {
         self.prepared
             .iter()
             .for_each(|bytes| prepared.update(bytes));
-        let length: u64 = self.prepared.iter().map(|bytes| bytes.len() as u64).sum();
-        let end = self.committed.saturating_add(length);
+        let end = self.end();
         Ok(
             if differs(output, self.checksum_start, self.committed, self.checksum)? {
                 Contents::CommittedDiffer

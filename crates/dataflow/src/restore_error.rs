@@ -145,6 +145,31 @@ pub enum RestoreError {
         /// The output's location, or else the index of its task.
         output: String,
     },
+    /// A sink would leave the output at this location without the snapshot's last records.
+    #[error(
+        "output {0} lacks the last commit of the snapshot. Resume the job once with that output, \
+         then move it. If the output is lost, delete its remains and resume from a savepoint"
+    )]
+    UncommittedOutput(String),
+    /// A run that was rolled back has changed an output that the job no longer writes.
+    #[error(
+        "a run that was rolled back has left {length} bytes in output {output}, and the snapshot \
+         has {expected}. Restore the output to that length or move it away, or use another savepoint"
+    )]
+    AbandonedOutput {
+        /// The output's location.
+        output: String,
+        /// Its current length.
+        length: u64,
+        /// Its length when the snapshot was taken.
+        expected: u64,
+    },
+    /// The sink cannot [inspect](crate::Output::length_at) the output at this location.
+    #[error(
+        "the sink has moved, and cannot check output {0} for lost or repeated records. Undo the \
+         change, or use an output that implements Output::length_at for that location"
+    )]
+    UncheckedOutput(String),
     /// Two tasks have opened the output at this location, and would truncate each other's records.
     #[error("several tasks write to {0}: give each task of each sink an output of its own")]
     SharedOutput(String),

@@ -42,6 +42,17 @@ pub trait Output: Send {
         None
     }
 
+    /// The committed length of the output at a [location](Self::output_location), or `None` if it
+    /// no longer exists. Must not disturb a job that writes there. A
+    /// [move](crate::Job::allow_new_outputs) needs this, and so does a rollback over one.
+    ///
+    /// # Errors
+    ///
+    /// An I/O error; `Unsupported` by default, and for the location of another kind of output.
+    fn length_at(&self, _location: &str) -> io::Result<Option<u64>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Fills `buffer` with the bytes at `offset`. A job that resumes from a savepoint compares them
     /// with its checksum. Implement this if [`truncate`](Self::truncate) can remove bytes, or
     /// only the length shows that a rollback has replaced the records of a later savepoint.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use chandy_lamport::SnapshotId;
 
 use crate::body::{Captured, Emitter, Place, Restored};
-use crate::output_state::{Contents, OutputState, SinkState};
+use crate::output_state::{Contents, FormerOutput, OutputState, SinkState};
 use crate::push::Push;
 use crate::{Output, Ports, Record, RestoreError, TaskError, Time};
 
@@ -39,6 +39,7 @@ pub(crate) struct Committer {
     prepared: VecDeque<(SnapshotId, Vec<u8>)>,
     /// Outputs of tasks that a rescale has removed. They keep their records, and get no more.
     retired: Vec<OutputState>,
+    former: Vec<FormerOutput>,
     resets: Vec<Reset>,
 }
 
@@ -63,6 +64,7 @@ impl Committer {
             buffer: Vec::new(),
             prepared: VecDeque::new(),
             retired: Vec::new(),
+            former: Vec::new(),
             resets: Vec::new(),
         }
     }
@@ -82,6 +84,8 @@ impl Committer {
         SinkState {
             snapshot: Some(id.0),
             outputs,
+            former: self.former.clone(),
+            abandoned: Vec::new(),
         }
         .to_bytes()
     }
@@ -103,6 +107,7 @@ impl Committer {
         for bytes in &from.commit {
             let sink = SinkState::from_bytes(bytes, self.state.subtask)?;
             let is_rollback = sink.snapshot.is_none();
+            self.former.extend(sink.former);
             for mut state in sink.outputs {
                 let is_own = state.subtask == self.state.subtask;
                 has_own |= is_own;
@@ -118,6 +123,11 @@ impl Committer {
                 } else {
                     self.check_retired(state, is_rollback)?;
                 }
+            }
+            if !from.detached {
+                sink.abandoned
+                    .into_iter()
+                    .try_for_each(|old| self.check_abandoned(old))?;
             }
         }
         if has_own || from.detached {
@@ -159,14 +169,94 @@ impl Committer {
                 return self.begin();
             }
             // The default `begin` would empty an output that was moved with its contents.
-            if self.ports.allows_new_outputs
-                && self.output.read_back(0, &mut [0]).is_err()
-                && self.output.begin().is_ok()
-            {
-                return Ok(());
+            if self.ports.allows_new_outputs && self.is_output_empty()? {
+                self.leave(&state, is_rollback)?;
+                return self.begin();
             }
         }
+        // Without committed bytes to compare, any empty output would match.
+        if state.location.is_some()
+            && state.location != self.state.location
+            && state.committed == 0
+            && !state.is_empty()
+            && self.is_output_empty()?
+        {
+            return Err(TaskError::from(RestoreError::OutputDiverged {
+                operator: self.ports.operator.clone(),
+                output: self.output_name(),
+            }));
+        }
         self.check(state, None, is_rollback || has_moved)
+    }
+
+    fn output_name(&self) -> String {
+        let location = self.state.location.clone();
+        location.unwrap_or_else(|| self.state.subtask.to_string())
+    }
+
+    fn is_output_empty(&mut self) -> Result<bool, TaskError> {
+        let Err(error) = self.output.read_back(0, &mut [0]) else {
+            return Ok(false);
+        };
+        match error.kind() {
+            ErrorKind::UnexpectedEof | ErrorKind::NotFound => Ok(true),
+            ErrorKind::Unsupported => Ok(self.length_at(&self.output_name())?.unwrap_or(0) == 0),
+            _ => Err(TaskError::io(RESUMING)(error)),
+        }
+    }
+
+    fn length_at(&self, location: &str) -> Result<Option<u64>, TaskError> {
+        self.output
+            .length_at(location)
+            .map_err(|error| match error.kind() {
+                ErrorKind::Unsupported => RestoreError::UncheckedOutput(location.into()).into(),
+                _ => TaskError::io(format!("checking output {location}"))(error),
+            })
+    }
+
+    /// Checks that the output before a move is complete, and records it for rollbacks.
+    fn leave(&mut self, state: &OutputState, is_rollback: bool) -> Result<(), TaskError> {
+        let Some(location) = state.location.clone() else {
+            if state.prepared.is_empty() {
+                return Ok(());
+            }
+            return Err(RestoreError::UncheckedOutput(state.subtask.to_string()).into());
+        };
+        if !state.prepared.is_empty() {
+            let is_accepted = match self.length_at(&location)? {
+                Some(length) if length >= state.committed => length >= state.end(),
+                // The output is lost or was rolled back, so no run can complete it.
+                _ => is_rollback,
+            };
+            if !is_accepted {
+                return Err(RestoreError::UncommittedOutput(location).into());
+            }
+        }
+        self.former.push(FormerOutput {
+            subtask: state.subtask,
+            location,
+            length: state.end(),
+        });
+        Ok(())
+    }
+
+    /// Refuses records of an abandoned run that no reset removes.
+    fn check_abandoned(&self, old: FormerOutput) -> Result<(), TaskError> {
+        let retired = self.resets.iter().filter(|reset| reset.retired.is_some());
+        let mut opened = retired.map(|reset| &reset.state).chain([&self.state]);
+        if opened.any(|state| state.location.as_ref() == Some(&old.location)) {
+            return Ok(());
+        }
+        match self.length_at(&old.location)? {
+            Some(length) if length != old.length => {
+                Err(TaskError::from(RestoreError::AbandonedOutput {
+                    output: old.location,
+                    length,
+                    expected: old.length,
+                }))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn check_retired(&mut self, state: OutputState, is_rollback: bool) -> Result<(), TaskError> {

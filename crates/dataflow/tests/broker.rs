@@ -370,3 +370,18 @@ fn consumer_group_is_optional() {
         assert_eq!(read_until(&mut topic, Poll::Emitted).unwrap(), [line]);
     }
 }
+
+#[test]
+fn checking_a_former_topic_does_not_fence_its_writer() {
+    let broker = Broker::new();
+    let mut old = KafkaOutput::new(&broker.config, TOPIC, 0);
+    let new = KafkaOutput::new(&broker.config, "new", 0);
+    old.write_at(0, b"a\n").unwrap();
+    assert_eq!(
+        new.length_at(&old.output_location().unwrap()).unwrap(),
+        Some(2)
+    );
+    old.write_at(2, b"b\n").unwrap();
+    assert_eq!(new.length_at("kafka:lines/7").unwrap(), None);
+    assert!(new.length_at("lines/0").is_err());
+}

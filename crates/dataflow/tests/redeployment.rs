@@ -563,3 +563,138 @@ fn no_process_truncates_if_another_refuses_the_rollback() {
     deployment.deploy(release(40, 3)).unwrap();
     assert_eq!(deployment.lines("main"), expected(0..40, 'a'));
 }
+
+impl Deployment {
+    fn move_to(&self, output: &'static str, end: u64) -> Result<(), RestoreError> {
+        let release = release(end, 1);
+        self.run(&self.job(Release { output, ..release }).allow_new_outputs())
+    }
+
+    fn path(&self, name: &str) -> std::path::PathBuf {
+        self.0.path().join(name)
+    }
+}
+
+#[test]
+fn move_is_refused_until_the_last_commit_is_written() {
+    for uses_savepoint in [false, true] {
+        let deployment = Deployment::new(Runtime::Continuous);
+        deployment.deploy(release(10, 1)).unwrap();
+        // A run that fails between its snapshot and its commit.
+        let path = deployment.path("main-0");
+        let limit = fs::metadata(&path).unwrap().len();
+        let failing = build(|program| {
+            Deployment::counts(program, release(20, 1)).sink(
+                move |_| Minimal(FileOutput::new(&path), limit),
+                |line, bytes| bytes.extend(line.bytes().chain(*b"\n")),
+            );
+        });
+        deployment.try_run(&failing).unwrap_err();
+        if uses_savepoint {
+            deployment.save("failed");
+            deployment.restore("failed");
+        }
+        let error = deployment.move_to("new", 30).unwrap_err();
+        assert!(error.to_string().contains("last commit"), "{error}");
+        deployment.deploy(release(20, 1)).unwrap();
+        deployment.move_to("new", 30).unwrap();
+        assert_eq!(deployment.lines(""), expected(0..30, 'a'));
+    }
+}
+
+/// A file with a location and a size limit, but no other optional method.
+struct Minimal(FileOutput, u64);
+
+impl Output for Minimal {
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        if offset >= self.1 {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.0.write_at(offset, bytes)
+    }
+    fn truncate(&mut self, length: u64) -> io::Result<()> {
+        self.0.truncate(length)
+    }
+    fn output_location(&self) -> Option<String> {
+        self.0.output_location()
+    }
+}
+
+#[test]
+fn move_does_not_empty_an_output_that_cannot_be_read() {
+    let deployment = Deployment::new(Runtime::Continuous);
+    let run = |name, end| {
+        let path = deployment.path(name);
+        let job = build(|program| {
+            numbers(program, end).sink(
+                move |_| Minimal(FileOutput::new(&path), u64::MAX),
+                |n, bytes| bytes.extend(n.to_string().bytes()),
+            );
+        });
+        deployment.run(&job.allow_new_outputs())
+    };
+    run("old", 3).unwrap();
+    fs::rename(deployment.path("old"), deployment.path("new")).unwrap();
+    let result = run("new", 6);
+    assert_eq!(deployment.lines("new"), ["012"]);
+    assert!(result.unwrap_err().to_string().contains("length_at"));
+}
+
+#[test]
+fn rollback_over_moves_is_refused_while_their_outputs_have_records() {
+    for runtime in [Runtime::Continuous, Runtime::MicroBatch, Runtime::Processes] {
+        let deployment = Deployment::new(runtime);
+        deployment.deploy(release(10, 1)).unwrap();
+        deployment.save("before");
+        deployment.move_to("second", 20).unwrap();
+        deployment.save("between");
+        deployment.restore("between");
+        deployment.move_to("second", 25).unwrap();
+        deployment.move_to("third", 30).unwrap();
+        deployment.restore("before");
+        for name in ["third-0", "second-0"] {
+            let files = deployment.files();
+            deployment
+                .try_run(&deployment.job(release(40, 1)))
+                .unwrap_err();
+            assert_eq!(deployment.files(), files);
+            fs::remove_file(deployment.path(name)).unwrap();
+        }
+        deployment.deploy(release(40, 1)).unwrap();
+        assert_eq!(deployment.lines(""), expected(0..40, 'a'));
+    }
+}
+
+#[test]
+fn roll_forward_over_a_move_is_refused_if_the_old_output_has_grown() {
+    let deployment = Deployment::new(Runtime::Continuous);
+    deployment.deploy(release(10, 1)).unwrap();
+    deployment.save("before");
+    let text = fs::read(deployment.path("main-0")).unwrap();
+    deployment.move_to("new", 10).unwrap();
+    deployment.save("after");
+    deployment.restore("before");
+    deployment.deploy(release(20, 1)).unwrap();
+    deployment.restore("after");
+    deployment.move_to("new", 30).unwrap_err();
+    fs::write(deployment.path("main-0"), text).unwrap();
+    deployment.move_to("new", 30).unwrap();
+    assert_eq!(deployment.lines(""), expected(0..30, 'a'));
+}
+
+#[test]
+fn move_after_the_first_commit_needs_permission_or_the_records() {
+    let deployment = Deployment::new(Runtime::Continuous);
+    deployment.deploy(release(3, 1)).unwrap();
+    let moved = Release {
+        output: "new",
+        ..release(9, 1)
+    };
+    assert!(matches!(
+        deployment.deploy(moved),
+        Err(RestoreError::OutputDiverged { .. })
+    ));
+    fs::rename(deployment.path("main-0"), deployment.path("new-0")).unwrap();
+    deployment.deploy(moved).unwrap();
+    assert_eq!(deployment.lines(""), expected(0..9, 'a'));
+}

@@ -247,6 +247,21 @@ impl Output for KafkaOutput {
         Some(format!("kafka:{}/{}", self.topic, self.partition))
     }
 
+    fn length_at(&self, location: &str) -> io::Result<Option<u64>> {
+        let other = location.strip_prefix("kafka:").and_then(|rest| {
+            let (topic, partition) = rest.rsplit_once('/')?;
+            Some(Self::new(&self.config, topic, partition.parse().ok()?))
+        });
+        // Only a consumer is created: a producer would fence a job that still writes there.
+        match other.ok_or(io::ErrorKind::Unsupported)?.committed_end() {
+            Ok(end) => Ok(end.map(|end| end.length)),
+            Err(KafkaError::MetadataFetch(
+                RDKafkaErrorCode::UnknownPartition | RDKafkaErrorCode::UnknownTopicOrPartition,
+            )) => Ok(None),
+            Err(error) => Err(io::Error::other(error)),
+        }
+    }
+
     fn check_resumption(&mut self, points: &[CommitPoint], is_rollback: bool) -> io::Result<()> {
         let (producer, end) = self.take()?;
         if end.is_none() && is_rollback && !self.allows_expired {

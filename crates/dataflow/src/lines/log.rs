@@ -123,6 +123,7 @@ impl Log {
     }
 
     /// The start of the next line.
+    #[cfg(feature = "tcp")]
     pub(super) fn position(&self) -> u64 {
         self.offset
     }
