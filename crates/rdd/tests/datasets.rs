@@ -1,6 +1,7 @@
 //! A dataset is a fixed, committed set of files, in every format.
 #![cfg(feature = "threads")]
 
+use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
 use std::fs::{self, File};
 use std::io::Write;
@@ -329,5 +330,61 @@ fn only_none_is_saved_as_null_in_json() {
         (None, "Option::flatten"),
     ] {
         assert_fails(round_trip(Some(vec![Some(value)])), message);
+    }
+}
+
+#[test]
+fn a_partition_of_uncommitted_output_is_refused() {
+    let (context, table) = (Context::local(1).unwrap(), tempdir().unwrap());
+    let path = |name| table.path().join(name);
+    for name in ["_temporary", "day=1/hour=2", "other"] {
+        fs::create_dir_all(path(name)).unwrap();
+        fs::write(path(name).join("part"), "line").unwrap();
+    }
+    let count = |name| context.text_file(path(name), 1).count();
+    for name in ["day=1", "day=1/hour=2", "day=1/*"] {
+        assert_fails(count(name), "_temporary");
+    }
+    assert_eq!((count("other"), count("day=1/hour=2/part")), (Ok(1), Ok(1)));
+    fs::write(path("_SUCCESS"), "").unwrap();
+    assert_eq!(count("day=1/hour=2"), Ok(1));
+}
+
+#[test]
+fn a_file_that_hadoop_is_copying_is_skipped() {
+    let (context, directory) = (Context::local(1).unwrap(), numbered_files(&["whole"]));
+    fs::write(directory.path().join("01._COPYING_"), "ha").unwrap();
+    assert_eq!(
+        context.text_file(&directory, 1).collect().unwrap(),
+        ["whole"]
+    );
+}
+
+#[test]
+fn a_directory_that_the_path_leaves_adds_no_column() {
+    let (context, directory) = (Context::local(1).unwrap(), numbered_files(&["a\n1\n"]));
+    fs::create_dir(directory.path().join("day=2")).unwrap();
+    let rows = context.read_csv::<BTreeMap<String, u8>>(directory.path().join("day=2/../00"));
+    assert_eq!(rows.unwrap().collect(), Ok(vec![[("a".into(), 1)].into()]));
+}
+
+#[test]
+fn utf16_has_the_line_ends_of_utf8() {
+    let context = Context::local(1).unwrap();
+    for order in [u16::to_le_bytes, u16::to_be_bytes] {
+        let file = |text: &str| {
+            let units = [0xfeff].into_iter().chain(text.encode_utf16());
+            numbered_files(&[Vec::from_iter(units.flat_map(order))])
+        };
+        for text in ["a\rb", "a\rb\r", "a\r\nb\r\n"] {
+            let directory = file(text);
+            assert_eq!(
+                context.text_file(&directory, 2).collect().unwrap(),
+                ["a", "b"]
+            );
+        }
+        let directory = file("town,cents\r\n\"a\r\nb\nc\rd\",1");
+        let rows = context.read_csv(&directory).unwrap().collect();
+        assert_eq!(rows, Ok(vec![sale("a\r\nb\nc\rd", 1)]));
     }
 }

@@ -133,6 +133,23 @@ impl DeferredListing {
 fn list(Location { file_system, path }: &Location) -> io::Result<Vec<ListedFile>> {
     let absolute = file_system.absolute(path)?;
     let (base, entry, pattern) = file_system.resolve(&absolute)?;
+    // The markers of a partitioned dataset are above its `name=value` directories.
+    let is_partition = |path: &&Path| {
+        path.file_name()
+            .is_some_and(|name| name.as_encoded_bytes().contains(&b'='))
+    };
+    if matches!(entry, Entry::Directory(_)) {
+        for parent in base
+            .ancestors()
+            .take_while(is_partition)
+            .filter_map(Path::parent)
+        {
+            // A reader may have access to its partition only.
+            check_committed(parent, &|name| {
+                file_system.entry(&parent.join(name)).is_ok()
+            })?;
+        }
+    }
     let mut walk = Walk {
         file_system: &**file_system,
         selector: Selector::new(&pattern)?,
@@ -157,6 +174,22 @@ fn list(Location { file_system, path }: &Location) -> io::Result<Vec<ListedFile>
         (path.into(), version, columns)
     });
     Ok(files.collect())
+}
+
+/// Fails if the names that the directory `has` show an unfinished save.
+fn check_committed(path: &Path, has: &dyn Fn(&str) -> bool) -> io::Result<()> {
+    // Spark and Hadoop keep uncommitted parts in `_temporary`.
+    let marker = [INCOMPLETE_MARKER, "_temporary"]
+        .into_iter()
+        .find(|name| has(name));
+    if let Some(marker) = marker.filter(|_| !has(SUCCESS_MARKER)) {
+        let message = format!(
+            "{marker} shows that a save is running or has failed: wait for it, or remove the \
+             directory and save again"
+        );
+        return Err(with_path(path, &io::Error::other(message)));
+    }
+    Ok(())
 }
 
 struct Walk<'a> {
@@ -208,18 +241,9 @@ impl Walk<'_> {
             .list(path)
             .map_err(|error| with_path(path, &error))?;
         entries.sort_by(|a, b| a.0.cmp(&b.0));
-        let has = |wanted: &str| entries.iter().any(|(name, _)| name == wanted);
-        // Spark and Hadoop keep uncommitted parts in `_temporary`.
-        let marker = [INCOMPLETE_MARKER, "_temporary"]
-            .into_iter()
-            .find(|name| has(name));
-        if let Some(marker) = marker.filter(|_| !has(SUCCESS_MARKER)) {
-            let message = format!(
-                "{marker} shows that a save is running or has failed: wait for it, or remove the \
-                 directory and save again"
-            );
-            return Err(with_path(path, &io::Error::other(message)));
-        }
+        check_committed(path, &|wanted| {
+            entries.iter().any(|(name, _)| name == wanted)
+        })?;
         for (name, entry) in entries {
             self.names.push(name.to_string_lossy().into_owned());
             let aliases: Vec<_> = self

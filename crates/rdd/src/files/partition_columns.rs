@@ -35,8 +35,19 @@ pub(crate) fn parse<'a>(directories: impl Iterator<Item = &'a OsStr>) -> Vec<Par
             .decode_utf8()
             .map_or_else(|_| text.to_owned(), String::from)
     };
+    let mut entered = Vec::new();
+    for name in directories {
+        if name == ".." {
+            entered.pop();
+        } else {
+            entered.push(name);
+        }
+    }
     let mut columns: Vec<PartitionColumn> = Vec::new();
-    for (name, value) in directories.filter_map(|name| name.to_str()?.split_once('=')) {
+    for (name, value) in entered
+        .iter()
+        .filter_map(|name| name.to_str()?.split_once('='))
+    {
         let (name, value) = (
             unescape(name),
             (value != HIVE_NULL).then(|| unescape(value)),

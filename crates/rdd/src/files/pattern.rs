@@ -62,9 +62,11 @@ fn innermost_braces(text: &str) -> Option<(&str, &str, &str)> {
     })
 }
 
-/// Spark's rule: a partition directory such as `_day=1` is not hidden.
+/// Spark's rule: a partition directory such as `_day=1` is not hidden, an unfinished copy is.
 fn is_hidden(name: &str) -> bool {
-    name.starts_with('.') || (name.starts_with('_') && !name.contains('='))
+    name.starts_with('.')
+        || (name.starts_with('_') && !name.contains('='))
+        || name.ends_with("._COPYING_")
 }
 
 fn select(patterns: &[Pattern], names: &[String]) -> Selection {

@@ -190,7 +190,7 @@ fn read_line(reader: &mut impl BufRead, format: Format, line: &mut Vec<u8>) -> i
     }
 }
 
-/// Converts UTF-16, or lines that end in CR alone, to UTF-8 lines that end in LF.
+/// Converts UTF-16, or lines that end in CR alone, to UTF-8 lines that end in LF or CRLF.
 struct Transcoder {
     input: BufReader<ByteStream>,
     format: Format,
@@ -204,7 +204,21 @@ impl Read for Transcoder {
             // An invalid line stays invalid, so that its reader reports or counts it.
             let text = self.format.line(&raw, 0);
             let text = text.as_deref().map_or(&b"\xff"[..], str::as_bytes);
-            self.line = Cursor::new([text, b"\n"].concat());
+            let mut line = text.to_vec();
+            if !self.format.has_ended(&raw) && self.line.get_ref().is_empty() {
+                // The whole file has no LF. `Format` detects lines that end in CR only in UTF-8.
+                line.pop_if(|byte| *byte == b'\r');
+                line.iter_mut()
+                    .filter(|byte| **byte == b'\r')
+                    .for_each(|byte| *byte = b'\n');
+            } else if self.format.has_ended(&raw)
+                && (raw.ends_with(b"\r\0\n\0") || raw.ends_with(b"\0\r\0\n"))
+            {
+                // Within a quoted cell, the CR is data.
+                line.push(b'\r');
+            }
+            line.push(b'\n');
+            self.line = Cursor::new(line);
         }
         self.line.read(buffer)
     }

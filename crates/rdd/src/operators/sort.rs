@@ -29,6 +29,9 @@ impl<T: Data> Rdd<T> {
     /// Sorts by the key that `f` returns: the partitions are in order, and each is sorted. Elements
     /// with equal keys keep their order. Runs jobs that sample the keys, and may run the shuffle.
     ///
+    /// Unlike in Spark, `f` is called several times for an element, and must return the same key.
+    /// For a random order, `map` to pairs with random keys, and use [`Rdd::sort_by_key`].
+    ///
     /// # Errors
     ///
     /// [`JobError`] of those jobs.

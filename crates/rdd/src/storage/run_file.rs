@@ -22,6 +22,8 @@ type Each<'a, T> = &'a mut dyn FnMut(T) -> Result<(), Halt>;
 pub(crate) struct Runs {
     directory: PathBuf,
     files: Vec<TempPath>,
+    /// Number of elements in all runs. No checksum shows that a file is truncated between blocks.
+    elements: u64,
     /// Memory for merging, which holds one block of each run.
     limit: usize,
     largest_block: usize,
@@ -32,6 +34,7 @@ impl Runs {
         Self {
             directory,
             files: Vec::new(),
+            elements: 0,
             limit,
             largest_block: CHUNK_BYTES,
         }
@@ -44,6 +47,7 @@ impl Runs {
     /// Writes sorted values as a new run.
     pub(crate) fn add<T: Data>(&mut self, values: &[T]) -> Result<(), Halt> {
         let mut file = self.create()?;
+        self.elements += values.len() as u64;
         self.append(&mut file, values)
     }
 
@@ -85,15 +89,21 @@ impl Runs {
                 out.flush()?;
             }
         }
-        merge_files(&std::mem::take(&mut self.files), compare, each)
+        let expected = std::mem::take(&mut self.elements);
+        if merge_files(&std::mem::take(&mut self.files), compare, each)? != expected {
+            let error = io::Error::new(io::ErrorKind::UnexpectedEof, "a sorted run is truncated");
+            return Err(TaskError::spill(&self.directory)(error).into());
+        }
+        Ok(())
     }
 }
 
+/// Returns the number of elements.
 fn merge_files<T: Data>(
     files: &[TempPath],
     compare: Compare<'_, T>,
     each: Each<'_, T>,
-) -> Result<(), Halt> {
+) -> Result<u64, Halt> {
     let mut readers = Vec::new();
     for path in files {
         let file = File::open(path).map_err(TaskError::spill(path))?;
@@ -112,11 +122,13 @@ fn merge_files<T: Data>(
     for run in 0..files.len() {
         advance(&mut heads, run)?;
     }
+    let mut count = 0;
     while let Some((value, run)) = heads.pop() {
         each(value)?;
         advance(&mut heads, run)?;
+        count += 1;
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Reads the elements of a run, with one block in memory at a time.
@@ -184,6 +196,24 @@ impl<T: Data, R: Read> Iterator for RunReader<T, R> {
                     return Some(Err(error));
                 }
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_that_is_truncated_between_blocks_fails_the_merge() {
+        // The second number takes two passes.
+        for count in [1, 20] {
+            let directory = tempfile::tempdir().unwrap();
+            let mut runs = Runs::new(0, directory.path().to_owned());
+            assert!((0..count).all(|value: u8| runs.add(&[value]).is_ok()));
+            let run = directory.path().read_dir().unwrap().next().unwrap();
+            File::create(run.unwrap().path()).unwrap();
+            assert!(runs.merge(&u8::cmp, &mut |_| Ok(())).is_err());
         }
     }
 }
