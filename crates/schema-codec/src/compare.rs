@@ -204,8 +204,19 @@ impl<'a> Comparison<'a> {
             return differing.map_or(Ok(changes), |(name, _)| Err(other_value().within(name)));
         }
 
+        let new_schema = self.new_schema;
+        let skipped = || {
+            new_schema
+                .alternatives(new.node)
+                .flat_map(|node| &node.skipped)
+                .copied()
+        };
         for (name, value) in removed {
             let is_ignored = self.reader.ignored_field(name).is_some();
+            // The field was read, and has gained a `skip_serializing_if`.
+            if !is_ignored && value.is_empty() && skipped().any(|skipped| skipped == name) {
+                continue;
+            }
             // The value of a field that was read through an alias appears under a new name.
             if !is_ignored
                 && let Some((position, found)) = self.find(value, added.iter().map(|new| &new.1))
@@ -222,11 +233,7 @@ impl<'a> Comparison<'a> {
                 return Err(Error::new(reason).within(name));
             }
         }
-        let skipped = self
-            .new_schema
-            .alternatives(new.node)
-            .flat_map(|node| &node.skipped);
-        let mut names = added.iter().map(|field| &*field.0).chain(skipped.copied());
+        let mut names = added.iter().map(|field| &*field.0).chain(skipped());
         let stored = || {
             self.reader
                 .schema

@@ -271,3 +271,18 @@ fn skipped_value_does_not_become_another_default() {
         );
     }
 }
+
+#[test]
+fn field_may_begin_to_skip_empty_values() {
+    types! {
+        struct Dense { tags: Vec<u8> }
+        struct Sparse {
+            #[serde(default, skip_serializing_if = "Vec::is_empty")] tags: Vec<u8>,
+            note: Option<u8>,
+        }
+    }
+    for tags in [vec![], vec![1]] {
+        let old = Dense { tags: tags.clone() };
+        assert_eq!(migrate(old), Ok(Sparse { tags, note: None }));
+    }
+}
