@@ -3,6 +3,7 @@
 use crate::message::{from_bytes, to_bytes};
 use crate::operators::{Operator, OperatorName};
 use crate::output_history::UsedOutput;
+use crate::output_state::FormerOutput;
 use crate::{Job, TaskError};
 
 /// A list is empty if the release that wrote the snapshot did not record it.
@@ -17,6 +18,8 @@ pub(crate) struct Notes {
     pub(crate) inputs: Vec<Vec<usize>>,
     /// Outputs of earlier deployments that no task continues.
     pub(crate) detached: Vec<UsedOutput>,
+    /// The locations that sinks have written which the job no longer has.
+    pub(crate) former: Vec<(OperatorName, FormerOutput)>,
 }
 
 impl Notes {
@@ -27,6 +30,7 @@ impl Notes {
             parallelism: job.parallelism().into_values().collect(),
             inputs: job.upstream().collect(),
             detached: Vec::new(),
+            former: Vec::new(),
         }
     }
 
@@ -53,6 +57,7 @@ impl Notes {
             &self.parallelism,
             &self.inputs,
             &self.detached,
+            &self.former,
         ))
     }
 
@@ -62,7 +67,7 @@ impl Notes {
         }
         let operators =
             schema_codec::take_positional(&mut bytes).map_err(|_| TaskError::Snapshot)?;
-        let (parameters, parallelism, inputs, detached) = match bytes {
+        let (parameters, parallelism, inputs, detached, former) = match bytes {
             [] => Default::default(),
             [VERSION, rest @ ..] => from_bytes(rest)?,
             _ => return Err(TaskError::Snapshot),
@@ -73,6 +78,7 @@ impl Notes {
             parallelism,
             inputs,
             detached,
+            former,
         })
     }
 }

@@ -17,7 +17,7 @@ use crate::output_state::{FormerOutput, OutputState, SinkState};
 use crate::{Job, RestoreError, TaskError};
 
 /// An output that holds records of the job.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct UsedOutput {
     operator: OperatorName,
     subtask: u32,
@@ -41,7 +41,7 @@ impl OutputHistory {
     pub(crate) fn of(job: &Job, manifest: &Manifest, notes: &Notes) -> Result<Self, TaskError> {
         let (mut states, mut used, mut is_rollback) =
             (BTreeMap::new(), notes.detached.clone(), true);
-        let mut former = Vec::new();
+        let mut former = notes.former.clone();
         for (task, part) in manifest
             .parts
             .iter()
@@ -79,6 +79,7 @@ impl OutputHistory {
 
     /// Adds the outputs of a snapshot that the rollback abandons.
     pub(crate) fn abandon(&mut self, other: Self) {
+        self.abandoned.extend(other.abandoned);
         for (task, mut output) in other.used {
             output.is_abandoned = true;
             self.abandoned.push(output.clone());
@@ -123,12 +124,12 @@ impl OutputHistory {
     }
 
     /// Replaces the sinks' states in `manifest`, whose operators are those of `job`. Returns the
-    /// outputs that no task continues.
+    /// job's notes, with the outputs that no task continues.
     pub(crate) fn assign(
         mut self,
         job: &Job,
         manifest: &mut Manifest,
-    ) -> Result<Vec<UsedOutput>, RestoreError> {
+    ) -> Result<Notes, RestoreError> {
         let mut sinks: BTreeMap<TaskId, SinkState> = BTreeMap::new();
         for ((operator, tasks), described) in job.parallelism().into_iter().zip(job.described()) {
             let Some(name) = described.sink_name() else {
@@ -152,10 +153,25 @@ impl OutputHistory {
                 let sink = sinks.entry(task(state.subtask)).or_default();
                 sink.outputs.push(state);
             }
+            self.former.retain(|(writer, _)| *writer != name);
+            self.abandoned.retain(|output| output.operator != name);
         }
-        for ((OperatorName(name, _), _), state) in self.states {
-            if !state.is_empty() && !job.leaves_out(&name) {
-                return Err(RestoreError::Operator(name));
+        self.states.retain(|_, state| !state.is_empty());
+        for ((operator, subtask), state) in self.states {
+            if !job.leaves_out(&operator.0) {
+                return Err(RestoreError::Operator(operator.0));
+            }
+            // The sink may return at another location.
+            let length = state.end();
+            if let Some(location) = state.location {
+                self.former.push((
+                    operator,
+                    FormerOutput {
+                        subtask,
+                        location,
+                        length,
+                    },
+                ));
             }
         }
         let mut parts = BTreeMap::from_iter(manifest.parts.drain(..));
@@ -167,7 +183,16 @@ impl OutputHistory {
             parts.entry(task).or_default().transactions = SinkState { snapshot, ..sink }.to_bytes();
         }
         manifest.parts.extend(parts);
-        Ok(self.used.into_values().collect())
+        let mut detached = self.abandoned;
+        detached.sort_unstable();
+        detached.dedup();
+        // The last entry of a subtask is read back as its current output.
+        detached.extend(self.used.into_values());
+        Ok(Notes {
+            detached,
+            former: self.former,
+            ..Notes::of(job)
+        })
     }
 
     /// Removes the outputs that an operator with this many tasks must restore.

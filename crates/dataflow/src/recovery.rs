@@ -92,10 +92,7 @@ pub(crate) fn fitted<S: Storage>(
             outputs.abandon(OutputHistory::of(job, &other, &notes)?);
         }
     }
-    let notes = Notes {
-        detached: outputs.assign(job, &mut fitted)?,
-        ..Notes::of(job)
-    };
+    let notes = outputs.assign(job, &mut fitted)?;
     Ok(Fitted {
         manifest: fitted,
         notes,

@@ -147,8 +147,9 @@ pub enum RestoreError {
     },
     /// A sink would leave the output at this location without the snapshot's last records.
     #[error(
-        "output {0} lacks the last commit of the snapshot. Resume the job once with that output, \
-         then move it. If the output is lost, delete its remains and resume from a savepoint"
+        "output {0} is missing or lacks the last commit of the snapshot. Resume the job once with \
+         that output, then move it. If it is lost, put an empty one in its place and resume from a \
+         savepoint"
     )]
     UncommittedOutput(String),
     /// A run that was rolled back has changed an output that the job no longer writes.

@@ -225,8 +225,10 @@ impl Committer {
         if !state.prepared.is_empty() {
             let is_accepted = match self.length_at(&location)? {
                 Some(length) if length >= state.committed => length >= state.end(),
-                // The output is lost or was rolled back, so no run can complete it.
-                _ => is_rollback,
+                // The output was emptied or rolled back, so no run can complete it.
+                Some(_) => is_rollback,
+                // It may have been archived without the commit.
+                None => false,
             };
             if !is_accepted {
                 return Err(RestoreError::UncommittedOutput(location).into());

@@ -211,7 +211,9 @@ fn every_compression_is_read() {
         config.set("compression.type", codec).set("linger.ms", "50");
         let line = "a line that is long enough to be packed ".repeat(9);
         send(&config.create().unwrap(), &[&line, &line, &line]);
-        let lines = read(&mut broker.follow());
+        // The lines may be in several batches, between which a source is idle.
+        let mut topic = KafkaTopic::of(&broker.config, TOPIC, text);
+        let lines = read_until(&mut topic, Poll::Ended);
         assert_eq!(
             lines.unwrap_or_else(|error| panic!("{codec}: {error:?}")),
             [&line[..]; 3]

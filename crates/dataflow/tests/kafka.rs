@@ -293,3 +293,14 @@ fn expired_offsets_are_an_error() {
         "{error:?}"
     );
 }
+
+#[test]
+fn bounded_source_ends_after_an_unbounded_one() {
+    let broker = Broker::new();
+    send(&broker.config, 0..9);
+    let mut earlier = KafkaTopic::so_far(&broker.config, "numbers", number);
+    while earlier.read(&mut Vec::new(), 9).unwrap() != Poll::Ended {}
+    let mut bounded = KafkaTopic::of(&broker.config, "numbers", number);
+    bounded.seek(&earlier.cursor()).unwrap();
+    assert_eq!(bounded.read(&mut Vec::new(), 9).unwrap(), Poll::Ended);
+}

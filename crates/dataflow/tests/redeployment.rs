@@ -584,6 +584,7 @@ fn move_is_refused_until_the_last_commit_is_written() {
         let path = deployment.path("main-0");
         let limit = fs::metadata(&path).unwrap().len();
         let failing = build(|program| {
+            let path = path.clone();
             Deployment::counts(program, release(20, 1)).sink(
                 move |_| Minimal(FileOutput::new(&path), limit),
                 |line, bytes| bytes.extend(line.bytes().chain(*b"\n")),
@@ -596,6 +597,9 @@ fn move_is_refused_until_the_last_commit_is_written() {
         }
         let error = deployment.move_to("new", 30).unwrap_err();
         assert!(error.to_string().contains("last commit"), "{error}");
+        fs::rename(&path, deployment.path("archive")).unwrap();
+        assert_eq!(deployment.move_to("new", 30), Err(error));
+        fs::rename(deployment.path("archive"), &path).unwrap();
         deployment.deploy(release(20, 1)).unwrap();
         deployment.move_to("new", 30).unwrap();
         assert_eq!(deployment.lines(""), expected(0..30, 'a'));
@@ -697,4 +701,52 @@ fn move_after_the_first_commit_needs_permission_or_the_records() {
     fs::rename(deployment.path("main-0"), deployment.path("new-0")).unwrap();
     deployment.deploy(moved).unwrap();
     assert_eq!(deployment.lines(""), expected(0..9, 'a'));
+}
+
+#[test]
+fn empty_output_stands_in_for_a_lost_one() {
+    let deployment = Deployment::new(Runtime::Continuous);
+    deployment.deploy(release(10, 1)).unwrap();
+    deployment.deploy(release(20, 1)).unwrap();
+    deployment.save("last");
+    deployment.restore("last");
+    fs::write(deployment.path("main-0"), "").unwrap();
+    deployment.move_to("new", 30).unwrap();
+    assert_eq!(deployment.lines(""), expected(20..30, 'a'));
+}
+
+#[test]
+fn runs_without_a_sink_remember_its_locations() {
+    for rolls_back_first in [false, true] {
+        let deployment = Deployment::new(Runtime::Continuous);
+        let run = |end, audit: Option<&'static str>| {
+            let job = build(|program| {
+                let mut lines = Deployment::counts(program, release(end, 1));
+                if let Some(name) = audit {
+                    let copy;
+                    (lines, copy) = lines.fork("audit");
+                    deployment.write(copy, name, |task| task);
+                }
+                deployment.write(lines, "main", |task| task);
+            });
+            deployment.run(&job.leave_out("audit").allow_new_outputs())
+        };
+        run(10, None).unwrap();
+        deployment.save("before");
+        run(20, Some("audit-a")).unwrap();
+        run(30, Some("audit-b")).unwrap();
+        if rolls_back_first {
+            deployment.restore("before");
+        }
+        // Enough snapshots to remove those that had the sink.
+        (31..36).for_each(|end| run(end, None).unwrap());
+        deployment.restore("before");
+        assert!(matches!(
+            run(40, Some("audit-b")),
+            Err(RestoreError::AbandonedOutput { .. })
+        ));
+        fs::remove_file(deployment.path("audit-a-0")).unwrap();
+        run(40, Some("audit-b")).unwrap();
+        assert_eq!(deployment.lines("audit"), expected(10..40, 'a'));
+    }
 }

@@ -216,9 +216,13 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
             let (first, end) = consumer.fetch_watermarks(&self.topic, partition, BROKER_TIMEOUT)?;
             let beginning = || Position {
                 next: first,
-                end: (self.until == Until::End).then_some(end),
+                end: None,
             };
             let position = self.positions.entry(partition).or_insert_with(beginning);
+            if self.until == Until::End {
+                // A position from `follow` or `so_far` has no end either.
+                position.end.get_or_insert(end);
+            }
             let is_end = self.omits_markers && position.next + 1 == first;
             if is_end || (position.next < first && self.skip_deleted) {
                 position.next = first;
