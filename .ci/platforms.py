@@ -81,6 +81,8 @@ def main() -> None:
         print(f"Rust {version}, {target}: {len(names)} crates", flush=True)
         command = ["cargo", "check", "--quiet", "--locked", "--keep-going", f"--target={target}"]
         command += ["--target-dir=target/platforms", *(f"--package={name}" for name in names)]
+        # Skips the build script of ring, which would need a C compiler for the target.
+        command.append(f"--config=target.{target}.ring_core_0_17_14_.rustc-link-lib=[]")
         command += [] if has_defaults else ["--no-default-features"]
         if subprocess.call(command, env=os.environ | {"RUSTC": install_rustc(version, target)}):
             failed.append(f"Rust {version}, {target} fails: fix the crate, or correct its README")
