@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use object_store::path::Path;
-use object_store::{MultipartUpload, ObjectStoreExt, Result};
+use object_store::{Error, MultipartUpload, ObjectStoreExt, Result};
 
 use crate::BlockingStore;
 
@@ -18,6 +18,8 @@ pub struct Upload {
     buffer: Vec<u8>,
     /// Started when the object exceeds one request.
     multipart: Option<Box<dyn MultipartUpload>>,
+    /// A part is lost, so the object must not be created.
+    has_failed: bool,
 }
 
 impl BlockingStore {
@@ -28,6 +30,7 @@ impl BlockingStore {
             path,
             buffer: Vec::new(),
             multipart: None,
+            has_failed: false,
         }
     }
 }
@@ -37,8 +40,15 @@ impl Upload {
     ///
     /// # Errors
     ///
-    /// If the store fails.
+    /// If the store fails, or has failed in a write.
     pub fn finish(mut self) -> Result<()> {
+        if self.has_failed {
+            let source = "an earlier write has failed: upload the object again".into();
+            return Err(Error::Generic {
+                store: "upload",
+                source,
+            });
+        }
         let (store, rest) = (&self.store, std::mem::take(&mut self.buffer).into());
         if let Some(multipart) = &mut self.multipart {
             store.wait(multipart.put_part(rest))?;
@@ -63,7 +73,7 @@ impl Upload {
 impl Write for Upload {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.buffer.len() == REQUEST_BYTES && !bytes.is_empty() {
-            self.send_buffer()?;
+            self.send_buffer().inspect_err(|_| self.has_failed = true)?;
         }
         let count = bytes.len().min(REQUEST_BYTES - self.buffer.len());
         self.buffer.extend_from_slice(&bytes[..count]);

@@ -8,6 +8,7 @@ pub(crate) mod file_system;
 pub(crate) mod json_lines;
 pub(crate) mod listing;
 pub(crate) mod local_files;
+mod null_check;
 #[cfg(feature = "object-store")]
 pub(crate) mod objects;
 #[cfg(feature = "parquet")]

@@ -138,3 +138,51 @@ fn nested_values_are_saved_and_read_back() {
         Ok(rows)
     );
 }
+
+#[test]
+fn int96_timestamps_of_spark_do_not_wrap() {
+    use rdd::parquet::data_type::{Int96, Int96Type};
+    use rdd::parquet::file::writer::SerializedFileWriter;
+    use rdd::parquet::schema::parser::parse_message_type;
+
+    let schema = parse_message_type("message row { required int96 until; }").unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut writer = SerializedFileWriter::new(&file, schema.into(), Arc::default()).unwrap();
+    let mut group = writer.next_row_group().unwrap();
+    let mut column = group.next_column().unwrap().unwrap();
+    // The Julian day of 9999-12-31, which `date -u -d 9999-12-31 +%s` puts at 253402214400.
+    let day = [Int96::from(vec![0, 0, 5_373_484])];
+    column
+        .typed::<Int96Type>()
+        .write_batch(&day, None, None)
+        .unwrap();
+    column.close().unwrap();
+    group.close().unwrap();
+    writer.close().unwrap();
+    let rows = Context::local(1)
+        .unwrap()
+        .read_parquet(file.path())
+        .unwrap();
+    assert_eq!(rows.collect(), Ok(vec![(253_402_214_400_000_000i64,)]));
+}
+
+#[test]
+fn shifted_columns_and_nested_nulls_are_refused() {
+    let (context, directory) = (Context::local(1).unwrap(), tempfile::tempdir().unwrap());
+    for (name, columns) in [("a", &["id", "cents"][..]), ("b", &["cents"])] {
+        std::fs::write(
+            directory.path().join(name),
+            file(columns, Compression::SNAPPY),
+        )
+        .unwrap();
+    }
+    let error = context
+        .parquet_files([directory.path()], &[], |_| vec![()])
+        .unwrap_err();
+    assert!(error.to_string().contains("name the columns"), "{error}");
+    let rows = context.parallelize([(f64::NAN, Some(None::<u8>))], 1);
+    let error = rows
+        .save_as_parquet_rows(directory.path().join("out"))
+        .unwrap_err();
+    assert!(error.to_string().contains("Option::flatten"), "{error}");
+}

@@ -7,7 +7,7 @@ use serde::Deserializer;
 use serde::de::value::StrDeserializer;
 use serde::de::{self, Visitor};
 
-/// Text formats have only one null.
+/// File formats have only one null.
 pub(crate) const NESTED_NULL: &str =
     "Some(None) or Some(()) would be read as None: use Option::flatten or is_some first";
 

@@ -1,7 +1,5 @@
 //! JSON Lines: one JSON value in each line.
 
-mod null_check;
-
 use std::io;
 
 use serde_json::error::Category;
@@ -74,7 +72,7 @@ impl<T: Data> Rdd<T> {
     /// as with NaN, infinities and `Some(None)`.
     pub fn save_as_json_lines(&self, location: impl Into<Location>) -> Result<(), JobError> {
         self.save_lines(&location.into(), ".jsonl", |value, line| {
-            null_check::check(value)?;
+            super::null_check::check::<false>(value)?;
             Ok(serde_json::to_writer(line, value)?)
         })
     }

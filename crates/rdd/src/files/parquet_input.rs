@@ -2,12 +2,14 @@
 
 use std::io::{self, BufReader, Read};
 
+use arrow_schema::{DataType, FieldRef, Schema, TimeUnit};
 use bytes::{Buf, Bytes};
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader,
     ParquetRecordBatchReaderBuilder,
 };
+use parquet::basic::Type;
 use parquet::errors::{ParquetError, Result};
 use parquet::file::reader::{ChunkReader, Length};
 
@@ -30,10 +32,19 @@ impl ParquetInput {
 
     /// Ignores the Arrow types that a writer recorded, such as time zones: timestamps are in UTC.
     pub(crate) fn with_plain_types(file: &InputFile) -> io::Result<Self> {
-        Self::open_with(
-            file,
-            ArrowReaderOptions::new().with_skip_arrow_metadata(true),
-        )
+        let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
+        let mut input = Self::open_with(file, options.clone())?;
+        let leaves = input.metadata.parquet_schema().columns().iter();
+        let mut types = leaves.map(|leaf| leaf.physical_type());
+        if types.clone().any(|physical| physical == Type::INT96) {
+            let fields = input.metadata.schema().fields().iter();
+            let fields =
+                Vec::from_iter(fields.map(|field| int96_as_microseconds(field, &mut types)));
+            let options = options.with_schema(Schema::new(fields).into());
+            input.metadata =
+                ArrowReaderMetadata::try_new(input.metadata.metadata().clone(), options)?;
+        }
+        Ok(input)
     }
 
     fn open_with(file: &InputFile, options: ArrowReaderOptions) -> io::Result<Self> {
@@ -102,6 +113,22 @@ impl ParquetInput {
             .with_batch_size(BATCH)
             .build()?)
     }
+}
+
+/// Spark stores microseconds as INT96. Arrow's default, nanoseconds, wraps outside of the years
+/// 1677 to 2262. `types` yields the physical type of each leaf, depth first.
+fn int96_as_microseconds(field: &FieldRef, types: &mut dyn Iterator<Item = Type>) -> FieldRef {
+    let mut convert = |field| int96_as_microseconds(field, types);
+    let data_type = match field.data_type() {
+        DataType::Struct(fields) => DataType::Struct(fields.iter().map(convert).collect()),
+        DataType::List(item) => DataType::List(convert(item)),
+        DataType::Map(entries, is_sorted) => DataType::Map(convert(entries), *is_sorted),
+        leaf => match types.next() {
+            Some(Type::INT96) => DataType::Timestamp(TimeUnit::Microsecond, None),
+            _ => leaf.clone(),
+        },
+    };
+    field.as_ref().clone().with_data_type(data_type).into()
 }
 
 struct Chunks {

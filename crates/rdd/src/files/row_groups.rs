@@ -146,6 +146,15 @@ fn plan_row_groups(
                     .position(|name| *name == names[column])
                     .map_or((column, true), |known| (known, false))
             });
+            let is_shifted = |(column, expected): &(&usize, &String)| {
+                names[**column] != **expected && first.contains(&names[**column])
+            };
+            if let Some((_, missing)) = wanted.iter().zip(&*first).find(is_shifted) {
+                return Err(failed(invalid_data(format!(
+                    "the first file has {missing} at a position of another column: name the \
+                     columns to read, or use read_parquet"
+                ))));
+            }
         }
         groups.extend((0..input.row_groups().len()).map(|group| (index, group, wanted.clone())));
     }

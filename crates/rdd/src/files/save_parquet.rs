@@ -24,7 +24,8 @@ impl<T: Data> Rdd<T> {
     ///
     /// # Errors
     ///
-    /// [`JobError`] if the job fails, the destination exists, or `T` has no fixed columns.
+    /// [`JobError`] if the job fails, the destination exists, `T` has no fixed columns, or a row
+    /// contains `Some(None)`.
     pub fn save_as_parquet_rows(&self, location: impl Into<Location>) -> Result<(), JobError> {
         let location = location.into();
         let options = TracingOptions::new()
@@ -34,6 +35,8 @@ impl<T: Data> Rdd<T> {
             .map_err(|error| cannot_write(&location, &error))?;
         let schema = Arc::new(Schema::new(fields.clone()));
         self.save_parquet(&location, schema, move |rows| {
+            super::null_check::check::<true>(rows)
+                .map_err(|error| ParquetError::External(error.into()))?;
             serde_arrow::to_arrow(&fields, rows)
                 .map_err(|error| ParquetError::External(error.into()))
         })

@@ -143,8 +143,10 @@ impl Scheduler {
                     _ => {}
                 },
                 Ok(None) => bail!("Ballista dropped the job"),
-                // The session ends, so the remaining tasks return at once.
-                Err(_) if abandoned() => bail!("the program has ended"),
+                Err(_) if abandoned() => {
+                    self.server.cancel_job(job).await?;
+                    bail!("the program has ended");
+                }
                 Err(_) if self.status().await.slots == 0 => idle_seconds += 1,
                 Err(_) => idle_seconds = 0,
             }

@@ -1,4 +1,4 @@
-//! Finds the values that `serde_json` would write as `null` although they are not null.
+//! Finds the values that JSON or Parquet would store as null although they are not null.
 
 use std::fmt::Display;
 
@@ -7,11 +7,12 @@ use serde_json::{Error, Result};
 
 use crate::files::cell::NESTED_NULL;
 
-pub(super) fn check<T: Serialize + ?Sized>(value: &T) -> Result<()> {
-    value.serialize(NullCheck { is_in_some: false })
+/// `HAS_NAN` says whether the format stores NaN and infinities.
+pub(super) fn check<const HAS_NAN: bool>(value: &(impl Serialize + ?Sized)) -> Result<()> {
+    value.serialize(NullCheck::<HAS_NAN> { is_in_some: false })
 }
 
-struct NullCheck {
+struct NullCheck<const HAS_NAN: bool> {
     is_in_some: bool,
 }
 
@@ -35,7 +36,7 @@ macro_rules! containers {
     )*};
 }
 
-impl Serializer for NullCheck {
+impl<const HAS_NAN: bool> Serializer for NullCheck<HAS_NAN> {
     type Ok = ();
     type Error = Error;
 
@@ -61,7 +62,7 @@ impl Serializer for NullCheck {
     }
 
     fn serialize_f64(self, value: f64) -> Result<()> {
-        if value.is_finite() {
+        if HAS_NAN || value.is_finite() {
             return Ok(());
         }
         Err(Error::custom(format!(
@@ -99,7 +100,7 @@ impl Serializer for NullCheck {
         _: &str,
         value: &T,
     ) -> Result<()> {
-        check(value)
+        check::<HAS_NAN>(value)
     }
 
     fn collect_str<T: Display + ?Sized>(self, _: &T) -> Result<()> {
@@ -109,12 +110,12 @@ impl Serializer for NullCheck {
 
 macro_rules! members {
     ($($state:ident: $($method:ident($($key:ty)?)),*;)*) => {$(
-        impl ser::$state for NullCheck {
+        impl<const HAS_NAN: bool> ser::$state for NullCheck<HAS_NAN> {
             type Ok = ();
             type Error = Error;
 
             $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $key,)? value: &T) -> Result<()> {
-                check(value)
+                check::<HAS_NAN>(value)
             })*
 
             #[inline]
