@@ -30,6 +30,7 @@ impl crate::Cluster for Cluster {
                 max_inflight_msgs: 256,
                 pre_vote: true,
                 check_quorum: true,
+                batch_append: true,
                 ..Config::default()
             };
             let storage = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
