@@ -147,9 +147,8 @@ impl Segment {
             return Vec::new();
         };
         let limit = next_first.map(|next| next.saturating_sub(first));
-        let named = (0..self.slots())
-            .rev()
-            .find(|&slot| self.id(slot).is_some());
+        let used = super::used_length(&self.ids).div_ceil(HEADER_BYTES) as u64;
+        let named = (0..used).rev().find(|&slot| self.id(slot).is_some());
         let mut durable = named.map_or(0, |slot| slot + 1);
         let mut records = Vec::new();
         let mut reach = None;
@@ -264,7 +263,8 @@ impl Segment {
     /// Searches for headers at any offset. A command that looks like a header is found only after
     /// damage, and then overstates the loss.
     fn headers_after(&self, first: u64, offset: u64) -> impl Iterator<Item = Header> {
-        let last = u64::try_from(self.log.len()).unwrap_or(u64::MAX);
+        // No header starts in the preallocated zeros.
+        let last = u64::try_from(super::used_length(&self.log)).unwrap_or(u64::MAX);
         (offset..last).step_by(8).filter_map(move |offset| {
             let header = Header::read(&self.log, offset)?;
             let here = header.segment == self.number && header.offset == offset;
