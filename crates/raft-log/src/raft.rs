@@ -262,6 +262,21 @@ impl Raft {
         }
     }
 
+    /// Part of a long message to or from `node` has arrived. Heartbeats queue behind such a
+    /// message, so this postpones elections and the leader's stepping down. It extends no lease.
+    pub fn record_progress(&mut self, now: Time, node: NodeId) {
+        self.advance(now);
+        match &mut self.role {
+            Role::Leader(leader) => {
+                if let Some(progress) = leader.followers.get_mut(node) {
+                    progress.active = true;
+                }
+            }
+            Role::Follower if self.leader == Some(node) => self.restart_election_timer(),
+            _ => {}
+        }
+    }
+
     /// This server's node ID.
     pub fn id(&self) -> NodeId {
         self.options.id

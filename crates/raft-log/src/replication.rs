@@ -245,6 +245,20 @@ impl Raft {
 
     /// After a compaction, switches to the new snapshot where the old one could never arrive: it is
     /// too large, or its files may be removed.
+    /// If `to` is receiving an earlier snapshot, sends it the latest one instead.
+    pub fn restart_snapshot(&mut self, to: NodeId) {
+        let latest = self.log.snapshot().last();
+        let is_outdated = self.progress().any(|(node, progress)| {
+            let Mode::Snapshot { snapshot, .. } = &progress.mode else {
+                return false;
+            };
+            node == to && snapshot.last() != latest
+        });
+        if is_outdated {
+            self.begin_snapshot(to, self.log.membership().is_witness(to));
+        }
+    }
+
     pub(crate) fn replace_unusable_snapshots(&mut self) {
         let limit = self.options.snapshot_bytes;
         let unusable = self.progress().filter(|(_, progress)| {

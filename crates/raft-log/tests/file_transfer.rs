@@ -6,7 +6,9 @@ use raft_log::snapshot_files::{FileError, FileMessage, FileWriter, Manifest, Sna
 use raft_log::wal::{Memory, Storage};
 use raft_log::{Body, Message, Raft, StepError};
 
-use crate::cluster::{append, at, chunk, compacted_leader, follower, rejected, reply};
+use crate::cluster::{
+    append, at, chunk, compacted_leader, follower, propose, rejected, reply, sent_to,
+};
 use crate::scripts::{hear, settle};
 
 /// Server 2 has a snapshot with file 7, of 20 blocks, which the follower lacks.
@@ -161,4 +163,36 @@ fn leader_offers_again_only_if_the_follower_has_advanced() {
     let offer = reply(&mut leader, 3, rejected(6, 1));
     assert_eq!(reply(&mut leader, 3, Body::Appended { index: 1 }), []);
     assert_eq!(reply(&mut leader, 3, Body::Appended { index: 2 }), offer);
+}
+
+#[test]
+fn repeated_block_postpones_the_retry() {
+    let mut transfer = Transfer::new();
+    transfer.offer(0, 2, 1).unwrap();
+    transfer.copy(0).unwrap();
+    let block = FileMessage::Block {
+        file: 7,
+        block: 0,
+        bytes: Vec::new(),
+    };
+    transfer
+        .target
+        .receive(&mut transfer.follower, 900, 2, block)
+        .unwrap();
+    assert_eq!(transfer.offer(901, 2, 1), Ok(None));
+    assert_eq!(transfer.offer(975, 2, 1), request(2, 1));
+}
+
+#[test]
+fn transfer_restarts_only_with_a_later_snapshot() {
+    let mut leader = compacted_leader(b"first");
+    reply(&mut leader, 3, rejected(6, 1));
+    leader.restart_snapshot(3);
+    assert_eq!(propose(&mut leader, 1), []);
+    reply(&mut leader, 2, Body::Appended { index: 7 });
+    leader.applied(0, 7);
+    leader.compact(0, at(1, 7), (*b"next").into(), 0);
+    leader.restart_snapshot(3);
+    let expected = chunk(leader.log().snapshot(), 0, b"next");
+    assert_eq!(sent_to(&mut leader, 3), [expected]);
 }

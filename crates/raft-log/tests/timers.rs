@@ -234,3 +234,22 @@ fn vote_compares_last_term_before_length() {
         }
     }
 }
+
+#[test]
+fn progress_of_a_long_message_postpones_timeouts() {
+    let (mut sender, mut receiver) = (leader(|_| {}), follower(|_| {}));
+    reply(&mut receiver, 2, append(1..=1, 0));
+    for (raft, standing) in [
+        (&mut sender, Standing::Leader),
+        (&mut receiver, Standing::Follower),
+    ] {
+        for now in (100..=3_000).step_by(100) {
+            // Server 9 is no member.
+            raft.record_progress(now, if now <= 2_000 { 2 } else { 9 });
+            raft.tick(now);
+            settle(raft, now);
+            assert!(now > 2_000 || raft.standing() == standing);
+        }
+        assert_ne!(raft.standing(), standing);
+    }
+}

@@ -64,6 +64,7 @@ struct Download {
     files: Vec<SnapshotFile>,
     /// The file and block that were requested last.
     awaited: Option<(SnapshotFile, u64)>,
+    /// The time of the last request or block, from which a retry is timed.
     requested_at: Time,
     received_at: Time,
 }
@@ -241,6 +242,8 @@ impl<S: Storage> SnapshotFiles<S> {
         let Some(download) = &mut self.download else {
             return Ok(false);
         };
+        // On a slow link, the awaited block queues behind a repeated one, and is not lost.
+        download.requested_at = now;
         let Some((file, _)) = download
             .awaited
             .take_if(|(file, next)| (file.id, *next) == (id, block))
