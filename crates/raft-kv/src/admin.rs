@@ -176,9 +176,10 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
         node: id,
         address: address.to_owned(),
     })?;
-    change(to, |_, learners| {
-        learners.insert(id);
-        Ok(())
+    change(to, |voters, learners| {
+        if !voters.contains(&id) {
+            learners.insert(id);
+        }
     })?;
     wait_for_learner(to, id).with_context(|| {
         format!(
@@ -189,7 +190,6 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
     change(to, |voters, learners| {
         learners.remove(&id);
         voters.insert(id);
-        Ok(())
     })
 }
 
@@ -250,33 +250,40 @@ fn check_server_id(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
 }
 
 fn remove(to: &ClientArgs, id: u64) -> Result<()> {
+    let Status {
+        voters, learners, ..
+    } = leader(to)?.status;
+    let members = voters.union(&learners).map(ToString::to_string);
+    let members = members.collect::<Vec<_>>().join(", ");
+    ensure!(
+        voters.contains(&id) || learners.contains(&id),
+        "server {id} is no member; members are {members}"
+    );
     change(to, |voters, learners| {
-        let members = voters.union(learners).map(ToString::to_string);
-        let members = members.collect::<Vec<_>>().join(", ");
-        let was_there = voters.remove(&id) | learners.remove(&id);
-        ensure!(was_there, "server {id} is no member; members are {members}");
-        Ok(())
+        voters.remove(&id);
+        learners.remove(&id);
     })
 }
 
-/// Changes the sets of voters and learners, and waits until joint consensus has ended.
-fn change(
-    to: &ClientArgs,
-    change: impl Fn(&mut BTreeSet<u64>, &mut BTreeSet<u64>) -> Result<()>,
-) -> Result<()> {
-    let Leader { mut client, status } = leader(to)?;
-    let (mut voters, mut learners) = (status.voters, status.learners);
-    change(&mut voters, &mut learners)?;
-    client.admin(&Request::Members {
-        voters: voters.clone(),
-        learners: learners.clone(),
-    })?;
-    wait(to, |status| {
-        let has_members = status.voters == voters && status.learners == learners;
-        let done = status.role == "leader" || status.commit == status.last;
-        has_members && status.outgoing.is_empty() && done
-    })?;
-    Ok(())
+/// Applies `change` to the leader's current voters and learners, until it has no further effect and
+/// joint consensus has ended. So it is repeated after a concurrent change or an election.
+fn change(to: &ClientArgs, change: impl Fn(&mut BTreeSet<u64>, &mut BTreeSet<u64>)) -> Result<()> {
+    let deadline = Instant::now() + Duration::from_millis(to.timeout);
+    loop {
+        let is_late = Instant::now() >= deadline;
+        let Leader { mut client, status } = leader(to)?;
+        let (mut voters, mut learners) = (status.voters.clone(), status.learners.clone());
+        change(&mut voters, &mut learners);
+        let has_members = voters == status.voters && learners == status.learners;
+        if has_members && status.outgoing.is_empty() {
+            return Ok(());
+        }
+        ensure!(!is_late, "timed out waiting for the membership change");
+        if !has_members {
+            client.change_members(&status, voters, learners)?;
+        }
+        thread::sleep(Duration::from_millis(20));
+    }
 }
 
 pub(crate) fn table(statuses: &[Status]) -> Table {

@@ -251,6 +251,8 @@ fn corrupt_snapshot_files_are_replaced_or_reported() {
     };
     assert!(read_offline().stdout == value(1));
     corrupt(&cluster, 2);
+    assert!(read_offline().stdout == value(1));
+    fs::remove_file(cluster.data(2).join("state.redb")).unwrap();
     let error = String::from_utf8(read_offline().stderr).unwrap();
     assert!(error.contains(".snap is missing or corrupt"), "{error}");
 }

@@ -2,12 +2,13 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::path::Path;
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 use raft_kv::client::Client;
-use raft_kv::protocol::ReadConsistency;
+use raft_kv::protocol::{Operation, ReadConsistency, Request};
 
 use crate::{Cluster, namespaces, put};
 
@@ -82,4 +83,102 @@ fn write_to_a_full_disk() {
     fs::remove_file(path).unwrap();
     drop(others);
     client.write(put("a", b"3")).unwrap();
+}
+
+#[test]
+fn deleting_frees_a_full_disk() {
+    namespaces::run("-m", SMALL_DISK, delete_on_a_full_disk);
+}
+
+/// Takes all but 20 MiB of the file system.
+fn fill_disk(dir: &Path) {
+    let mut others = File::create(dir.join("others")).unwrap();
+    others
+        .write_all(&vec![1; (free_mib(dir) - 20) << 20])
+        .unwrap();
+}
+
+fn free_mib(dir: &Path) -> usize {
+    let output = Command::new("df")
+        .args(["-m", "--output=avail"])
+        .arg(dir)
+        .output()
+        .unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    text.split_whitespace().last().unwrap().parse().unwrap()
+}
+
+fn delete_on_a_full_disk() {
+    let mut cluster = Cluster::new();
+    let mut command = cluster.command_among(1, &cluster.peers([1]));
+    command.args(["--snapshot-mib", "8"]);
+    cluster.run(1, command);
+    let (mut client, value) = (cluster.client_of([1]), vec![7; 1_000_000]);
+    let keys = || (0..14).map(|key: u8| key.to_string());
+    for key in keys() {
+        client.write(put(&key, &value)).unwrap();
+    }
+    let applied = client.status().unwrap().applied;
+    cluster.until("a snapshot", |cluster| {
+        cluster.client_of([1]).admin(&Request::Snapshot).unwrap();
+        (cluster.status(1)?.snapshot >= applied).then_some(())
+    });
+    fill_disk(cluster.directory.path());
+    cluster.until("a refusal", |cluster| {
+        let output = cluster.cli(&["put", "a", "1", "--timeout", "500"]);
+        (!output.status.success() && cluster.stderr_of(1).contains("nearly full")).then_some(())
+    });
+    let mut client = cluster.client_of([1]);
+    for key in keys() {
+        client
+            .write(Operation::Delete {
+                key: key.as_bytes(),
+            })
+            .unwrap();
+    }
+    client.write(put("a", b"2")).unwrap();
+    cluster.until("a small snapshot", |cluster| {
+        let mut client = cluster.client_of([1]);
+        client.admin(&Request::Snapshot).unwrap();
+        client.write(put("a", b"3")).unwrap();
+        let files = cluster.data(1).join("snapshots").read_dir().unwrap();
+        (files.count() == 0).then_some(())
+    });
+}
+
+#[test]
+fn full_leader_hands_over_to_a_voter() {
+    namespaces::run("-m", "true", fill_the_leaders_disk);
+}
+
+fn fill_the_leaders_disk() {
+    let mut cluster = Cluster::new();
+    fs::create_dir(cluster.data(1)).unwrap();
+    let mount = Command::new("mount")
+        .args(["-t", "tmpfs", "-o", "size=80m", "none"])
+        .arg(cluster.data(1))
+        .status();
+    assert!(mount.unwrap().success());
+    (1..=3).for_each(|id| cluster.spawn(id, &[]));
+    cluster.until("leader 1 and learner 3", |cluster| {
+        let (mut client, status) = (cluster.client(), cluster.status(1)?);
+        if status.learners.is_empty() {
+            client
+                .change_members(&status, [1, 2].into(), [3].into())
+                .unwrap();
+            return None;
+        }
+        client.admin(&Request::Transfer { to: 1 }).unwrap();
+        (status.role == "leader" && status.outgoing.is_empty()).then_some(())
+    });
+    fill_disk(&cluster.data(1));
+    cluster.until("leader 2", |cluster| (cluster.leader() == 2).then_some(()));
+    cluster.kill(1);
+    assert!(
+        Command::new("umount")
+            .arg(cluster.data(1))
+            .status()
+            .unwrap()
+            .success()
+    );
 }

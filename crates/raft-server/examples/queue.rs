@@ -11,7 +11,7 @@ use raft_server::Values;
 use raft_server::client::Client;
 use raft_server::protocol::ReadConsistency::Linearizable;
 use raft_server::server::{Server, Settings};
-use raft_server::state_machine::{Replicated, StateMachine, load_value, save_value};
+use raft_server::state_machine::{Replicated, StateMachine, restore_value, save_value};
 use raft_server::store::StoreError;
 use serde::{Deserialize, Serialize};
 
@@ -68,7 +68,7 @@ impl StateMachine for Queue {
     }
 
     fn load(input: &mut dyn Read) -> io::Result<Self> {
-        load_value(input)
+        restore_value(input)
     }
 }
 

@@ -1,11 +1,14 @@
 //! A blocking client that discovers the leader and retries requests. Its session keeps a retried
 //! write from being applied twice (Raft paper, section 8).
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind, Read};
 use std::marker::PhantomData;
 use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
+
+use raft_log::NodeId;
 
 mod state_machine;
 mod transport;
@@ -13,14 +16,23 @@ mod transport;
 use crate::frame::{self, FrameError};
 use crate::names::resolve_with_timeout;
 use crate::program::Program;
-use crate::protocol::{Effect, Hello, Numbered, ReadConsistency, Reply, Request, Status};
+use crate::protocol::{
+    Effect, Hello, Numbered, ReadConsistency, Reply, Request, SEQUENCE_ZERO, Status, conditional_id,
+};
 use crate::tls::{Tls, describe_error, is_tls};
 use transport::Transport;
 
 /// Delay before a retry.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-/// Timeout of one attempt on one server.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// An attempt ends if the server is silent for this long. The time doubles with each such attempt
+/// on the same server, because the request may still be in the buffers of a slow link.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The ID of the status requests that tell a slow request from a dead server.
+const PROBE_ID: u64 = u64::MAX;
+
+#[derive(Debug, thiserror::Error)]
+#[error("no reply")]
+struct Silent;
 /// A century. Longer timeouts could overflow `Instant`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
@@ -49,6 +61,9 @@ pub struct Client<P> {
     addresses: Vec<String>,
     /// Index in `addresses` of the server to try next.
     target: usize,
+    /// The last server that was tried in turn. Redirects leave it, so that outdated ones cannot
+    /// keep the client from reaching every server.
+    cursor: usize,
     timeout: Duration,
     tls: Option<Tls>,
     stream: Option<Transport>,
@@ -67,6 +82,7 @@ impl<P: Program> Client<P> {
             cluster: cluster.to_owned(),
             addresses: addresses.to_vec(),
             target: 0,
+            cursor: 0,
             timeout,
             tls: None,
             stream: None,
@@ -98,11 +114,11 @@ impl<P: Program> Client<P> {
     ///
     /// [`ClientError`]. After a timeout, the outcome of the write is unknown.
     pub fn write(&mut self, operation: P::Operation<'_>) -> Result<Effect, ClientError> {
-        let sequence = self.sequence + 1;
+        let sequence = self.next_sequence()?;
         self.write_as(sequence, operation)
     }
 
-    /// Submits a write with an explicit sequence number. Repeating the latest sequence number
+    /// Submits a write with an explicit sequence number, from 1. Repeating the latest number
     /// returns the cached result.
     ///
     /// # Errors
@@ -120,6 +136,10 @@ impl<P: Program> Client<P> {
     }
 
     fn submit(&mut self, sequence: u64, operation: P::Operation<'_>) -> Result<Reply, ClientError> {
+        // Servers of earlier releases do not check this.
+        if sequence == 0 {
+            return Err(ClientError::Refused(SEQUENCE_ZERO.to_owned()));
+        }
         let session = self.session()?;
         self.sequence = self.sequence.max(sequence);
         let request = Request::Write {
@@ -138,6 +158,13 @@ impl<P: Program> Client<P> {
             )),
             reply => Ok(reply),
         }
+    }
+
+    fn next_sequence(&self) -> Result<u64, ClientError> {
+        let reason = "the session has used its last sequence number: create a new client";
+        self.sequence
+            .checked_add(1)
+            .ok_or_else(|| ClientError::Refused(reason.to_owned()))
     }
 
     fn session(&mut self) -> Result<u64, ClientError> {
@@ -197,6 +224,26 @@ impl<P: Program> Client<P> {
         }
     }
 
+    /// Starts a membership change, unless the members are no longer those in `seen`. Returns
+    /// `false` then: get the leader's status again, which may already show this change.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError`].
+    pub fn change_members(
+        &mut self,
+        seen: &Status,
+        voters: BTreeSet<NodeId>,
+        learners: BTreeSet<NodeId>,
+    ) -> Result<bool, ClientError> {
+        let id = conditional_id(&seen.voters, &seen.learners);
+        match self.call_as(id, &Request::Members { voters, learners })? {
+            Reply::Accepted => Ok(true),
+            Reply::Effect(Effect::Swapped(false)) => Ok(false),
+            other => Err(ClientError::Unexpected(Box::new(other))),
+        }
+    }
+
     /// The former name of [`admin`](Self::admin).
     #[deprecated(since = "0.1.0", note = "renamed to `admin`")]
     pub fn order(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<(), ClientError> {
@@ -204,14 +251,29 @@ impl<P: Program> Client<P> {
     }
 
     fn call(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<Reply, ClientError> {
+        self.request_id += 1;
+        self.call_as(self.request_id, request)
+    }
+
+    /// Attempts can share `id`, because one that ends without a reply closes its connection.
+    fn call_as(
+        &mut self,
+        id: u64,
+        request: &Request<'_, P::Operation<'_>>,
+    ) -> Result<Reply, ClientError> {
         if self.addresses.is_empty() {
             let reason = "the client has no server address: pass at least one to `Client::new`";
             return Err(ClientError::Refused(reason.to_owned()));
         }
         let deadline = Instant::now() + self.timeout.min(TIMEOUT_MAX);
         let mut previous = String::new();
+        let mut silences = BTreeMap::new();
         loop {
-            let problem = match self.attempt(request, deadline) {
+            let silence = silences
+                .get(&self.target)
+                .copied()
+                .unwrap_or(SILENCE_TIMEOUT);
+            let problem = match self.attempt(id, request, silence, deadline) {
                 Ok(Reply::NotLeader { leader }) => {
                     self.redirect(leader.map(|(_, address)| address))
                 }
@@ -219,9 +281,12 @@ impl<P: Program> Client<P> {
                 Ok(Reply::Refused(reason)) => return Err(ClientError::Refused(reason)),
                 Ok(reply) => return Ok(reply),
                 Err(problem) => {
+                    if problem.is::<Silent>() {
+                        silences.insert(self.target, silence.saturating_mul(2));
+                    }
                     let problem = format!("{}: {problem}", self.addresses[self.target]);
                     self.stream = None;
-                    self.switch_server((self.target + 1) % self.addresses.len());
+                    self.next_server();
                     problem
                 }
             };
@@ -243,7 +308,7 @@ impl<P: Program> Client<P> {
     /// or an empty string to retry immediately.
     fn redirect(&mut self, leader: Option<String>) -> String {
         let Some(address) = leader else {
-            self.switch_server((self.target + 1) % self.addresses.len());
+            self.next_server();
             return format!(
                 "no leader: an election needs a majority of the servers. If quorum is permanently \
                  lost, see `{} recover`",
@@ -262,6 +327,16 @@ impl<P: Program> Client<P> {
         String::new()
     }
 
+    fn next_server(&mut self) {
+        let step = if (self.cursor + 1) % self.addresses.len() == self.target {
+            2
+        } else {
+            1
+        };
+        self.cursor = (self.cursor + step) % self.addresses.len();
+        self.switch_server(self.cursor);
+    }
+
     fn switch_server(&mut self, index: usize) {
         if index != self.target {
             self.target = index;
@@ -271,22 +346,23 @@ impl<P: Program> Client<P> {
 
     fn attempt(
         &mut self,
+        id: u64,
         request: &Request<'_, P::Operation<'_>>,
+        silence: Duration,
         deadline: Instant,
     ) -> anyhow::Result<Reply> {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let until = Instant::now() + remaining.min(ATTEMPT_TIMEOUT).max(Duration::from_millis(1));
-        self.request_id += 1;
+        let timeout = remaining.min(silence).max(Duration::from_millis(1));
         let mut frames = Vec::new();
-        let (number, body) = (self.request_id, request);
+        let (number, body) = (id, request);
         if let Err(error) = frame::push(&Numbered { number, body }, &mut frames) {
             return Ok(Reply::Refused(format!("cannot send the request: {error}")));
         }
         if self.stream.is_none() {
             let name = &self.addresses[self.target];
-            let stream = connect(name, until)?;
+            let stream = connect(name, Instant::now() + timeout)?;
             stream.set_nodelay(true)?;
-            stream.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
+            stream.set_read_timeout(Some(timeout))?;
             let stream = Transport::new(stream, name, self.tls.as_ref())?;
             let cluster = self.cluster.clone();
             let mut hello = Vec::new();
@@ -296,14 +372,25 @@ impl<P: Program> Client<P> {
             self.stream = Some(stream);
         }
         if let Some(stream) = &mut self.stream
-            && let Err(error) = stream.write_all(&frames)
+            && let Err(error) = stream.send(&frames, silence, deadline)
         {
             return tls_error_to_reply(error);
         }
-        self.read_reply(until)
+        self.read_reply(
+            id,
+            silence,
+            deadline.max(Instant::now() + Duration::from_millis(1)),
+        )
     }
 
-    fn read_reply(&mut self, until: Instant) -> anyhow::Result<Reply> {
+    /// Waits until the deadline, for as long as the server sends data or answers probes.
+    fn read_reply(
+        &mut self,
+        id: u64,
+        silence: Duration,
+        deadline: Instant,
+    ) -> anyhow::Result<Reply> {
+        let mut has_probed = false;
         loop {
             while let Some((payload, bytes)) = frame::first(&self.input)? {
                 let reply: Numbered<Reply> = frame::decode(payload)?;
@@ -315,16 +402,23 @@ impl<P: Program> Client<P> {
                         number: 0,
                         body: Reply::Busy(reason),
                     } => anyhow::bail!(reason),
-                    Numbered { number, body } if number == self.request_id || number == 0 => {
+                    Numbered { number, body } if number == id || number == 0 => {
                         return Ok(body);
                     }
                     _ => {}
                 }
             }
-            let remaining = until.saturating_duration_since(Instant::now());
-            anyhow::ensure!(!remaining.is_zero(), "no reply");
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            anyhow::ensure!(!remaining.is_zero(), Silent);
             let stream = self.stream.as_mut().ok_or(FrameError::Payload)?;
-            stream.set_read_timeout(Some(remaining))?;
+            let wait = if has_probed {
+                silence * 3 / 4
+            } else {
+                silence / 4
+            };
+            stream
+                .socket()
+                .set_read_timeout(Some(remaining.min(wait)))?;
             let mut buffer = [0; 16 << 10];
             match stream.read(&mut buffer) {
                 Ok(0) if is_tls(&self.input) => {
@@ -332,8 +426,16 @@ impl<P: Program> Client<P> {
                     return Ok(Reply::Refused(reason.to_owned()));
                 }
                 Ok(0) => anyhow::bail!("the server closed the connection"),
-                Ok(bytes) => self.input.extend_from_slice(&buffer[..bytes]),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Ok(bytes) => {
+                    self.input.extend_from_slice(&buffer[..bytes]);
+                    has_probed = false;
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock && !has_probed => {
+                    let (mut probe, number, body) = (Vec::new(), PROBE_ID, Request::<()>::Status);
+                    frame::push(&Numbered { number, body }, &mut probe)?;
+                    stream.send(&probe, silence, deadline).map_err(|_| Silent)?;
+                    has_probed = true;
+                }
                 Err(error) => return tls_error_to_reply(error),
             }
         }
@@ -357,6 +459,7 @@ fn connect(name: &str, until: Instant) -> io::Result<TcpStream> {
 /// Converts a TLS error to a final rejection, because retrying cannot fix a misconfiguration. Other
 /// I/O errors stay retryable.
 fn tls_error_to_reply(error: io::Error) -> anyhow::Result<Reply> {
+    anyhow::ensure!(error.kind() != ErrorKind::WouldBlock, Silent);
     if error.kind() != ErrorKind::InvalidData {
         return Err(error.into());
     }

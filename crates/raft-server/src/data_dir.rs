@@ -6,6 +6,7 @@
 //! - `identity`: cluster name, node ID and directory ID; see [`identity`].
 //! - `lives`: the server's recent [incarnations](crate::incarnations).
 //! - `ran`: the last applied entry, for diagnostics.
+//! - `diverged`: exists while the state is known to differ from the cluster's.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -15,16 +16,18 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, Result, bail, ensure};
 use raft_log::wal::{Files, Kind, Recovery, State, Wal, WalError};
-use raft_log::{Boot, HardState, Membership, NodeId, Write};
+use raft_log::{Boot, HardState, Membership, NodeId, Payload, Write};
 
 use crate::error::Error;
 use crate::identity;
 use crate::program::Program;
 use crate::protocol::Lost;
-use crate::store::{Store, StoreError};
+use crate::store::{Store, StoreError, is_corruption};
 
 /// The subdirectory with snapshot files.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
+/// The file with the state machine.
+pub(crate) const DATABASE: &str = "state.redb";
 
 /// The state recovered from a data directory at startup.
 #[derive(Debug)]
@@ -65,7 +68,7 @@ pub(crate) fn open_or_create<P: Program>(
     }
     create_dir_durably(&dir.join("log")).with_context(|| dir.display().to_string())?;
     let identity = identity::read(dir, cluster, id)?;
-    let mut store = open_state(&dir.join("state.redb"))?;
+    let mut store = open_state(&dir.join(DATABASE), id)?;
     let (mut wal, recovery) = open_log(&dir.join("log"), identity.is_some(), members)?;
     // Write the identity after the WAL exists. An identity without a WAL then proves that the WAL
     // was lost, and such a server must not start: it could vote twice in one term.
@@ -80,6 +83,19 @@ pub(crate) fn open_or_create<P: Program>(
         first: *missing.start(),
         last: *missing.end(),
     });
+    // Stop before the database, which may have the results of these entries, is reset.
+    if let Some(lost) = lost
+        && members.members().into_iter().eq([id])
+        && latest_membership(&boot).members().is_subset(&[id].into())
+        && store.addresses().is_empty()
+    {
+        bail!(
+            "the log in {} has lost {lost}, and there is no other server to repair it: restore a \
+             backup, or use `{} recover`",
+            dir.display(),
+            P::NAME
+        );
+    }
     create_dir_durably(&dir.join(SNAPSHOTS))?;
     boot.applied = reconcile_store(&mut store, &boot, dir).context(
         "cannot rebuild the state from the snapshot (if it is damaged, remove this server from the \
@@ -91,6 +107,16 @@ pub(crate) fn open_or_create<P: Program>(
         boot,
         lost,
     })
+}
+
+/// The latest membership in the log, committed or not.
+pub(crate) fn latest_membership(boot: &Boot) -> &Membership {
+    let mut entries = boot.entries.iter().rev();
+    let latest = entries.find_map(|entry| match &entry.payload {
+        Payload::Membership(members) => Some(members),
+        _ => None,
+    });
+    latest.unwrap_or_else(|| boot.snapshot.membership())
 }
 
 /// Whether the WAL has no vote, entry or snapshot.
@@ -150,10 +176,15 @@ pub(crate) fn is_locked(error: &anyhow::Error) -> bool {
 }
 
 /// Opens the state database. An unreadable one is deleted, and later rebuilt from the WAL.
-fn open_state<P: Program>(path: &Path) -> Result<Store<P>> {
+fn open_state<P: Program>(path: &Path, id: NodeId) -> Result<Store<P>> {
     match Store::open(path) {
         Err(StoreError::Locked) => bail!(Locked(path.display().to_string())),
-        Err(StoreError::Redb(_)) => {
+        Err(error) if is_corruption(&error) => {
+            let name = path.display();
+            P::report(
+                id,
+                &format!("{name} is corrupt ({error}); rebuilding it from the log"),
+            );
             fs::remove_file(path)?;
             Ok(Store::open(path)?)
         }
@@ -185,18 +216,15 @@ fn open_log(
 /// Returns the applied index. If the last applied entry is not in the recovered log, first resets
 /// the state machine to the snapshot.
 fn reconcile_store<P: Program>(store: &mut Store<P>, boot: &Boot, dir: &Path) -> Result<u64> {
-    let applied = store.applied();
-    let snapshot_last = boot.snapshot.last();
-    let in_log = boot.entries.iter().any(|entry| entry.at == applied);
-    if applied == snapshot_last || in_log && applied.index > snapshot_last.index {
-        return Ok(applied.index);
+    if store.is_continued_by(boot) {
+        return Ok(store.applied().index);
     }
     store.install(
         &boot.snapshot,
         &dir.join(SNAPSHOTS),
         &AtomicBool::new(false),
     )?;
-    Ok(snapshot_last.index)
+    Ok(boot.snapshot.last().index)
 }
 
 /// Replaces a file atomically, and syncs both the file and its directory.

@@ -24,6 +24,7 @@ pub type ClusterId = u64;
 pub type FolderId = DataDirId;
 
 const FILE: &str = "identity";
+const IF_CORRUPT: &str = "If the file `identity` is corrupt, restore it from a backup";
 
 /// The handshake request: a server's first frame on a connection to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,12 +70,13 @@ pub(crate) fn read(dir: &Path, cluster: &str, id: NodeId) -> Result<Option<Ident
     if !path.exists() {
         return Ok(None);
     }
-    let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+    let bytes = fs::read(&path).with_context(|| path.display().to_string())?;
+    let text = String::from_utf8_lossy(&bytes);
     let expected = owner_lines(cluster, id);
     let Some(rest) = text.strip_prefix(&expected) else {
         let actual = text.split("\nfolder-id ").next().unwrap_or_default();
         bail!(
-            "{} belongs to {}, not to {}",
+            "{} belongs to {}, not to {}. {IF_CORRUPT}",
             dir.display(),
             actual.trim_end().replace('\n', ", "),
             expected.trim_end().replace('\n', ", ")
@@ -88,7 +90,7 @@ pub(crate) fn read(dir: &Path, cluster: &str, id: NodeId) -> Result<Option<Ident
             let dir_id = dir_id.and_then(|dir_id| u64::from_str_radix(dir_id, 16).ok());
             ensure!(
                 dir_id.is_some(),
-                "{} has an unrecognized line: {line}",
+                "{} has an unrecognized line: {line}. {IF_CORRUPT}",
                 path.display()
             );
             dir_id

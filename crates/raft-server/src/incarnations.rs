@@ -112,9 +112,13 @@ impl IncarnationFile {
             asks: false,
         };
         if path.exists() {
-            let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-            history = parse(&text)
-                .with_context(|| format!("{} has an unrecognized format", path.display()))?;
+            let bytes = fs::read(&path).with_context(|| path.display().to_string())?;
+            history = parse(&String::from_utf8_lossy(&bytes)).with_context(|| {
+                format!(
+                    "{} has an unrecognized format: remove it, unless the directory is a copy",
+                    path.display()
+                )
+            })?;
         }
         if let Some((incarnation, at)) = recorded {
             match history.lives.iter().position(|known| *known == incarnation) {

@@ -78,6 +78,10 @@ impl Program for KeyValue {
         operation.fits()
     }
 
+    fn frees_space(operation: &Operation<'_>) -> bool {
+        matches!(operation, Operation::Delete { .. })
+    }
+
     fn run(operation: &Operation<'_>, values: &mut Values<'_>) -> Result<Outcome, StoreError> {
         match *operation {
             Operation::Put { key, value } => values.insert(key, value)?,

@@ -4,12 +4,13 @@ use std::fmt::Debug;
 use std::ops::RangeBounds;
 
 use raft_log::NodeId;
-use redb::{ReadableTable, Table};
+use redb::{AccessGuard, ReadableTable, Table};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::Effect;
+use crate::release::count_variants;
 use crate::state_machine::Instance;
-use crate::store::StoreError;
+use crate::store::{ChangeTracker, StoreError};
 
 /// An application's replicated state machine. Its state is a map of byte strings, which each server
 /// stores on disk. For your own state, replies and queries, implement
@@ -24,6 +25,9 @@ pub trait Program: Debug + 'static {
 
     /// Names the supported clients in the message that is logged when a Redis client connects.
     const CLIENTS: &'static str = "its own clients";
+
+    /// See [`StateMachine::VERSION`](crate::state_machine::StateMachine::VERSION).
+    const VERSION: u32 = 0;
 
     /// Set by `Replicated`: creates the state machine that handles writes and reads.
     #[doc(hidden)]
@@ -42,25 +46,51 @@ pub trait Program: Debug + 'static {
     fn run(operation: &Self::Operation<'_>, values: &mut Values<'_>)
     -> Result<Outcome, StoreError>;
 
+    /// The first [`VERSION`](Self::VERSION) that can apply this write.
+    fn required_version(_operation: &Self::Operation<'_>) -> u32 {
+        0
+    }
+
+    /// Whether a write only deletes. Such writes are accepted when the disk is nearly full.
+    fn frees_space(_operation: &Self::Operation<'_>) -> bool {
+        false
+    }
+
+    /// The number of variants of the command type.
+    #[doc(hidden)]
+    fn variants() -> u16 {
+        count_variants::<Self::Operation<'_>>()
+    }
+
     /// Receives a log message for the operator. The default implementation discards it.
     fn report(_server: NodeId, _message: &str) {}
 }
 
 /// The key-value state to which a write is applied.
 #[derive(Debug)]
-pub struct Values<'t>(pub(crate) Table<'t, &'static [u8], &'static [u8]>);
+pub struct Values<'t> {
+    pub(crate) table: Table<'t, &'static [u8], &'static [u8]>,
+    pub(crate) changes: &'t mut ChangeTracker,
+    pub(crate) version: u32,
+}
 
 /// A key and its value.
 type Row = (Vec<u8>, Vec<u8>);
 
 impl Values<'_> {
+    /// The highest [`VERSION`](crate::state_machine::StateMachine::VERSION) that all members
+    /// supported at this point of the log. It is the same on every server, and in every replay.
+    pub fn cluster_version(&self) -> u32 {
+        self.version
+    }
+
     /// Returns a key's value.
     ///
     /// # Errors
     ///
     /// If the disk fails.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        let value = self.0.get(key)?;
+        let value = self.table.get(key)?;
         Ok(value.map(|value| value.value().to_vec()))
     }
 
@@ -73,7 +103,7 @@ impl Values<'_> {
         &self,
         keys: impl RangeBounds<&'k [u8]> + 'k,
     ) -> Result<impl DoubleEndedIterator<Item = Result<Row, StoreError>>, StoreError> {
-        Ok(self.0.range::<&[u8]>(keys)?.map(|row| {
+        Ok(self.table.range::<&[u8]>(keys)?.map(|row| {
             let (key, value) = row?;
             Ok((key.value().to_vec(), value.value().to_vec()))
         }))
@@ -85,7 +115,9 @@ impl Values<'_> {
     ///
     /// If the disk fails.
     pub fn insert(&mut self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
-        self.0.insert(key, value)?;
+        let old = self.table.insert(key, value)?;
+        self.changes
+            .record(key, old.as_ref().map(AccessGuard::value), Some(value));
         Ok(())
     }
 
@@ -95,7 +127,9 @@ impl Values<'_> {
     ///
     /// If the disk fails.
     pub fn remove(&mut self, key: &[u8]) -> Result<(), StoreError> {
-        self.0.remove(key)?;
+        if let Some(old) = self.table.remove(key)? {
+            self.changes.record(key, Some(old.value()), None);
+        }
         Ok(())
     }
 }

@@ -5,6 +5,7 @@ use std::fmt;
 
 use raft_log::NodeId;
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
 
 use crate::identity::{DataDirId, Greeting};
 use crate::incarnations::IncarnationHistory;
@@ -47,6 +48,20 @@ pub struct Numbered<T> {
     pub body: T,
 }
 
+/// A `Request::Members` whose ID has this prefix applies only if the rest of the ID matches the
+/// current members. Earlier releases, which cannot decode a new kind of request, ignore that.
+const CONDITIONAL_PREFIX: u64 = 0xc0_4d17;
+
+/// The request ID for a change that was computed from these members.
+pub(crate) fn conditional_id(voters: &BTreeSet<NodeId>, learners: &BTreeSet<NodeId>) -> u64 {
+    let members = postcard::to_allocvec(&(voters, learners)).unwrap_or_default();
+    CONDITIONAL_PREFIX << 40 | XxHash3_64::oneshot(&members) >> 24
+}
+
+pub(crate) fn is_conditional(request_id: u64) -> bool {
+    request_id >> 40 == CONDITIONAL_PREFIX
+}
+
 /// A client request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request<'a, O> {
@@ -56,7 +71,7 @@ pub enum Request<'a, O> {
     Write {
         /// The session.
         session: u64,
-        /// The sequence number. It increases with each new write, and stays the same for a retry.
+        /// The sequence number, from 1. It increases with each new write, but not for a retry.
         sequence: u64,
         /// The write.
         operation: O,
@@ -166,7 +181,8 @@ pub struct Status {
     /// The current term.
     pub term: u64,
     /// `leader`, `follower`, `candidate`, `asks` (pre-candidate), `waits` (not yet admitted),
-    /// `installing` (fetching or restoring a snapshot), `copy` (fenced) or `removed`.
+    /// `installing` (fetching or restoring a snapshot), `copy` (fenced), `removed`, `diverged` (its
+    /// state differs) or `outdated` (the log needs a later release).
     pub role: String,
     /// The leader, if known.
     pub leader: Option<NodeId>,
@@ -193,6 +209,9 @@ pub struct Status {
     /// The address of each server.
     pub addresses: Vec<(NodeId, String)>,
 }
+
+/// A new session's latest sequence number is 0, so such a write would be taken for a retry.
+pub(crate) const SEQUENCE_ZERO: &str = "the sequence number is 0: number writes from 1";
 
 /// Maximum length of a key in bytes.
 pub const KEY_MAX: usize = 4 << 10;

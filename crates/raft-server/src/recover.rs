@@ -13,14 +13,14 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, Result, bail, ensure};
 use raft_log::wal::{Files, Recovery, Wal, WalError};
-use raft_log::{Boot, HardState, Membership, NodeId, Payload, Position, Snapshot};
+use raft_log::{Boot, HardState, Membership, NodeId, Position, Snapshot};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::error::Error;
 use crate::program::Program;
 use crate::protocol::Lost;
-use crate::store::{SnapshotWriter, Store};
+use crate::store::{SnapshotWriter, Store, is_corruption};
 use crate::tls::random;
 use crate::{data_dir, identity};
 
@@ -28,7 +28,7 @@ use crate::{data_dir, identity};
 #[derive(Debug)]
 pub struct RecoverySource<P> {
     log: Recovery,
-    snapshot_dir: PathBuf,
+    dir: PathBuf,
     program: PhantomData<fn() -> P>,
     /// Keeps a server from starting on the directory while it is being read.
     _lock: Option<File>,
@@ -65,13 +65,13 @@ impl<P: Program> RecoverySource<P> {
         );
         Ok(Self {
             log,
-            snapshot_dir: dir.join(data_dir::SNAPSHOTS),
+            dir: dir.to_path_buf(),
             program: PhantomData,
             _lock: lock,
         })
     }
 
-    /// The last entry that a new cluster keeps.
+    /// The last intact entry of the log. A new cluster keeps at least the entries up to it.
     pub fn last(&self) -> Position {
         last(&self.log.boot)
     }
@@ -83,14 +83,7 @@ impl<P: Program> RecoverySource<P> {
 
     /// The latest membership in the log, committed or not.
     pub fn members(&self) -> Membership {
-        let Boot {
-            snapshot, entries, ..
-        } = &self.log.boot;
-        let latest = entries.iter().rev().find_map(|entry| match &entry.payload {
-            Payload::Membership(members) => Some(members),
-            _ => None,
-        });
-        Membership::clone(latest.unwrap_or_else(|| snapshot.membership()))
+        data_dir::latest_membership(&self.log.boot).clone()
     }
 
     /// Acknowledged entries that are corrupt or missing on disk.
@@ -100,16 +93,47 @@ impl<P: Program> RecoverySource<P> {
         (first <= floor).then_some(Lost { first, last: floor })
     }
 
-    /// Restores the snapshot and applies all later entries to a new database at `path`.
+    /// Copies the database to `path`, because opening writes to it. Returns it if it is intact, and
+    /// either the log continues it or it has the results of entries that the log has lost.
+    fn copy_database(&self, path: &Path) -> Result<Option<Store<P>>> {
+        let Ok(mut source) = File::open(self.dir.join(data_dir::DATABASE)) else {
+            return Ok(None);
+        };
+        if io::copy(&mut source, &mut File::create(path)?).is_ok() {
+            match Store::open(path) {
+                Ok(store)
+                    if store.is_continued_by(&self.log.boot)
+                        || self.lost().is_some() && store.applied() > self.last() =>
+                {
+                    return Ok(Some(store));
+                }
+                Err(error) if !is_corruption(&error) => return Err(error.into()),
+                _ => {}
+            }
+        }
+        fs::remove_file(path)?;
+        Ok(None)
+    }
+
+    /// Builds the latest state at `path`, from the database or else from the snapshot.
     fn replay(&self, path: &Path) -> Result<Store<P>> {
         let boot = &self.log.boot;
-        let snapshot_last = boot.snapshot.last();
-        let mut store = Store::open(path)?;
-        store.install(&boot.snapshot, &self.snapshot_dir, &AtomicBool::new(false))?;
+        let mut store = match self.copy_database(path)? {
+            Some(store) => store,
+            None => {
+                let (mut store, files) = (Store::open(path)?, self.dir.join(data_dir::SNAPSHOTS));
+                store.install(&boot.snapshot, &files, &AtomicBool::new(false))?;
+                store
+            }
+        };
         let first_unapplied = boot
             .entries
-            .partition_point(|entry| entry.at.index <= snapshot_last.index);
+            .partition_point(|entry| entry.at.index <= store.applied().index);
         store.run(&boot.entries[first_unapplied..], |_, _| {})?;
+        // The database may bridge a gap in the log, such as a corrupt snapshot record.
+        while let Some((_, Some(entry))) = boot.beyond.get(&(store.applied().index + 1)) {
+            store.run(std::slice::from_ref(entry), |_, _| {})?;
+        }
         Ok(store)
     }
 
@@ -142,9 +166,9 @@ impl<P: Program> RecoverySource<P> {
         }
         data_dir::create_dir_durably(&dir.join("log"))
             .with_context(|| format!("cannot create {}", dir.display()))?;
-        let last = self.last();
-        let data = {
-            let mut store = self.replay(&dir.join("state.redb"))?;
+        let (last, data) = {
+            let mut store = self.replay(&dir.join(data_dir::DATABASE))?;
+            let last = store.applied();
             store.reset_cluster_metadata()?;
             store.commit()?;
             let snapshot_dir = dir.join(data_dir::SNAPSHOTS);
@@ -153,7 +177,7 @@ impl<P: Program> RecoverySource<P> {
             let mut writer =
                 SnapshotWriter::new(&mut storage, random()?, last, SnapshotWriter::INLINE_MAX);
             store.view()?.write(&mut writer)?;
-            writer.finish()?
+            (last, writer.finish()?)
         };
         let members = Arc::new(Membership::of([id]));
         let boot = Boot {
@@ -190,7 +214,7 @@ fn last(boot: &Boot) -> Position {
 
 /// Locks the state database, which fails while a server has it open.
 fn lock(dir: &Path) -> Result<Option<File>> {
-    let path = dir.join("state.redb");
+    let path = dir.join(data_dir::DATABASE);
     let file = match File::open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

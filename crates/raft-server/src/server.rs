@@ -2,15 +2,17 @@
 //!
 //! Each iteration batches the received commands into one entry. The leader replicates it in
 //! parallel with its own disk write (Raft dissertation, section 10.2.1). WAL syncs, database
-//! commits, snapshots and DNS lookups run on background threads.
+//! commits, snapshots, DNS lookups and a `StateMachine` run on background threads.
 
 mod admission;
+mod batch;
 mod clients;
 mod clock;
 mod connection;
 mod dispatch;
 mod driver;
 mod handshake;
+mod health;
 mod links;
 mod log;
 mod membership;
@@ -27,6 +29,7 @@ mod state;
 mod status;
 mod stopper;
 mod task;
+mod upgrades;
 mod wal_writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,11 +51,13 @@ use crate::identity;
 use crate::incarnations::{DataDirState, IncarnationFile};
 use crate::names::resolve_all;
 use crate::program::Program;
+use crate::release::Release;
 use crate::tls::Tls;
 use admission::Admission;
 use clients::Clients;
 use clock::Uptime;
 pub use handshake::Misplaced;
+use health::Health;
 use links::Links;
 use log::Log;
 use metrics::Metrics;
@@ -138,11 +143,13 @@ const SETTLE_AFTER: Duration = Duration::from_millis(20);
 pub struct Server<P> {
     settings: Settings,
     started: Uptime,
+    release: Release,
     poll: Poll,
     sockets: Sockets,
     log: Log,
     clients: Clients,
     peers: Peers,
+    health: Health,
     /// Dropped before `state`, which holds the lock on the data directory.
     snapshots: Snapshots,
     state: State<P>,
@@ -219,13 +226,15 @@ impl<P: Program> Server<P> {
         let at_start = (log.raft.log().last().index, registry);
         Ok(Self {
             started,
+            release: Release::of::<P>(),
             sockets: Sockets::new(listener, poll.registry().try_clone()?, settings.tls.clone()),
             poll,
             log,
             clients: Clients::default(),
+            health: Health::new(&settings.folder),
             peers: Peers::new(links, dir_id, incarnations, admission),
             snapshots,
-            state: State::new(opened.store, at_start, waker),
+            state: State::new(opened.store, at_start, waker)?,
             reported: BTreeSet::new(),
             metrics,
             stopper,
@@ -243,11 +252,13 @@ impl<P: Program> Server<P> {
         loop {
             let (settings, metrics) = (self.settings.clone(), self.metrics.clone());
             let stopper = self.stopper();
+            let corruption = self.state.store.corruption.clone();
             let Err(error) = self.event_loop() else {
                 return Ok(());
             };
             let suffix = match resources::caused_by_exhaustion(&error) {
                 true => ". Closing the port until resources are available again",
+                false if corruption.check().is_err() => ". Restarting to repair the database",
                 false if error.is::<RestartRequired>() => "",
                 false => return Err(error.into()),
             };
@@ -283,6 +294,9 @@ impl<P: Program> Server<P> {
 
     fn event_loop(mut self) -> Result<()> {
         self.report_if_fenced();
+        if let Some(outage) = self.outage() {
+            self.report(&outage.to_string());
+        }
         if let Some(lost) = self.log.lost {
             self.report(&format!("the log lost {lost}; recovering from peers"));
         }
@@ -313,7 +327,7 @@ impl<P: Program> Server<P> {
                 _ => {}
             }
             if self.stopper.is_stopped() {
-                return Ok(());
+                return self.shut_down();
             }
             if should_settle && events.is_empty() {
                 self.log.wal_writer.settle(self.sync_timeout())?;
@@ -338,6 +352,18 @@ impl<P: Program> Server<P> {
             }
             self.drive_raft()?;
         }
+    }
+
+    /// Stores the results of all applied entries, so that the next release does not run them again.
+    /// Settles the WAL, so that damage to its last entry cannot be taken for a torn write.
+    fn shut_down(mut self) -> Result<()> {
+        self.log.wal_writer.wait_for_wal()?.settle()?;
+        if !self.state.is_installing() {
+            self.state.quiesce()?;
+            self.state.store.delta_start = self.snapshots.delta_start(&self.log.raft)?;
+            self.state.store.commit()?;
+        }
+        Ok(())
     }
 
     /// Logs why the server is fenced, if it is.

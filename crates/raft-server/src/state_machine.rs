@@ -1,5 +1,7 @@
 //! A replicated state machine with its own state, commands, replies and queries.
 
+mod saved_value;
+
 use std::any::type_name;
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -9,10 +11,16 @@ use raft_log::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_bytes::Bytes;
+use twox_hash::XxHash3_64;
 
 use crate::frame::decode;
 use crate::program::{Outcome, Program, Values};
+use crate::release::count_variants;
 use crate::store::StoreError;
+#[expect(deprecated, reason = "released programs use it")]
+pub use saved_value::load_value;
+pub(crate) use saved_value::without_schemas;
+pub use saved_value::{restore_value, save_value};
 
 /// An application's state machine, for `Server<Replicated<Self>>` and `Client<Replicated<Self>>`.
 ///
@@ -35,6 +43,17 @@ pub trait StateMachine: Default + Send + Sync + 'static {
 
     /// The application's name, used in messages and as the prefix of metric names.
     const NAME: &'static str;
+
+    /// The version of the replicated behaviour. Raise it when `apply` or the saved state changes,
+    /// and keep the old behaviour while [`Values::cluster_version`] is lower. Once all members have
+    /// run a version, lower ones can no longer serve.
+    const VERSION: u32 = 0;
+
+    /// The first [`VERSION`](Self::VERSION) that can apply this command. It is refused until all
+    /// members run that. Variants appended to `Command` itself are recognized without this.
+    fn required_version(_command: &Self::Command) -> u32 {
+        0
+    }
 
     /// Applies a committed command. The result may depend only on the arguments, not on clocks,
     /// random numbers or the order of a `HashMap`. A panic would recur on every server.
@@ -69,37 +88,26 @@ pub trait StateMachine: Default + Send + Sync + 'static {
     /// An error stops the server.
     fn load(input: &mut dyn Read) -> io::Result<Self>;
 
+    /// A hash of `self` that is equal on all servers of one [`VERSION`](Self::VERSION), for example
+    /// from [`digest_value`]. Without it, replicas compare only their [`Values`].
+    fn digest(&self) -> Option<u64> {
+        None
+    }
+
+    /// Whether a command only deletes. Such commands are accepted when the disk is nearly full.
+    fn frees_space(_command: &Self::Command) -> bool {
+        false
+    }
+
     /// Receives a log message for the operator. The default implementation discards it.
     fn report(_server: NodeId, _message: &str) {}
 }
 
-/// Writes a value with postcard, through a copy in memory. Write large collections item by item.
-/// The type is not stored: if it may change, write a version number first.
-///
-/// # Errors
-///
-/// If `output` fails, or [`load_value`] could not read the value back.
-pub fn save_value<T: Serialize + DeserializeOwned>(
-    value: &T,
-    output: &mut dyn Write,
-) -> io::Result<()> {
-    let bytes = encode_checked(value).map_err(io::Error::other)?;
-    output.write_all(&(bytes.len() as u64).to_le_bytes())?;
-    output.write_all(&bytes)
-}
-
-/// Reads a value that [`save_value`] wrote.
-///
-/// # Errors
-///
-/// If `input` fails, or the bytes are no valid `T`.
-pub fn load_value<T: DeserializeOwned>(input: &mut dyn Read) -> io::Result<T> {
-    let (mut length, mut bytes) = ([0; 8], Vec::new());
-    input.read_exact(&mut length)?;
-    input
-        .take(u64::from_le_bytes(length))
-        .read_to_end(&mut bytes)?;
-    decode_named(&bytes).map_err(io::Error::other)
+/// Hashes a value and its schema, regardless of the order of a `HashMap` or `HashSet`. Returns
+/// `None` if the value cannot be encoded.
+pub fn digest_value<T: Serialize + DeserializeOwned>(value: &T) -> Option<u64> {
+    let bytes = schema_codec::to_canonical_bytes(std::slice::from_ref(value)).ok()?;
+    Some(XxHash3_64::oneshot(&bytes))
 }
 
 /// Encodes a value, and checks that it can be decoded.
@@ -136,11 +144,27 @@ impl<M: StateMachine> Program for Replicated<M> {
     type Operation<'a> = &'a Bytes;
 
     const NAME: &'static str = M::NAME;
+    const VERSION: u32 = M::VERSION;
     const STATE_MACHINE: Option<fn() -> Box<dyn Instance>> =
         Some(|| Box::new(Encoded(M::default())));
 
     fn fits(command: &&Bytes) -> bool {
         decode::<M::Command>(command).is_ok()
+    }
+
+    fn required_version(command: &&Bytes) -> u32 {
+        match M::VERSION {
+            0 => 0,
+            _ => decode(command).map_or(0, |command| M::required_version(&command)),
+        }
+    }
+
+    fn frees_space(command: &&Bytes) -> bool {
+        decode(command).is_ok_and(|command| M::frees_space(&command))
+    }
+
+    fn variants() -> u16 {
+        count_variants::<M::Command>()
     }
 
     /// Fails, because a command also needs the instance of `M`. Use `Store::run`.
@@ -161,6 +185,7 @@ pub trait Instance: Send + Sync {
     fn query(&self, query: &[u8], values: &Values<'_>) -> Result<Option<Vec<u8>>, StoreError>;
     fn save(&self, output: &mut dyn Write) -> io::Result<()>;
     fn load(&mut self, input: &mut dyn Read) -> io::Result<()>;
+    fn digest(&self) -> Option<u64>;
 }
 
 struct Encoded<M>(M);
@@ -180,6 +205,10 @@ impl<M: StateMachine> Instance for Encoded<M> {
 
     fn save(&self, output: &mut dyn Write) -> io::Result<()> {
         self.0.save(output)
+    }
+
+    fn digest(&self) -> Option<u64> {
+        self.0.digest()
     }
 
     fn load(&mut self, input: &mut dyn Read) -> io::Result<()> {

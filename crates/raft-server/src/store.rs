@@ -5,6 +5,8 @@
 //! durability in between: after a crash, the later entries are applied again.
 
 mod apply;
+mod changes;
+mod checked_file;
 mod registry;
 mod saved_state;
 mod sessions;
@@ -17,19 +19,25 @@ use std::fmt;
 use std::io;
 use std::marker::PhantomData;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_log::{Boot, Entry, NodeId, Payload, Position};
-use redb::{Database, DatabaseError, Durability, ReadableTable, TableDefinition, WriteTransaction};
+use raft_log::{Boot, Entry, Index, NodeId, Payload, Position};
+use redb::{
+    CompactionError, Database, Durability, ReadableTable, TableDefinition, WriteTransaction,
+};
 use serde::{Deserialize, Serialize};
 
+use crate::digests::Digest;
 use crate::program::{Program, Values};
 use crate::protocol::{Command, Reply};
+use crate::release::Release;
 use crate::state_machine::Instance;
+pub(crate) use changes::ChangeTracker;
+pub(crate) use checked_file::{CorruptionFlag, is_corruption};
 pub use registry::ClusterIdentity;
 pub(crate) use registry::MemberRegistry;
 pub(crate) use snapshot::StateView;
-pub(crate) use snapshot_files::{SnapshotWriter, write_delta};
+pub(crate) use snapshot_files::{SnapshotWriter, has_command_deltas};
 
 /// The former name of [`ClusterIdentity`].
 #[deprecated(since = "0.1.0", note = "renamed to `ClusterIdentity`")]
@@ -46,9 +54,6 @@ const SAVED_STATE: BytesTable = TableDefinition::new("saved state");
 const SESSIONS: TableDefinition<'_, u64, (u64, u64, u8)> = TableDefinition::new("sessions");
 const ADDRESSES: TableDefinition<'_, u64, &str> = TableDefinition::new("addresses");
 const APPLY_STATE: TableDefinition<'_, (), (u64, u64, u64, u64)> = TableDefinition::new("head");
-
-/// Size of the database's own cache. The kernel's page cache serves the rest.
-const CACHE_BYTES: usize = 64 << 20;
 
 /// Idle time after which a session expires, in milliseconds of log time.
 pub const SESSION_MS: u64 = 3_600_000;
@@ -97,13 +102,19 @@ struct ApplyState {
 pub struct Store<P> {
     /// Must be dropped before `database`, whose destructor waits for open transactions.
     transaction: Option<Box<WriteTransaction>>,
-    database: Arc<Database>,
+    database: Arc<Mutex<Database>>,
+    pub(crate) corruption: CorruptionFlag,
     /// The in-memory state, if `P` is a `Replicated` state machine.
     machine: Option<Box<dyn Instance>>,
     apply_state: ApplyState,
     addresses: Vec<(NodeId, String)>,
     registry: MemberRegistry,
     registry_version: u64,
+    /// What all members supported, as of the applied index.
+    pub(crate) agreed: Option<Release>,
+    changes: ChangeTracker,
+    /// The index of the snapshot that a delta may continue. Without one, no keys are stored.
+    pub(crate) delta_start: Option<Index>,
     program: PhantomData<fn() -> P>,
 }
 
@@ -116,24 +127,25 @@ impl<P> fmt::Debug for Store<P> {
 }
 
 impl<P: Program> Store<P> {
-    /// Opens or creates the file.
+    /// Opens or creates the file, and verifies its checksums.
     ///
     /// # Errors
     ///
     /// [`StoreError`], for example [`StoreError::Locked`].
     pub fn open(path: &Path) -> Result<Self, StoreError> {
-        let database = Database::builder()
-            .set_cache_size(CACHE_BYTES)
-            .create(path)
-            .map_err(|error: DatabaseError| StoreError::from(error))?;
+        let (database, corruption) = checked_file::open(path)?;
         let mut store = Self {
             transaction: None,
-            database: Arc::new(database),
+            database: Arc::new(Mutex::new(database)),
+            corruption,
             machine: None,
             apply_state: ApplyState::default(),
             addresses: Vec::new(),
             registry: MemberRegistry::default(),
             registry_version: 0,
+            agreed: None,
+            changes: ChangeTracker::default(),
+            delta_start: None,
             program: PhantomData,
         };
         store.load()?;
@@ -146,8 +158,8 @@ impl<P: Program> Store<P> {
         transaction.open_table(SESSIONS)?;
         transaction.open_table(REPLIES)?;
         transaction.open_table(SAVED_STATE)?;
+        self.load_addresses(&transaction)?;
         self.load_machine(&transaction)?;
-        let addresses = read_addresses(&transaction.open_table(ADDRESSES)?)?;
         let apply_state = {
             let table = transaction.open_table(APPLY_STATE)?;
             table
@@ -155,8 +167,9 @@ impl<P: Program> Store<P> {
                 .map_or((0, 0, 0, 0), |apply_state| apply_state.value())
         };
         self.registry = MemberRegistry::read(&transaction)?;
-        (self.addresses, self.transaction) = (addresses, Some(transaction));
         let (term, index, clock, sessions) = apply_state;
+        self.changes = ChangeTracker::scan(&transaction, index)?;
+        self.transaction = Some(transaction);
         self.apply_state = ApplyState {
             term,
             index,
@@ -164,6 +177,23 @@ impl<P: Program> Store<P> {
             sessions,
         };
         Ok(())
+    }
+
+    fn load_addresses(&mut self, transaction: &WriteTransaction) -> Result<(), StoreError> {
+        (self.addresses, self.agreed) = read_addresses(&transaction.open_table(ADDRESSES)?)?;
+        if self.cluster_version() > P::VERSION {
+            return Err(NEWER_VERSION);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn cluster_version(&self) -> u32 {
+        self.agreed.map_or(0, |agreed| agreed.version)
+    }
+
+    /// Whether any client has opened a session.
+    pub(crate) fn has_had_clients(&self) -> bool {
+        self.apply_state.sessions > 0
     }
 
     fn load_machine(&mut self, transaction: &WriteTransaction) -> Result<(), StoreError> {
@@ -180,17 +210,49 @@ impl<P: Program> Store<P> {
         Self {
             transaction: self.transaction.take(),
             database: self.database.clone(),
+            corruption: self.corruption.clone(),
             machine: self.machine.take(),
+            changes: ChangeTracker {
+                summary: self.changes.summary,
+                keys: self.changes.keys.take(),
+            },
             addresses: self.addresses.clone(),
             registry: self.registry.clone(),
             ..*self
         }
     }
 
+    fn database(&self) -> MutexGuard<'_, Database> {
+        self.database.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Commits, and returns free pages to the file system unless a view still uses them.
+    pub(crate) fn commit_and_shrink(&mut self) -> Result<(), StoreError> {
+        self.commit()?;
+        match self.database().compact() {
+            Err(CompactionError::Storage(error)) => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// The size of all keys and values.
+    pub(crate) fn value_bytes(&self) -> u64 {
+        self.changes.summary.bytes
+    }
+
+    pub(crate) fn digest(&self) -> Digest {
+        Digest {
+            index: self.apply_state.index,
+            values: self.changes.summary.digest,
+            version: P::VERSION,
+            memory: self.machine.as_ref().and_then(|machine| machine.digest()),
+        }
+    }
+
     fn take_transaction(&mut self) -> Result<Box<WriteTransaction>, StoreError> {
         match self.transaction.take() {
             Some(transaction) => Ok(transaction),
-            None => Ok(Box::new(self.database.begin_write()?)),
+            None => Ok(Box::new(self.database().begin_write()?)),
         }
     }
 
@@ -200,6 +262,14 @@ impl<P: Program> Store<P> {
             term: self.apply_state.term,
             index: self.apply_state.index,
         }
+    }
+
+    /// Whether the entries in `boot` continue this state.
+    pub(crate) fn is_continued_by(&self, boot: &Boot) -> bool {
+        let (applied, snapshot) = (self.applied(), boot.snapshot.last());
+        applied == snapshot
+            || applied.index > snapshot.index
+                && boot.entries.iter().any(|entry| entry.at == applied)
     }
 
     /// The addresses of servers.
@@ -250,8 +320,10 @@ impl<P: Program> Store<P> {
                 Payload::Command(bytes) => {
                     let mut rest = &**bytes;
                     let _clock: u64 = decode_next(&mut rest, ENTRY)?;
-                    while !rest.is_empty() {
-                        let command: Command<'_, P::Operation<'_>> = decode_next(&mut rest, ENTRY)?;
+                    // A command of a later release ends the entry; it is reported when applied.
+                    while let Ok(command) =
+                        decode_next::<Command<'_, P::Operation<'_>>>(&mut rest, ENTRY)
+                    {
                         if let Command::Folder { node, folder } = command {
                             registry.record(node, folder, entry.at.index);
                         }
@@ -277,7 +349,11 @@ impl<P: Program> Store<P> {
     pub(crate) fn read(&mut self, request: &[u8]) -> Result<Reply, StoreError> {
         let transaction = self.take_transaction()?;
         let reply = {
-            let values = Values(transaction.open_table(VALUES)?);
+            let values = Values {
+                table: transaction.open_table(VALUES)?,
+                version: self.cluster_version(),
+                changes: &mut self.changes,
+            };
             match &self.machine {
                 None => Reply::Value(values.get(request)?),
                 Some(machine) => match machine.query(request, &values)? {
@@ -287,6 +363,7 @@ impl<P: Program> Store<P> {
             }
         };
         self.transaction = Some(transaction);
+        self.corruption.check()?;
         Ok(reply)
     }
 
@@ -325,8 +402,9 @@ impl<P: Program> Store<P> {
         let transaction = self.take_transaction()?;
         self.registry = MemberRegistry::default();
         self.registry.write(&transaction)?;
-        transaction.delete_table(ADDRESSES)?;
-        transaction.open_table(ADDRESSES)?;
+        transaction
+            .open_table(ADDRESSES)?
+            .retain(|node, address| Release::from_record(node, address).is_some())?;
         self.addresses.clear();
         // Clients may hold session IDs from lost entries. If a new session reused one, the two
         // clients' writes would be mistaken for each other's retries.
@@ -354,6 +432,7 @@ impl<P: Program> Store<P> {
         transaction
             .open_table(APPLY_STATE)?
             .insert((), (term, index, clock, sessions))?;
+        self.changes.commit(&transaction, index, self.delta_start)?;
         transaction.set_durability(Durability::Immediate);
         // redb's quick repair stays off. Opening after a crash then scans the file, but commits
         // take half as long.
@@ -362,6 +441,11 @@ impl<P: Program> Store<P> {
 }
 
 const ENTRY: &str = "a committed entry";
+const NEWER_VERSION: StoreError = StoreError::Format(
+    "the cluster has agreed on a later version: upgrade this server, or its state",
+);
+
+type Addresses = Vec<(NodeId, String)>;
 
 /// Decodes a value, and removes it from the front of `bytes`.
 fn decode_next<'a, T: Deserialize<'a>>(
@@ -374,12 +458,17 @@ fn decode_next<'a, T: Deserialize<'a>>(
     Ok(value)
 }
 
+/// Returns the addresses, and the agreed release that is stored among them.
 fn read_addresses(
     table: &impl ReadableTable<u64, &'static str>,
-) -> Result<Vec<(NodeId, String)>, StoreError> {
-    let rows = table.iter()?.map(|row| {
+) -> Result<(Addresses, Option<Release>), StoreError> {
+    let (mut addresses, mut agreed) = (Vec::new(), None);
+    for row in table.iter()? {
         let (node, address) = row?;
-        Ok((node.value(), address.value().to_owned()))
-    });
-    Ok(rows.collect::<Result<_, redb::StorageError>>()?)
+        match Release::from_record(node.value(), address.value()) {
+            None => addresses.push((node.value(), address.value().to_owned())),
+            release => agreed = release,
+        }
+    }
+    Ok((addresses, agreed))
 }

@@ -1,5 +1,10 @@
 //! All tests of the public interface in one program, so that shared code is compiled once.
 
+mod cluster;
+mod corruption;
 mod deprecated;
+mod members;
 mod server;
+mod slow;
 mod state_machine;
+mod upgrades;

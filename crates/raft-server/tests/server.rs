@@ -7,10 +7,12 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use raft_server::client::{Client, ClientError};
-use raft_server::protocol::{Effect, ReadConsistency};
+use raft_server::protocol::{Effect, ReadConsistency, Request};
 use raft_server::server::{Server, Settings, Stopper};
 use raft_server::store::StoreError;
 use raft_server::{Error, Outcome, Program, Values};
+
+use crate::cluster::assert_refused;
 
 /// Registers that only grow.
 #[derive(Debug)]
@@ -97,7 +99,7 @@ fn start_rejects_data_dir_of_other_server() {
     let error = Server::<MaxRegisters>::start(other).unwrap_err();
     let text = error.to_string();
     assert!(
-        text.ends_with("server 1, not to cluster , server 2"),
+        text.contains("server 1, not to cluster , server 2"),
         "{text}"
     );
 }
@@ -112,4 +114,20 @@ fn state_survives_restart() {
         assert_eq!(before, (new > 1).then(|| vec![new - 1]));
         client.write(("a", new)).unwrap();
     }
+}
+
+#[test]
+fn sequence_numbers_out_of_range_are_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(dir.path());
+    let mut client = client(&server.address);
+    assert_refused(client.write_as(0, ("a", 1)), "from 1");
+    let raw = Request::Write {
+        session: 1,
+        sequence: 0,
+        operation: ("a", 1),
+    };
+    assert_refused(client.admin(&raw), "from 1");
+    client.write_as(u64::MAX, ("a", 1)).unwrap();
+    assert_refused(client.write(("a", 2)), "last sequence number");
 }

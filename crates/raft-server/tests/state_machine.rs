@@ -1,24 +1,24 @@
 //! Clusters of a state machine with its own state, replies and queries, in one process.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::TcpListener;
 use std::sync::Mutex;
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::thread;
+use std::time::Duration;
 
 use linearizability::{Budget, Model, Outcome, Recorder, check};
-use raft_server::client::{Client, ClientError};
+use raft_server::Values;
+use raft_server::client::Client;
 use raft_server::protocol::ReadConsistency::{Linearizable, Stale};
 use raft_server::protocol::{MESSAGE_MAX, Request};
-use raft_server::server::{Server, Settings, Stopper};
-use raft_server::state_machine::{Replicated, StateMachine, load_value, save_value};
+use raft_server::state_machine::{Replicated, StateMachine, restore_value, save_value};
 use raft_server::store::StoreError;
-use raft_server::{Error, Values};
 use serde::{Deserialize, Serialize};
 use serde_bytes::{ByteBuf, Bytes};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::cluster::{assert_refused, until};
+
 /// Makes the saved state span several chunks, and snapshots use files.
 const PADDING: [u8; 1_000] = [7; 1_000];
 
@@ -76,8 +76,8 @@ impl StateMachine for Queue {
     }
 
     fn load(input: &mut dyn Read) -> io::Result<Self> {
-        assert_eq!(load_value::<ByteBuf>(input)?, PADDING.repeat(70));
-        load_value(input).map(|next_key| Self { next_key })
+        assert_eq!(restore_value::<ByteBuf>(input)?, PADDING.repeat(70));
+        restore_value(input).map(|next_key| Self { next_key })
     }
 
     fn report(server: u64, message: &str) {
@@ -122,81 +122,7 @@ impl Model for QueueModel {
     }
 }
 
-struct Cluster {
-    dir: tempfile::TempDir,
-    peers: BTreeMap<u64, String>,
-    snapshot_bytes: u64,
-    running: BTreeMap<u64, (Stopper, JoinHandle<Result<(), Error>>)>,
-}
-
-impl Cluster {
-    /// Each test has its own loopback `host`, so that no other takes a stopped server's port.
-    fn new(host: &str, servers: u64, snapshot_bytes: u64) -> Self {
-        let free: Vec<_> = (0..servers)
-            .map(|_| TcpListener::bind((host, 0)).unwrap())
-            .collect();
-        let addresses = free
-            .into_iter()
-            .map(|free| free.local_addr().unwrap().to_string());
-        let mut cluster = Self {
-            dir: tempfile::tempdir().unwrap(),
-            peers: (1..).zip(addresses).collect(),
-            snapshot_bytes,
-            running: BTreeMap::new(),
-        };
-        (1..=servers).for_each(|id| cluster.start(id));
-        cluster
-    }
-
-    fn start(&mut self, id: u64) {
-        let dir = self.dir.path().join(id.to_string());
-        let mut settings = Settings::new(id, self.peers.clone(), &dir).unwrap();
-        (settings.snapshot_bytes, settings.faults) = (self.snapshot_bytes, true);
-        let server = Server::<Replicated<Queue>>::start(settings).unwrap();
-        self.running
-            .insert(id, (server.stopper(), thread::spawn(|| server.run())));
-    }
-
-    fn stop(&mut self, id: u64) {
-        let (stopper, thread) = self.running.remove(&id).unwrap();
-        stopper.stop();
-        thread.join().unwrap().unwrap();
-    }
-
-    /// A client that tries server `first` before the others.
-    fn client(&self, first: u64) -> Client<Replicated<Queue>> {
-        let peers = self.peers.range(first..).chain(self.peers.range(..first));
-        let addresses: Vec<_> = peers.map(|(_, address)| address.clone()).collect();
-        Client::new("", &addresses, TIMEOUT)
-    }
-
-    /// A client that leaves server `id` only if it is redirected.
-    fn only(&self, id: u64) -> Client<Replicated<Queue>> {
-        Client::new("", std::slice::from_ref(&self.peers[&id]), TIMEOUT)
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for (stopper, thread) in std::mem::take(&mut self.running).into_values() {
-            stopper.stop();
-            let result = thread.join();
-            assert!(
-                matches!(result, Ok(Ok(()))) || thread::panicking(),
-                "{result:?}"
-            );
-        }
-    }
-}
-
-#[track_caller]
-fn until(mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "the condition never held");
-        thread::sleep(Duration::from_millis(10));
-    }
-}
+type Cluster = crate::cluster::Cluster<Replicated<Queue>>;
 
 fn repeat(length: usize, count: usize) -> Command {
     Command::Repeat(vec![1; length].into(), count)
@@ -301,15 +227,6 @@ fn snapshot_files_carry_state_and_cached_replies() {
     }
 }
 
-#[track_caller]
-fn assert_refused<T>(result: Result<T, ClientError>, expected: &str) {
-    let error = result.err();
-    assert!(
-        matches!(&error, Some(ClientError::Refused(reason)) if reason.contains(expected)),
-        "{error:?}"
-    );
-}
-
 #[test]
 fn requests_are_replicated_or_refused() {
     let cluster = Cluster::new("127.0.92.3", 2, 64 << 20);
@@ -354,8 +271,10 @@ fn type_that_cannot_be_read_back_fails_when_saved() {
     #[derive(Serialize, Deserialize)]
     #[serde(untagged)]
     enum Untagged {
-        Number(u8),
+        Small(u8),
+        #[serde(skip_deserializing)]
+        Text(String),
     }
-    let error = save_value(&Untagged::Number(1), &mut io::sink()).unwrap_err();
+    let error = save_value(&Untagged::Text("a".into()), &mut io::sink()).unwrap_err();
     assert!(error.to_string().contains("Untagged` cannot be"), "{error}");
 }

@@ -14,7 +14,7 @@ impl<M: StateMachine> Client<Replicated<M>> {
     ///
     /// [`ClientError`]. After a timeout, the outcome of the command is unknown.
     pub fn execute(&mut self, command: &M::Command) -> Result<M::Reply, ClientError> {
-        self.execute_as(self.sequence + 1, command)
+        self.execute_as(self.next_sequence()?, command)
     }
 
     /// Submits a command with an explicit sequence number, from 1. Repeating the latest number,

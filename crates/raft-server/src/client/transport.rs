@@ -1,8 +1,8 @@
 //! The client's blocking TCP or TLS connection.
 
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustls::{ClientConnection, StreamOwned};
 
@@ -23,10 +23,32 @@ impl Transport {
         })
     }
 
-    pub(super) fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+    pub(super) fn socket(&self) -> &TcpStream {
         match self {
-            Self::Plain(stream) => stream.set_read_timeout(timeout),
-            Self::Tls(stream) => stream.sock.set_read_timeout(timeout),
+            Self::Plain(stream) => stream,
+            Self::Tls(stream) => &stream.sock,
+        }
+    }
+
+    /// Writes all bytes. Fails at the deadline, or after `silence` without progress.
+    pub(super) fn send(
+        &mut self,
+        mut bytes: &[u8],
+        silence: Duration,
+        deadline: Instant,
+    ) -> io::Result<()> {
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            self.socket()
+                .set_write_timeout(Some(remaining.min(silence).max(Duration::from_millis(1))))?;
+            match self.write(bytes) {
+                Ok(0) => return Err(ErrorKind::WriteZero.into()),
+                Ok(written) if written == bytes.len() => return self.flush(),
+                Ok(_) if remaining.is_zero() => return Err(ErrorKind::TimedOut.into()),
+                Ok(written) => bytes = &bytes[written..],
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
         }
     }
 }

@@ -58,8 +58,8 @@ pub(super) struct Clients {
     confirmed_reads: VecDeque<(Index, u64, Vec<PendingRead>)>,
     /// When each unserved round of a follower is redirected to the leader.
     read_deadlines: BTreeMap<u64, Duration>,
-    /// The most recently requested membership change.
-    pub(super) change: Option<PendingChange>,
+    /// Membership changes that clients are retrying.
+    pub(super) changes: Vec<PendingChange>,
 }
 
 impl Clients {
@@ -180,9 +180,12 @@ impl Clients {
         }
     }
 
-    /// Queues a stale read until the database commit in progress finishes.
+    /// Queues a stale read for the next batch.
     pub(super) fn defer_stale_read(&mut self, get: PendingRead) {
-        self.confirmed_reads.push_front((0, 0, vec![get]));
+        match self.confirmed_reads.front_mut() {
+            Some((0, 0, reads)) => reads.push(get),
+            _ => self.confirmed_reads.push_front((0, 0, vec![get])),
+        }
     }
 
     /// Takes the next round, if its read index is at most `applied`.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use raft_log::NodeId;
 
+use crate::release::Release;
 use crate::stream::Stream;
 
 /// The kind of endpoint at the other end of a connection.
@@ -52,5 +53,9 @@ pub(super) struct Connection {
     pub(super) buffer_bytes: usize,
     /// Whether `Extension::ANNOUNCEMENT` was sent (outbound) or received (inbound).
     pub(super) has_extensions: bool,
+    /// The release that an inbound peer has announced.
+    pub(super) release: Option<Release>,
+    /// The earliest time to confirm the progress of an incomplete message again.
+    pub(super) keepalive_after: Duration,
     pub(super) closing: bool,
 }

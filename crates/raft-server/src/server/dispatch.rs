@@ -7,9 +7,10 @@ use super::Server;
 use super::connection::Remote;
 use crate::foreign_protocol::ForeignProtocol;
 use crate::frame::{self, FrameError};
-use crate::message::Extension;
+use crate::message::{Envelope, Extension};
 use crate::program::Program;
 use crate::protocol::{Hello, Reply};
+use crate::release::Release;
 use crate::tls::{describe_error, is_tls};
 
 /// An error while handling a connection's input.
@@ -80,6 +81,11 @@ impl<P: Program> Server<P> {
             if is_invalid {
                 self.metrics.bad_frames.add(1);
             }
+            if let Remote::InboundPeer(from) = remote
+                && !input.is_empty()
+            {
+                self.handle_partial_message(slot, from);
+            }
             let closed = self.sockets.return_input(slot, input);
             self.handle_close(closed);
         }
@@ -136,6 +142,16 @@ impl<P: Program> Server<P> {
         remote: &mut Remote,
         payload: &[u8],
     ) -> Result<(), ReceiveError> {
+        // Announcements start with term 0, so other messages are not decoded twice.
+        if matches!(remote, Remote::InboundPeer(_) | Remote::Refused)
+            && payload.starts_with(&[0])
+            && let Ok(Envelope(message)) = frame::decode(payload)
+            && let Some(release) = Release::from_announcement(&message)
+            && let Some(connection) = self.sockets.get_mut(slot)
+        {
+            connection.release = Some(release);
+            return Ok(());
+        }
         match *remote {
             Remote::Unknown => self.handle_hello(slot, remote, payload),
             // A refused peer may be accepted later on the same connection.
@@ -148,7 +164,13 @@ impl<P: Program> Server<P> {
             Remote::InboundPeer(from) => self.handle_peer_message(slot, from, payload),
             Remote::Client | Remote::ExcessClient => self.handle_request(slot, *remote, payload),
             Remote::OutboundPeer(to) => self.handle_handshake_reply(to, payload),
-            Remote::Refused => Ok(()),
+            Remote::Refused => match self.accept_replacement(slot, payload) {
+                Some(from) => {
+                    *remote = Remote::InboundPeer(from);
+                    self.handle_peer_message(slot, from, payload)
+                }
+                None => Ok(()),
+            },
         }
     }
 

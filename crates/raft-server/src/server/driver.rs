@@ -5,13 +5,15 @@
 //! they depend on, so every `Action::Send` can be sent immediately.
 
 use std::time::Duration;
+use std::{iter, mem};
 
 use anyhow::Result;
 use raft_log::follower_reads::Routed;
-use raft_log::{Action, Entry, Standing};
+use raft_log::{Action, Standing};
 
 use super::Server;
-use super::resources::caused_by_exhaustion;
+use super::batch::{Batch, BatchResults};
+use super::resources::{Reserve, caused_by_exhaustion};
 use super::state::Work;
 use crate::message::Extension;
 use crate::program::Program;
@@ -28,22 +30,44 @@ impl<P: Program> Server<P> {
             self.log.tick();
         }
         self.propose_registrations();
+        self.propose_release();
         self.propose();
         self.begin_reads();
+        self.exchange_health();
+        self.transfer_if_unfit();
+        self.run_state()?;
         self.compact_log()?;
         self.process_actions()?;
         self.sync_wal()?;
         self.flush();
         self.handle_role_change();
         self.report_overwritten();
-        self.log.transfer_if_disk_low();
         let applied = self.state.store.applied().index;
-        self.state
-            .maybe_start_commit(self.snapshots.is_due(&self.log.raft, applied))?;
+        self.maybe_start_commit()?;
         if !self.state.is_installing() {
             self.snapshots.clean_up(&self.log.raft)?;
         }
         self.metrics.observe(&self.log.raft, applied);
+        Ok(())
+    }
+
+    fn maybe_start_commit(&mut self) -> Result<()> {
+        if self.state.is_busy() {
+            return Ok(());
+        }
+        let is_disk_low = self.log.is_disk_low();
+        let raft = &self.log.raft;
+        self.snapshots.replace_commands(raft)?;
+        let plan = self.snapshots.plan(
+            raft,
+            self.state.store.applied().index,
+            self.state.store.value_bytes(),
+            is_disk_low,
+        );
+        if plan.is_some() || self.state.is_commit_due() {
+            self.state.store.delta_start = self.snapshots.delta_start(raft)?;
+            self.state.start_commit(plan)?;
+        }
         Ok(())
     }
 
@@ -125,15 +149,17 @@ impl<P: Program> Server<P> {
 
     fn process_action(&mut self, action: Action) -> Result<()> {
         match action {
-            Action::Send { to, message } => self.send(to, message),
+            Action::Send { to, message } => self.send(to, message)?,
             Action::Write(write) => {
                 if let Some(first) = write.entries.first() {
                     self.log.applied_index.record_append(first.at.index);
                 }
                 self.log.wal_writer.append(write)?;
             }
-            Action::Apply(entries) if self.state.is_busy() => self.state.defer(entries),
-            Action::Apply(entries) => self.apply(&entries)?,
+            Action::Apply(entries) => {
+                self.state.defer(entries);
+                self.run_state()?;
+            }
             Action::Restore(snapshot) => {
                 self.snapshots.reset();
                 self.state.install(snapshot, self.snapshots.dir.clone())?;
@@ -141,7 +167,7 @@ impl<P: Program> Server<P> {
             }
             Action::ReadReady { id, index } => {
                 self.clients.confirm_round(id, index);
-                self.serve_reads()?;
+                self.run_state()?;
             }
             Action::ReadFailed { id } => self.redirect_round(id),
         }
@@ -161,15 +187,50 @@ impl<P: Program> Server<P> {
             .settings
             .snapshot_bytes
             .saturating_add(LOG_HEADROOM_BYTES);
-        (self.state.is_busy() || self.snapshots.is_building()) && self.log.committed_bytes() > limit
+        (self.state.is_busy() || self.state.unsupported.is_some() || self.snapshots.is_building())
+            && self.log.committed_bytes() > limit
     }
 
-    fn apply(&mut self, entries: &[Entry]) -> Result<()> {
-        let had_cluster = self.state.store.cluster_identity().cluster.is_some();
-        let registry_version = self.state.store.registry_version();
-        let replies = self.state.apply(entries, self.started.elapsed())?;
-        self.snapshots.record_applied(entries);
-        if registry_version != self.state.store.registry_version() {
+    /// Applies the queued entries and serves the reads that they complete, if the store is free.
+    fn run_state(&mut self) -> Result<()> {
+        if self.outage().is_some() {
+            while let Some(reads) = self.clients.take_ready(u64::MAX) {
+                for read in reads {
+                    self.reply_outage(read.reply_to);
+                }
+            }
+        }
+        if self.state.is_busy() || self.state.unsupported.is_some() {
+            return Ok(());
+        }
+        let entries = self.state.take_deferred();
+        let last = entries
+            .last()
+            .map_or_else(|| self.state.store.applied(), |entry| entry.at);
+        let reads: Vec<_> = iter::from_fn(|| self.clients.take_ready(last.index))
+            .flatten()
+            .collect();
+        let wants_digest = mem::take(&mut self.health.wants_digest);
+        if entries.is_empty() && reads.is_empty() && !wants_digest {
+            return Ok(());
+        }
+        match self.state.run(Batch {
+            entries,
+            reads,
+            wants_digest,
+        })? {
+            Some(results) => self.finish_batch(results),
+            None => Ok(()),
+        }
+    }
+
+    fn finish_batch(&mut self, results: BatchResults) -> Result<()> {
+        let (entries, replies) = (results.applied, results.replies);
+        self.state
+            .clock
+            .observe(self.state.store.clock(), self.started.elapsed());
+        self.snapshots.record_applied(&entries);
+        if let Some(had_cluster) = results.registry_change {
             self.handle_registry_change(had_cluster);
         }
         self.update_addresses();
@@ -185,7 +246,20 @@ impl<P: Program> Server<P> {
             let now = self.log.now();
             self.log.raft.applied(now, last.at.index);
         }
-        self.serve_reads()
+        self.metrics.reads.add(results.answers.len() as u64);
+        for (reply_to, answer) in results.answers {
+            self.reply(reply_to, answer);
+        }
+        if let Some(index) = results.unsupported {
+            self.state.unsupported = Some(index);
+            self.report(&format!(
+                "entry {index} needs a later release: upgrade this server. Until then it votes, \
+                 but serves no clients"
+            ));
+        }
+        results
+            .digest
+            .map_or(Ok(()), |digest| self.record_own_digest(digest))
     }
 
     fn update_addresses(&mut self) {
@@ -193,28 +267,32 @@ impl<P: Program> Server<P> {
         self.peers.links.update_addresses(&changed);
     }
 
-    /// Resumes applying entries and serving reads if a commit or an installation has finished.
+    /// Handles finished work of the background thread.
     pub(super) fn poll_state(&mut self) -> Result<()> {
-        let Some(work) = self.state.poll()? else {
+        let had_cluster = self.state.store.cluster_identity().cluster.is_some();
+        let Some((work, results)) = self.state.poll()? else {
             return Ok(());
         };
         let applied = self.state.store.applied();
         match work {
             Work::Commit => {}
-            Work::CommitForSnapshot => {
+            Work::Batch => {
+                self.finish_batch(results)?;
+                // Under load, the store is free only here.
+                self.maybe_start_commit()?;
+            }
+            Work::CommitForSnapshot(plan) => {
                 let view = self.state.store.view()?;
-                self.snapshots.start(&self.log.raft, applied, view)?;
+                self.snapshots.start(&self.log.raft, applied, view, plan)?;
             }
             Work::Install => {
+                self.handle_registry_change(had_cluster);
                 self.update_addresses();
                 let now = self.log.now();
                 self.log.raft.applied(now, applied.index);
             }
         }
-        match self.state.take_deferred().as_slice() {
-            [] => self.serve_reads(),
-            deferred => self.apply(deferred),
-        }
+        self.run_state()
     }
 
     /// Compacts the log with a finished snapshot, unless a sync is in progress.
@@ -224,7 +302,12 @@ impl<P: Program> Server<P> {
         }
         match self.snapshots.poll() {
             Ok(None) => {}
-            Ok(Some((last, data))) if self.log.disk.has_space_for(data.len() as u64) => {
+            Ok(Some((last, data)))
+                if self
+                    .log
+                    .disk
+                    .has_space_for(data.len() as u64, Reserve::Cleanup) =>
+            {
                 if self.log.compact(last, data, self.settings.snapshot_bytes)? {
                     self.metrics.snapshots_taken.add(1);
                 }

@@ -6,17 +6,19 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use raft_log::{Membership, NodeId, Position, Term};
+use raft_log::{Body, Membership, NodeId, Position, Term};
 
 use super::admission::{Decision, LocalIdentity};
 use super::clients::ReplyHandle;
 use super::connection::Remote;
 use super::dispatch::ReceiveError;
+use super::health::Health;
 use super::links::HandshakeInfo;
 use super::{RestartRequired, Server};
 use crate::frame;
 use crate::identity::{Answer, Greeting};
 use crate::incarnations::{DataDirState, IncarnationHistory, IncarnationId, PeerView};
+use crate::message::Envelope;
 use crate::program::Program;
 
 /// The data directory or the peers of this server belong to another cluster.
@@ -131,6 +133,43 @@ impl<P: Program> Server<P> {
         }
     }
 
+    fn inbound_peer(&self, slot: usize) -> Option<&InboundPeer> {
+        let mut all = self.peers.inbound.values();
+        all.find(|peer| peer.reply_to.slot == slot && self.is_connected(peer.reply_to))
+    }
+
+    /// Sends the only frame that every release accepts in this direction, as a keepalive.
+    pub(super) fn repeat_handshake_reply(&mut self, slot: usize) {
+        if let Some(peer) = self.inbound_peer(slot) {
+            self.send_handshake_reply(slot, self.handshake_reply(peer));
+        }
+    }
+
+    /// Accepts a peer with an unregistered data directory if its message proves the local registry
+    /// outdated: it leads, or has a later log. A wiped directory gets there only by being added
+    /// again, and a replaced one lacks the entries that removed it.
+    pub(super) fn accept_replacement(&mut self, slot: usize, payload: &[u8]) -> Option<NodeId> {
+        let (greeting, identity) = (
+            &self.inbound_peer(slot)?.greeting,
+            &self.state.registry().identity,
+        );
+        if greeting.cluster_id? != identity.cluster?
+            || *identity.folders.get(&greeting.from)? == greeting.folder
+        {
+            return None;
+        }
+        let Envelope(message) = frame::decode(payload).ok()?;
+        match message.body {
+            Body::Heartbeat { .. } | Body::Append { .. }
+                if message.term >= self.log.raft.term() => {}
+            Body::RequestVote { last, .. } if last > self.log.raft.log().last() => {}
+            _ => return None,
+        }
+        let (from, address) = (greeting.from, greeting.address.clone());
+        self.peers.links.set_address(from, &address);
+        Some(from)
+    }
+
     /// Builds the reply to a peer's handshake.
     fn handshake_reply(&self, peer: &InboundPeer) -> (Answer, Option<PeerView>) {
         let node = peer.greeting.from;
@@ -187,8 +226,8 @@ impl<P: Program> Server<P> {
         }
         let known = identity.folders.get(&greeting.from);
         if known.is_some_and(|known| *known != greeting.folder) {
-            let reason = "its data directory is not the registered one: remove it, then add it \
-                          again";
+            let reason = "its data directory is not the registered one: unless it was \
+                          replaced meanwhile, remove it, then add it again";
             return Some(reason.to_owned());
         }
         let (history, recorded) = (peer.history.as_ref()?, registry.incarnation(greeting.from));
@@ -233,9 +272,18 @@ impl<P: Program> Server<P> {
             // The reply to a legacy handshake has no `PeerView`.
             Err(_) => (frame::decode(payload)?, None),
         };
-        self.peers
-            .links
-            .record_handshake_reply(from, self.started.elapsed());
+        let clusters = answer
+            .cluster_id
+            .zip(self.state.registry().identity.cluster);
+        let is_foreign = clusters.is_some_and(|(theirs, ours)| theirs != ours);
+        let is_repeated =
+            self.peers
+                .links
+                .record_handshake_reply(from, self.started.elapsed(), is_foreign);
+        if is_repeated && self.log.is_leader() && !self.peers.partitioned.contains(&from) {
+            let now = self.log.now();
+            self.log.raft.record_progress(now, from);
+        }
         let local = LocalIdentity {
             id: self.settings.id,
             dir_id: self.peers.dir_id,
@@ -291,6 +339,7 @@ impl<P: Program> Server<P> {
     fn join(&mut self, term: Option<Term>) -> Result<()> {
         self.state.quiesce()?;
         self.snapshots.reset();
+        self.health = Health::new(&self.settings.folder);
         self.log.reset_for_join(&self.settings, term)?;
         self.peers.admission.activate();
         Ok(())

@@ -1,5 +1,8 @@
 //! Outbound connections to peers. They are opened on demand, and reopened after an error or an idle
 //! timeout.
+//!
+//! Settings, log and handshakes may name different addresses for a peer, and none of them tells
+//! which is newer. They are tried in turn, and the one at which the peer answers is kept.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,24 +26,69 @@ const RECONNECT_BACKOFF: Duration = Duration::from_millis(20);
 /// Minimum delay between DNS lookups for a peer.
 const DNS_BACKOFF: Duration = Duration::from_secs(1);
 /// A connection is replaced if the peer is silent for this long, because it may be half-open.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The number of addresses kept for a peer, besides the configured one.
+const ENDPOINTS_MAX: usize = 2;
+
+/// An address at which a peer may be.
 #[derive(Debug, Default)]
-struct Link {
+struct Endpoint {
+    is_configured: bool,
     address: String,
     /// The resolved addresses, tried round-robin.
     resolved: Vec<SocketAddr>,
     next: usize,
     is_resolving: bool,
     resolve_after: Duration,
+    /// Whether the next attempt uses the handshake of older releases.
+    use_legacy_handshake: bool,
+}
+
+#[derive(Debug, Default)]
+struct Link {
+    /// Never empty. The first one is the most likely, and is given to clients.
+    endpoints: Vec<Endpoint>,
+    /// The index of the endpoint that was tried last, and the number of attempts without a reply.
+    current: usize,
+    attempts: usize,
     /// The connection's slot, and the time at which it was opened.
     connection: Option<(usize, Duration)>,
     reconnect_after: Duration,
     last_received: Duration,
     /// Whether the peer has replied to the handshake.
     handshake_done: bool,
-    /// Whether the next attempt uses the handshake of older releases.
-    use_legacy_handshake: bool,
+}
+
+impl Link {
+    /// Moves `address` to the position `rank`, unless it is there or before.
+    fn insert(&mut self, address: &str, rank: usize) {
+        let known = self.endpoints.iter().position(|it| it.address == address);
+        let dialed = self
+            .endpoints
+            .get(self.current)
+            .map(|it| it.address.clone());
+        let endpoint = match known {
+            Some(at) if at <= rank => return,
+            Some(at) => self.endpoints.remove(at),
+            None => Endpoint {
+                address: address.to_owned(),
+                ..Endpoint::default()
+            },
+        };
+        self.endpoints.insert(rank, endpoint);
+        let mut count = 0;
+        self.endpoints.retain(|it| {
+            count += 1;
+            count <= ENDPOINTS_MAX || it.is_configured
+        });
+        self.current = self
+            .endpoints
+            .iter()
+            .position(|it| Some(&it.address) == dialed.as_ref())
+            .unwrap_or(0);
+        (self.attempts, self.reconnect_after) = (0, Duration::ZERO);
+    }
 }
 
 /// A peer, its configured address, and the result of resolving that address.
@@ -87,39 +135,40 @@ impl Links {
             history,
         };
         for (node, address) in &settings.peers {
-            links.set_address(*node, address);
+            let link = links.by_node.entry(*node).or_default();
+            link.insert(address, 0);
+            link.endpoints[0].is_configured = true;
         }
         links.update_addresses(known);
         links
     }
 
     pub(super) fn set_address(&mut self, node: NodeId, address: &str) {
-        let link = self.by_node.entry(node).or_default();
-        if link.address != address {
-            address.clone_into(&mut link.address);
-            link.reconnect_after = Duration::ZERO;
-            link.resolve_after = Duration::ZERO;
-            link.is_resolving = false;
-            link.resolved.clear();
-            link.next = 0;
-        }
+        self.by_node.entry(node).or_default().insert(address, 0);
     }
 
-    /// Adopts the peer addresses that were replicated through the log.
+    /// Adopts the peer addresses from the log, but prefers one that is known to work.
     pub(super) fn update_addresses(&mut self, known: &[(NodeId, String)]) {
         for (node, address) in known {
-            self.set_address(*node, address);
+            let link = self.by_node.entry(*node).or_default();
+            let is_confirmed = match *node == self.id {
+                true => link.endpoints.first().is_some_and(|it| it.is_configured),
+                false => link.connection.is_some() && link.handshake_done,
+            };
+            link.insert(address, usize::from(is_confirmed));
         }
     }
 
     pub(super) fn address(&self, node: NodeId) -> Option<&str> {
-        self.by_node.get(&node).map(|link| link.address.as_str())
+        self.by_node
+            .get(&node)
+            .map(|link| link.endpoints[0].address.as_str())
     }
 
     pub(super) fn addresses(&self) -> Vec<(NodeId, String)> {
         let by_node = self.by_node.iter();
         by_node
-            .map(|(node, link)| (*node, link.address.clone()))
+            .map(|(node, link)| (*node, link.endpoints[0].address.clone()))
             .collect()
     }
 
@@ -135,11 +184,23 @@ impl Links {
         }
     }
 
-    /// Records that a peer has replied to the handshake.
-    pub(super) fn record_handshake_reply(&mut self, node: NodeId, now: Duration) {
-        if let Some(link) = self.by_node.get_mut(&node) {
-            (link.last_received, link.handshake_done) = (now, true);
+    /// Records a reply to the handshake. Returns whether the connection had one before.
+    pub(super) fn record_handshake_reply(
+        &mut self,
+        node: NodeId,
+        now: Duration,
+        is_foreign: bool,
+    ) -> bool {
+        let Some(link) = self.by_node.get_mut(&node) else {
+            return false;
+        };
+        link.last_received = now;
+        // Without attempts, another address was learned after this connection was opened.
+        if !is_foreign && link.attempts > 0 {
+            link.endpoints[..=link.current].rotate_right(1);
+            (link.current, link.attempts) = (0, 0);
         }
+        std::mem::replace(&mut link.handshake_done, true) && !is_foreign
     }
 
     /// Whether a message from `node` was received after `since`.
@@ -155,8 +216,8 @@ impl Links {
             link.connection = None;
             // An older peer hangs up on a handshake that it cannot decode. A hangup can have other
             // causes, so alternate between both versions.
-            link.use_legacy_handshake =
-                hung_up && !link.handshake_done && !link.use_legacy_handshake;
+            let legacy = &mut link.endpoints[link.current].use_legacy_handshake;
+            *legacy = hung_up && !link.handshake_done && !*legacy;
             link.reconnect_after = now + RECONNECT_BACKOFF;
         }
     }
@@ -165,18 +226,18 @@ impl Links {
     pub(super) fn poll_dns(&mut self, now: Duration) -> Vec<String> {
         let mut errors = Vec::new();
         while let Ok((node, address, resolved)) = self.dns_results.try_recv() {
-            let Some(link) = self
+            let Some(endpoint) = self
                 .by_node
                 .get_mut(&node)
-                .filter(|it| it.address == address)
+                .and_then(|link| link.endpoints.iter_mut().find(|it| it.address == address))
             else {
                 continue;
             };
-            link.is_resolving = false;
-            link.resolve_after = now + DNS_BACKOFF;
-            link.next = 0;
+            endpoint.is_resolving = false;
+            endpoint.resolve_after = now + DNS_BACKOFF;
+            endpoint.next = 0;
             match resolved {
-                Ok(resolved) => link.resolved = resolved,
+                Ok(resolved) => endpoint.resolved = resolved,
                 Err(error) => errors.push(error.to_string()),
             }
         }
@@ -204,9 +265,12 @@ impl Links {
             return None;
         }
         link.reconnect_after = now + RECONNECT_BACKOFF;
+        link.current = link.attempts % link.endpoints.len();
+        link.attempts += 1;
         let address = self.next_address(node, now)?;
         let link = self.by_node.get_mut(&node)?;
-        let slot = sockets.dial(&link.address, address, node)?;
+        let endpoint = &link.endpoints[link.current];
+        let slot = sockets.dial(&endpoint.address, address, node)?;
         link.connection = Some((slot, now));
         link.handshake_done = false;
         let greeting = Greeting {
@@ -218,7 +282,7 @@ impl Links {
             cluster_id: local.cluster,
             is_empty: local.is_empty,
         };
-        let hello = match link.use_legacy_handshake {
+        let hello = match endpoint.use_legacy_handshake {
             true => Hello::Server(greeting),
             false => Hello::Introduced(greeting, self.history.clone()),
         };
@@ -230,15 +294,16 @@ impl Links {
     /// have been tried.
     fn next_address(&mut self, node: NodeId, now: Duration) -> Option<SocketAddr> {
         let link = self.by_node.get_mut(&node)?;
-        if let Ok(literal) = link.address.parse() {
+        let endpoint = &mut link.endpoints[link.current];
+        if let Ok(literal) = endpoint.address.parse() {
             return Some(literal);
         }
-        if link.next >= link.resolved.len() {
-            link.next = 0;
-            if !link.is_resolving && now >= link.resolve_after {
-                link.is_resolving = true;
+        if endpoint.next >= endpoint.resolved.len() {
+            endpoint.next = 0;
+            if !endpoint.is_resolving && now >= endpoint.resolve_after {
+                endpoint.is_resolving = true;
                 let (dns_sender, waker) = (self.dns_sender.clone(), self.waker.clone());
-                let address = link.address.clone();
+                let address = endpoint.address.clone();
                 resolve_in_background(address.clone(), move |resolved| {
                     // The server may have stopped.
                     let _gone = dns_sender.send((node, address, resolved)).is_err()
@@ -246,8 +311,8 @@ impl Links {
                 });
             }
         }
-        let next = link.resolved.get(link.next).copied();
-        link.next += 1;
+        let next = endpoint.resolved.get(endpoint.next).copied();
+        endpoint.next += 1;
         next
     }
 

@@ -26,10 +26,11 @@ use crate::tls::random;
 /// limited to half of `Settings::snapshot_bytes`, and to `CATCH_UP_BYTES`.
 const CATCH_UP_ENTRIES: usize = 1_000;
 const CATCH_UP_BYTES: u64 = 8 << 20;
+/// Without entry 1 in the archive, a new member gets the snapshot's results, and does not run the
+/// commands of earlier releases again.
+const ARCHIVE_START: Index = 2;
 /// A learner may be promoted once it is at most this many entries behind the commit index.
 const PROMOTION_LAG_MAX: u64 = 100;
-/// Interval between leadership transfer attempts while disk space is low.
-const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Log {
@@ -43,7 +44,6 @@ pub(super) struct Log {
     pub(super) lost: Option<Lost>,
     /// The term and role at the last call of `take_role_change`.
     last_role: (Term, Standing),
-    transfer_after: Duration,
     /// The snapshot index, commit index and result of the last call of `committed_bytes`.
     counted: (Index, Index, u64),
 }
@@ -59,7 +59,7 @@ impl Log {
     ) -> Result<Self> {
         let mut raft = Raft::new(options(settings), boot, 0)?;
         keep_history(&mut wal, boot.snapshot.data())?;
-        raft.set_archive(wal.first_index());
+        raft.set_archive(wal.first_index().max(ARCHIVE_START));
         Ok(Self {
             started,
             last_role: (raft.term(), raft.standing()),
@@ -68,7 +68,6 @@ impl Log {
             applied_index: AppliedIndexFile::open(&settings.folder),
             disk: Disk::new(&settings.folder),
             lost,
-            transfer_after: Duration::ZERO,
             reads: FollowerReads::new(random()?),
             counted: (0, 0, 0),
         })
@@ -149,25 +148,6 @@ impl Log {
             .take_overwritten(log, self.raft.commit(), floor)
     }
 
-    /// If the leader is low on disk space, transfers leadership to the peer with the highest match
-    /// index.
-    pub(super) fn transfer_if_disk_low(&mut self) {
-        let time = self.started.elapsed();
-        if !self.is_leader() || time < self.transfer_after || !self.is_disk_low() {
-            return;
-        }
-        self.transfer_after = time + TRANSFER_INTERVAL;
-        let furthest = self
-            .raft
-            .progress()
-            .max_by_key(|(_, progress)| progress.matched);
-        if let Some((node, _)) = furthest {
-            let now = self.now();
-            // A rejected transfer is retried after `TRANSFER_INTERVAL`.
-            let _refused = self.raft.transfer(now, node).is_err();
-        }
-    }
-
     /// Whether a learner is close enough to the commit index to be promoted.
     pub(super) fn has_caught_up(&self, id: NodeId) -> bool {
         let mut all = self.raft.progress();
@@ -188,15 +168,16 @@ impl Log {
         if !self.raft.log().has(last) {
             return Ok(false);
         }
+        let is_disk_low = self.is_disk_low();
         let wal = self.wal_writer.wait_for_wal()?;
-        keep_history(wal, &data)?;
+        keep_history(wal, if is_disk_low { &[] } else { &data })?;
         let first = wal.first_index();
         let (now, keep) = (
             self.now(),
             self.entries_to_retain(last.index, CATCH_UP_BYTES.min(snapshot_bytes / 2)),
         );
         self.raft.try_compact(now, last, data, keep)?;
-        self.raft.set_archive(first);
+        self.raft.set_archive(first.max(ARCHIVE_START));
         Ok(true)
     }
 

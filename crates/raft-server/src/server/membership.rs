@@ -7,10 +7,11 @@ use raft_log::{Membership, NodeId};
 use super::Server;
 use super::clients::ReplyHandle;
 use crate::program::Program;
-use crate::protocol::Reply;
+use crate::protocol::{Effect, Reply, conditional_id, is_conditional};
 
 /// A pending change expires if the client does not retry it within this time.
 const CHANGE_EXPIRY: Duration = Duration::from_secs(1);
+const CHANGES_MAX: usize = 16;
 
 /// A membership change that is waiting for its preconditions.
 #[derive(Debug)]
@@ -23,11 +24,15 @@ pub(super) struct PendingChange {
 impl<P: Program> Server<P> {
     pub(super) fn change_members(&mut self, reply_to: ReplyHandle, target: &Membership) {
         if self.log.is_leader() {
+            let (current, id) = (self.log.raft.log().membership(), reply_to.request_id);
+            if is_conditional(id) && id != conditional_id(&current.voters, &current.learners) {
+                return self.reply(reply_to, Reply::Effect(Effect::Swapped(false)));
+            }
             let since = self.track_change(target);
             if let Some(rejection) = self.rejection(target, since) {
                 return self.reply(reply_to, rejection);
             }
-            self.clients.change = None;
+            self.clients.changes.clear();
         }
         let now = self.log.now();
         let result = self.log.raft.change_membership(now, target).map(|_| ());
@@ -38,16 +43,19 @@ impl<P: Program> Server<P> {
     /// reachable, so the client retries until enough of them have responded.
     fn track_change(&mut self, target: &Membership) -> Duration {
         let now = self.started.elapsed();
-        let same = self.clients.change.take().filter(|change| {
-            change.target == *target && now.saturating_sub(change.last_requested) < CHANGE_EXPIRY
-        });
-        let first_requested = same.map_or(now, |change| change.first_requested);
-        self.clients.change = Some(PendingChange {
+        let changes = &mut self.clients.changes;
+        changes.retain(|change| now.saturating_sub(change.last_requested) < CHANGE_EXPIRY);
+        if let Some(same) = changes.iter_mut().find(|change| change.target == *target) {
+            same.last_requested = now;
+            return same.first_requested;
+        }
+        changes.truncate(CHANGES_MAX - 1);
+        changes.push(PendingChange {
             target: target.clone(),
-            first_requested,
+            first_requested: now,
             last_requested: now,
         });
-        first_requested
+        now
     }
 
     /// Returns a rejection if the change would endanger availability. A configuration takes effect

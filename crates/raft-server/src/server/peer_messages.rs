@@ -4,22 +4,31 @@ use std::mem;
 
 use anyhow::Result;
 use raft_log::snapshot_files::{FileError, FileMessage};
-use raft_log::{Body, Message, NodeId, StepError};
+use raft_log::{Body, Entry, Message, NodeId, StepError};
 use serde::Serialize;
 
 use super::Server;
 use super::clients::ReplyHandle;
 use super::dispatch::ReceiveError;
+use super::links::IDLE_TIMEOUT;
+use super::resources::Reserve;
 use crate::frame;
 use crate::incarnations::DataDirState;
 use crate::message::{Envelope, Extension};
 use crate::program::Program;
 use crate::protocol::Command;
+use crate::store::Store;
 
 impl<P: Program> Server<P> {
-    pub(super) fn send(&mut self, to: NodeId, message: Message) {
+    pub(super) fn send(&mut self, to: NodeId, message: Message) -> Result<()> {
+        if let Body::Chunk { of, bytes, .. } = &message.body
+            && !self.may_send_snapshot(to, of.last, bytes)?
+        {
+            return Ok(());
+        }
         let Some(offer) = FileMessage::offer(&message) else {
-            return self.send_frame(to, &Envelope(message));
+            self.send_frame(to, &Envelope(message));
+            return Ok(());
         };
         match self.peers.has_extensions.get(&to) {
             Some(true) => self.send_extension(to, &Extension::File(offer)),
@@ -29,6 +38,7 @@ impl<P: Program> Server<P> {
             // The offer is repeated once the peer has answered a heartbeat.
             None => {}
         }
+        Ok(())
     }
 
     pub(super) fn send_extension(&mut self, to: NodeId, extension: &Extension) {
@@ -48,6 +58,8 @@ impl<P: Program> Server<P> {
             && !mem::replace(&mut connection.has_extensions, true)
         {
             self.sockets.push(slot, &Extension::ANNOUNCEMENT);
+            self.sockets
+                .push(slot, &Envelope(self.release.to_announcement()));
         }
         self.sockets.push(slot, payload);
         self.metrics.messages_sent.add(1);
@@ -67,6 +79,7 @@ impl<P: Program> Server<P> {
             return Ok(());
         };
         match frame::decode(payload)? {
+            Extension::Health(message) => self.handle_health(from, message)?,
             _ if !self.admit_message(slot, from) => {}
             Extension::File(message) => self.handle_file_message(from, message)?,
             Extension::Read(message) => {
@@ -79,6 +92,27 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
+    /// Handles the arrival of part of a message. On a slow link, heartbeats queue behind it, so
+    /// both ends take its progress as a sign of life.
+    pub(super) fn handle_partial_message(&mut self, slot: usize, from: NodeId) {
+        if self.peers.partitioned.contains(&from) || !self.peers.admission.is_active() {
+            return;
+        }
+        let (time, now) = (self.started.elapsed(), self.log.now());
+        self.peers.links.record_message(from, time);
+        self.log.raft.record_progress(now, from);
+        if self.is_installing() {
+            self.snapshots.record_transfer();
+        }
+        let interval = (self.settings.election_timeout / 5).min(IDLE_TIMEOUT / 5);
+        if let Some(connection) = self.sockets.get_mut(slot)
+            && time >= connection.keepalive_after
+        {
+            connection.keepalive_after = time + interval;
+            self.repeat_handshake_reply(slot);
+        }
+    }
+
     /// Records that a peer is alive. Returns whether to process its message.
     fn admit_message(&mut self, slot: usize, from: NodeId) -> bool {
         let peers = &mut self.peers;
@@ -87,6 +121,7 @@ impl<P: Program> Server<P> {
         }
         if let Some(connection) = self.sockets.get(slot) {
             peers.has_extensions.insert(from, connection.has_extensions);
+            peers.releases.insert(from, connection.release);
         }
         peers.links.record_message(from, self.started.elapsed());
         if peers.admission.may_bootstrap(true) || peers.admission.was_removed() {
@@ -103,9 +138,18 @@ impl<P: Program> Server<P> {
             Body::Chunk { .. } => true,
             _ => false,
         };
-        if grows_log && (self.lacks_disk_space() || self.is_log_full()) {
+        if grows_log
+            && (self.log.is_disk_low()
+                && !self.fits_reserve(&message.body)
+                && self.lacks_disk_space()
+                || self.is_log_full())
+        {
             // Drop the message; the leader will retransmit it.
             return Ok(());
+        }
+        if let Body::Chunk { of, .. } = &message.body {
+            self.snapshots.inline_download = of.last.index;
+            self.snapshots.record_transfer();
         }
         let now = self.log.now();
         let result = self.log.raft.receive(now, from, message);
@@ -130,11 +174,7 @@ impl<P: Program> Server<P> {
             Err(error @ FileError::Damaged(_)) => {
                 self.report_once(&format!("{error}; taking a new snapshot"));
                 self.snapshots.replace_damaged();
-                let log = self.log.raft.log();
-                if log.last() == log.snapshot().last() {
-                    // A new snapshot needs a new entry. An unused session expires by itself.
-                    self.enqueue_command(ReplyHandle::NONE, &Command::Open);
-                }
+                self.ensure_entry_after_snapshot();
             }
             Err(FileError::Step(error)) => self.handle_invalid_message(from, error)?,
             Err(error @ FileError::Storage(_)) => {
@@ -143,6 +183,35 @@ impl<P: Program> Server<P> {
             Err(error) => self.report_once(&format!("invalid offer from server {from}: {error}")),
         }
         Ok(())
+    }
+
+    /// A new snapshot needs a new entry. An unused session expires by itself.
+    pub(super) fn ensure_entry_after_snapshot(&mut self) {
+        let log = self.log.raft.log();
+        if log.last() == log.snapshot().last() {
+            self.enqueue_command(ReplyHandle::NONE, &Command::Open);
+        }
+    }
+
+    /// Whether a follower with a nearly full disk still takes this message.
+    fn fits_reserve(&self, body: &Body) -> bool {
+        let Body::Append { entries, .. } = body else {
+            return false;
+        };
+        let only_deletes = entries.iter().all(|entry| {
+            Store::<P>::all_commands(entry, |command| match command {
+                Command::Run { operation, .. } => P::frees_space(operation),
+                _ => true,
+            })
+        });
+        let reserve = if only_deletes {
+            Reserve::Cleanup
+        } else {
+            Reserve::Replication
+        };
+        self.log
+            .disk
+            .has_space_for(entries.iter().map(Entry::size).sum(), reserve)
     }
 
     fn lacks_disk_space(&mut self) -> bool {

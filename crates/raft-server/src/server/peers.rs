@@ -12,6 +12,7 @@ use super::links::Links;
 use super::sockets::Sockets;
 use crate::identity::DataDirId;
 use crate::incarnations::{IncarnationFile, IncarnationId};
+use crate::release::Release;
 
 #[derive(Debug)]
 pub(super) struct Peers {
@@ -20,6 +21,10 @@ pub(super) struct Peers {
     pub(super) partitioned: BTreeSet<NodeId>,
     /// Whether the release of each server has follower reads and snapshot files.
     pub(super) has_extensions: BTreeMap<NodeId, bool>,
+    /// The release of each server that was heard; `None` if it predates announcements.
+    pub(super) releases: BTreeMap<NodeId, Option<Release>>,
+    /// The earliest time to propose the agreed release again.
+    pub(super) propose_release_after: Duration,
     /// The ID of this server's data directory.
     pub(super) dir_id: DataDirId,
     pub(super) incarnations: IncarnationFile,
@@ -41,6 +46,8 @@ impl Peers {
             links,
             partitioned: BTreeSet::new(),
             has_extensions: BTreeMap::new(),
+            releases: BTreeMap::new(),
+            propose_release_after: Duration::ZERO,
             dir_id,
             incarnations,
             admission,

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
 use raft_log::{ReadError, ReadMode};
 
 use super::Server;
@@ -21,7 +20,7 @@ impl<P: Program> Server<P> {
         reply_to: ReplyHandle,
         key: &[u8],
         consistency: ReadConsistency,
-    ) -> Result<()> {
+    ) {
         let key = key.to_vec();
         let get = PendingRead { reply_to, key };
         match consistency {
@@ -29,12 +28,10 @@ impl<P: Program> Server<P> {
                 let reason = "the server is installing a snapshot";
                 self.reply(reply_to, Reply::Busy(reason.to_owned()));
             }
-            ReadConsistency::Stale if self.state.is_busy() => self.clients.defer_stale_read(get),
-            ReadConsistency::Stale => self.serve_read(&get)?,
+            ReadConsistency::Stale => self.clients.defer_stale_read(get),
             ReadConsistency::Linearizable => self.clients.read(get, ReadMode::Quorum),
             ReadConsistency::Lease => self.clients.read(get, ReadMode::Lease),
         }
-        Ok(())
     }
 
     /// Requests a read index for the queued reads of each mode, and redirects expired reads.
@@ -82,26 +79,5 @@ impl<P: Program> Server<P> {
         for get in self.clients.end_round(round) {
             self.reply_not_leader(get.reply_to);
         }
-    }
-
-    /// Serves the reads whose read index is applied, unless a background thread has the store.
-    pub(super) fn serve_reads(&mut self) -> Result<()> {
-        if self.state.is_busy() {
-            return Ok(());
-        }
-        let applied = self.state.store.applied().index;
-        while let Some(reads) = self.clients.take_ready(applied) {
-            for get in &reads {
-                self.serve_read(get)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn serve_read(&mut self, get: &PendingRead) -> Result<()> {
-        let reply = self.state.store.read(&get.key)?;
-        self.metrics.reads.add(1);
-        self.reply(get.reply_to, reply);
-        Ok(())
     }
 }

@@ -7,9 +7,11 @@ use super::Server;
 use super::clients::ReplyHandle;
 use super::connection::Remote;
 use super::dispatch::ReceiveError;
+use super::resources::Reserve;
 use crate::frame;
 use crate::program::Program;
-use crate::protocol::{Command, KEY_MAX, MESSAGE_MAX, Numbered, Reply, Request};
+use crate::protocol::{Command, KEY_MAX, MESSAGE_MAX, Numbered, Reply, Request, SEQUENCE_ZERO};
+use crate::release::Release;
 
 /// Maximum length of a server's address: a DNS name and a port. Each status reply lists them all.
 const ADDRESS_MAX: usize = 260;
@@ -47,9 +49,17 @@ impl<P: Program> Server<P> {
             self.propose();
         }
         let is_write = matches!(body, Request::Open | Request::Write { .. });
-        if is_write && self.log.is_leader() && self.log.is_disk_low() {
-            let id = self.settings.id;
-            let reason = format!("the disk of server {id} is nearly full; rejecting writes");
+        if (is_write || matches!(body, Request::Get { .. })) && self.outage().is_some() {
+            self.reply_outage(reply_to);
+            return Ok(());
+        }
+        if is_write
+            && self.log.is_leader()
+            && let Some(id) = self.full_server()
+            && !self.may_use_reserve(&body)
+        {
+            let reason =
+                format!("the disk of server {id} is nearly full; rejecting writes: delete data");
             self.report_once(&reason);
             self.reply(reply_to, Reply::Busy(reason));
             return Ok(());
@@ -59,12 +69,19 @@ impl<P: Program> Server<P> {
                 let reason = "writes arrive faster than the disk stores snapshots";
                 self.reply(reply_to, Reply::Busy(reason.to_owned()));
             }
+            Request::Write { sequence: 0, .. } => {
+                self.reply(reply_to, Reply::Refused(SEQUENCE_ZERO.to_owned()));
+            }
             Request::Open => self.enqueue_command(reply_to, &Command::Open),
             Request::Write {
                 session,
                 sequence,
                 operation,
             } if P::fits(&operation) => {
+                if let Some(reply) = self.unsupported_command(&operation, payload) {
+                    self.reply(reply_to, reply);
+                    return Ok(());
+                }
                 let command = Command::Run {
                     session,
                     sequence,
@@ -86,7 +103,7 @@ impl<P: Program> Server<P> {
                     Reply::Refused(format!("the {subject} is too long")),
                 );
             }
-            Request::Get { key, currency } => self.handle_get(reply_to, key, currency)?,
+            Request::Get { key, currency } => self.handle_get(reply_to, key, currency),
             Request::Status => {
                 let status = Reply::Status(Box::new(self.status()));
                 self.reply(reply_to, status);
@@ -125,6 +142,15 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
+    /// Whether a write deletes, or opens the session that a deletion needs, and still fits.
+    fn may_use_reserve(&self, request: &Request<'_, P::Operation<'_>>) -> bool {
+        let grows = match request {
+            Request::Write { operation, .. } => !P::frees_space(operation),
+            _ => false,
+        };
+        !grows && self.log.disk.has_space_for(0, Reserve::Cleanup)
+    }
+
     /// Rejects a client that is over the connection limit.
     fn reject_excess_client(&mut self, slot: usize) -> Result<(), ReceiveError> {
         let limit = self.sockets.clients_max();
@@ -143,6 +169,9 @@ impl<P: Program> Server<P> {
         if address.len() > ADDRESS_MAX {
             let reason = format!("the address is too long: the limit is {ADDRESS_MAX} bytes");
             return self.reply(reply_to, Reply::Refused(reason));
+        }
+        if Release::from_record(node, address).is_some() {
+            return self.reply(reply_to, Reply::Refused("expected HOST:PORT".to_owned()));
         }
         let members = self.log.raft.log().membership().members();
         let mut others = members.into_iter().filter(|other| *other != node);

@@ -15,8 +15,6 @@ use crate::store::StoreError;
 
 /// File descriptors reserved for the WAL, the database, DNS and metrics.
 const RESERVED_FDS: u64 = 32;
-/// Disk space reserved for the next WAL segment and the next database commit.
-const RESERVED_DISK_BYTES: u64 = 32 << 20;
 /// Interval between checks of free disk space.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -36,6 +34,18 @@ pub(super) fn connections_max() -> usize {
     let open = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     let reserved = RESERVED_FDS.min(files / 4) + u64::try_from(open).unwrap_or(0);
     usize::try_from(files.saturating_sub(reserved)).unwrap_or(usize::MAX)
+}
+
+/// The free space that each kind of work must leave, in MiB.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Reserve {
+    /// New writes leave room for the next WAL segment and the next database commit.
+    Writes = 32,
+    /// A follower takes the entries that the leader accepted before it learned of the full disk.
+    /// Deletions could not pass them.
+    Replication = 12,
+    /// Deletions, and the snapshots that free their space.
+    Cleanup = 2,
 }
 
 /// Monitors free space on the data directory's file system.
@@ -59,16 +69,17 @@ impl Disk {
     pub(super) fn is_low(&mut self, now: Duration) -> bool {
         if now >= self.next_check {
             self.next_check = now + DISK_CHECK_INTERVAL;
-            self.is_low = !self.has_space_for(0);
+            self.is_low = !self.has_space_for(0, Reserve::Writes);
         }
         self.is_low
     }
 
     /// Whether `bytes` more bytes leave enough free space.
-    pub(super) fn has_space_for(&self, bytes: u64) -> bool {
+    pub(super) fn has_space_for(&self, bytes: u64, reserve: Reserve) -> bool {
         // If `statvfs` fails, assume there is space; a full disk then fails the write.
         statvfs(&self.dir).map_or(true, |disk| {
-            disk.f_bavail.saturating_mul(disk.f_frsize) >= bytes.saturating_add(RESERVED_DISK_BYTES)
+            disk.f_bavail.saturating_mul(disk.f_frsize)
+                >= bytes.saturating_add((reserve as u64) << 20)
         })
     }
 }

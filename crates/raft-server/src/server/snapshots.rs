@@ -14,15 +14,15 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use mio::Waker;
 use raft_log::snapshot_files::{Manifest, SnapshotFile, SnapshotFiles};
-use raft_log::wal::{Files, Storage, WalError};
+use raft_log::wal::{Files, Storage, Wal, WalError};
 use raft_log::{Entry, Index, Position, Raft};
 use rustix::io::Errno;
 
 use super::Settings;
-use super::resources::{Disk, caused_by_exhaustion};
+use super::resources::{Disk, Reserve, caused_by_exhaustion};
 use super::task::Task;
 use crate::data_dir;
-use crate::store::{SnapshotWriter, StateView, StoreError, write_delta};
+use crate::store::{SnapshotWriter, StateView, StoreError, has_command_deltas};
 use crate::tls::random;
 
 /// Number of files at which the base is rewritten regardless of their size.
@@ -33,6 +33,21 @@ const TRANSFER_GRACE_FACTOR: u64 = 4;
 const TRANSFER_IDLE: Duration = Duration::from_secs(10);
 /// Bytes between checks for cancellation and free space.
 const CHECK_BYTES: usize = 256 << 10;
+
+/// Less deleted data is not worth reclaiming.
+const RECLAIM_BYTES_MIN: u64 = 1 << 20;
+/// Delay after a snapshot has failed for lack of space.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+
+/// How the next snapshot is taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Plan {
+    Regular,
+    /// Shrinks the database, and drops deleted values from the snapshot.
+    Reclaim,
+    /// A base without schemas, for a follower that announces no release.
+    Legacy,
+}
 
 /// A thread that writes a base or a delta.
 #[derive(Debug)]
@@ -55,6 +70,17 @@ pub(super) struct Snapshots {
     is_requested: bool,
     /// Whether followers cannot get the current snapshot, so that the next must not build on it.
     is_unusable: bool,
+    /// The index of the last inspected snapshot, and whether its deltas hold commands.
+    inspected: (Index, bool),
+    wants_legacy: bool,
+    /// The size of the values, and its maximum since space was last reclaimed.
+    value_bytes: u64,
+    peak_bytes: u64,
+    /// The last index of the latest inline snapshot of which a chunk has arrived.
+    pub(super) inline_download: Index,
+    /// The index of the latest snapshot taken as `Plan::Legacy`.
+    pub(super) legacy_index: Option<Index>,
+    failed_at: Option<Instant>,
     /// The job that the next compaction waits for.
     next: Option<Job>,
     /// A new base, which a later compaction adopts.
@@ -90,6 +116,14 @@ impl Snapshots {
             applied_bytes,
             is_requested: is_unusable,
             is_unusable,
+            inspected: (0, false),
+            wants_legacy: false,
+            value_bytes: 0,
+            // redb rounds both its pages and its file up to a power of two.
+            peak_bytes: fs::metadata(settings.folder.join(data_dir::DATABASE))?.len() / 4,
+            inline_download: 0,
+            legacy_index: None,
+            failed_at: None,
             next: None,
             rewrite: None,
             last_transfer: None,
@@ -101,7 +135,7 @@ impl Snapshots {
 
     pub(super) fn record_applied(&mut self, entries: &[Entry]) {
         self.applied_bytes += entries.iter().map(Entry::size).sum::<u64>();
-        self.has_applied = true;
+        self.has_applied |= !entries.is_empty();
     }
 
     pub(super) fn record_transfer(&mut self) {
@@ -123,48 +157,129 @@ impl Snapshots {
         self.is_unusable = true;
     }
 
+    pub(super) fn request_legacy(&mut self) {
+        self.wants_legacy = true;
+    }
+
+    /// Whether the snapshot has deltas with commands. If so, requests its replacement.
+    pub(super) fn replace_commands(&mut self, raft: &Raft) -> Result<bool> {
+        let snapshot = raft.log().snapshot();
+        if self.inspected.0 != snapshot.last().index {
+            let found = has_command_deltas(&files_of(snapshot.data())?, self.files.storage());
+            self.inspected = (snapshot.last().index, found);
+            if found {
+                self.replace_damaged();
+            }
+        }
+        Ok(self.inspected.1)
+    }
+
+    /// The index after which changed keys must be stored, if a delta may follow.
+    pub(super) fn delta_start(&self, raft: &Raft) -> Result<Option<Index>> {
+        let snapshot = raft.log().snapshot();
+        let may_follow = self.is_building() || !files_of(snapshot.data())?.is_empty();
+        Ok(may_follow.then_some(snapshot.last().index))
+    }
+
     pub(super) fn is_building(&self) -> bool {
         self.next.is_some()
     }
 
-    pub(super) fn is_due(&self, raft: &Raft, applied: Index) -> bool {
-        (self.is_requested || self.applied_bytes >= self.interval_bytes)
-            && applied > raft.log().snapshot().last().index
-            && !self.is_building()
+    /// Returns the plan for a snapshot if one is due, which the caller must then start.
+    pub(super) fn plan(
+        &mut self,
+        raft: &Raft,
+        applied: Index,
+        value_bytes: u64,
+        is_disk_low: bool,
+    ) -> Option<Plan> {
+        (self.value_bytes, self.peak_bytes) = (value_bytes, self.peak_bytes.max(value_bytes));
+        if self.is_building()
+            || applied <= raft.log().snapshot().last().index
+            || self
+                .failed_at
+                .is_some_and(|at| at.elapsed() < RETRY_BACKOFF)
+        {
+            return None;
+        }
+        if self.wants_legacy {
+            return Some(Plan::Legacy);
+        }
+        // A request that arrives from now on needs a later snapshot.
+        let is_due =
+            std::mem::take(&mut self.is_requested) || self.applied_bytes >= self.interval_bytes;
+        // Reclaiming rewrites the state, and redb truncates its file only if half of it is free.
+        let deleted = self.peak_bytes - value_bytes;
+        let may_reclaim =
+            is_disk_low || (is_due || deleted >= self.interval_bytes) && !self.is_transferring();
+        let frees_segment = is_disk_low && self.applied_bytes >= 2 * Wal::<Files>::SEGMENT_BYTES;
+        if may_reclaim && deleted >= value_bytes.max(RECLAIM_BYTES_MIN)
+            || frees_segment && value_bytes < self.applied_bytes / 4
+        {
+            // The rewrite's view would keep the database from shrinking.
+            (self.rewrite, self.peak_bytes) = (None, value_bytes);
+            return Some(Plan::Reclaim);
+        }
+        is_due.then_some(Plan::Regular)
     }
 
     /// Cancels all jobs, because the state is being replaced.
     pub(super) fn reset(&mut self) {
         (self.next, self.rewrite, self.cleaned) = (None, None, None);
         (self.applied_bytes, self.is_unusable) = (0, false);
+        (self.inspected, self.legacy_index) = ((0, false), None);
     }
 
     /// Starts a snapshot of `view`, the state after the entry `last`.
-    pub(super) fn start(&mut self, raft: &Raft, last: Position, view: StateView) -> Result<()> {
+    pub(super) fn start(
+        &mut self,
+        raft: &Raft,
+        last: Position,
+        view: StateView,
+        plan: Plan,
+    ) -> Result<()> {
         // A snapshot from the leader may have arrived during the database commit.
-        if !self.is_due(raft, last.index) {
+        if last.index <= raft.log().snapshot().last().index {
             return Ok(());
         }
-        (self.applied_bytes, self.is_requested) = (0, false);
+        self.applied_bytes = 0;
         let snapshot = raft.log().snapshot();
         let previous = files_of(snapshot.data())?;
-        let write_base = move |output: &mut dyn Write| view.write(output);
+        self.legacy_index.take_if(|index| *index == last.index);
+        if plan == Plan::Legacy {
+            (self.wants_legacy, self.legacy_index) = (false, Some(last.index));
+        }
+        let view = Arc::new(view);
+        let base_view = view.clone();
+        let write_base = move |output: &mut dyn Write| base_view.write(output);
         let is_small = previous
             .first()
             .is_none_or(|base| base.size() <= self.interval_bytes);
-        if is_small || self.is_unusable {
+        // A base that does not fit would only take the space that deletions need.
+        let drops_deleted = plan == Plan::Reclaim
+            && Disk::new(&self.dir).has_space_for(self.value_bytes, Reserve::Cleanup);
+        let reserve = if drops_deleted {
+            Reserve::Cleanup
+        } else {
+            Reserve::Writes
+        };
+        let keys = match is_small || self.is_unusable || drops_deleted || plan == Plan::Legacy {
+            true => None,
+            false => view.keys_changed_after(snapshot.last().index)?,
+        };
+        let Some(keys) = keys else {
             let inline_max = SnapshotWriter::INLINE_MAX.min(self.interval_bytes);
             self.rewrite = None;
-            self.next = Some(self.spawn(last, inline_max, write_base)?);
+            self.next = Some(self.spawn(last, inline_max, reserve, write_base)?);
             return Ok(());
-        }
+        };
         if self.rewrite.is_none() && deltas_exceed(&previous, 1) {
-            self.rewrite = Some(self.spawn(last, 0, write_base)?);
+            self.rewrite = Some(self.spawn(last, 0, Reserve::Writes, write_base)?);
         }
-        let entries = raft
-            .log()
-            .slice(snapshot.last().index + 1, last.index, u64::MAX);
-        let job = self.spawn(last, 0, move |output| write_delta(&entries, output))?;
+
+        let job = self.spawn(last, 0, reserve, move |output| {
+            view.write_delta(&keys, output)
+        })?;
         self.next = Some(Job { previous, ..job });
         Ok(())
     }
@@ -173,6 +288,7 @@ impl Snapshots {
         &self,
         last: Position,
         inline_max: u64,
+        reserve: Reserve,
         write: impl FnOnce(&mut dyn Write) -> Result<(), StoreError> + Send + 'static,
     ) -> Result<Job> {
         let (file_id, dir) = (random()?, self.dir.clone());
@@ -184,6 +300,7 @@ impl Snapshots {
                 Guarded {
                     writer,
                     disk,
+                    reserve,
                     cancelled,
                 },
             );
@@ -209,6 +326,7 @@ impl Snapshots {
         let Some((job, data)) = take_finished(&mut self.next) else {
             return Ok(None);
         };
+        self.failed_at = data.is_err().then(Instant::now);
         let (mut files, data) = (job.previous, data?);
         if files.is_empty() {
             self.is_unusable = false;
@@ -293,6 +411,7 @@ fn deltas_exceed(files: &[SnapshotFile], factor: u64) -> bool {
 struct Guarded<'a> {
     writer: SnapshotWriter<'a>,
     disk: Disk,
+    reserve: Reserve,
     cancelled: &'a AtomicBool,
 }
 
@@ -301,7 +420,7 @@ impl Write for Guarded<'_> {
         if self.cancelled.load(Ordering::Relaxed) {
             return Err(Errno::CANCELED.into());
         }
-        if !self.disk.has_space_for(bytes.len() as u64) {
+        if !self.disk.has_space_for(bytes.len() as u64, self.reserve) {
             return Err(Errno::NOSPC.into());
         }
         self.writer.write(bytes)

@@ -172,6 +172,8 @@ impl Sockets {
             last_received: Duration::ZERO,
             buffer_bytes: 0,
             has_extensions: false,
+            release: None,
+            keepalive_after: Duration::ZERO,
             closing: false,
         });
         Some(slot)

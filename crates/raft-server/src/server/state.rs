@@ -1,22 +1,25 @@
 //! Applies entries, and schedules database commits and the installation of snapshots.
 //!
-//! In this module, "commit" means a database commit, not Raft's. A commit or an installation moves
-//! the store to a background thread. Applying entries and serving reads wait for it, while
-//! replication and heartbeats continue.
+//! In this module, "commit" means a database commit, not Raft's. A commit, an installation or a
+//! batch of a `StateMachine` moves the store to a background thread. Further entries and reads wait
+//! for it, while replication and heartbeats continue.
 
 use std::mem;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mio::Waker;
 use raft_log::{Entries, Entry, Index, NodeId, Position, Snapshot};
 
+use super::batch::{Batch, BatchResults};
 use super::clock::LogClock;
-use super::task::Task;
+use super::snapshots::Plan;
+use super::task::{Task, Worker};
 use crate::program::Program;
-use crate::protocol::Reply;
+use crate::state_machine::without_schemas;
 use crate::store::{MemberRegistry, Store};
 
 /// Interval between database commits. After a crash, later entries are replayed from the WAL.
@@ -27,10 +30,13 @@ const INTERVAL_PER_SAVE: u32 = 20;
 /// Why a background thread has the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Work {
+    Batch,
     Commit,
-    CommitForSnapshot,
+    CommitForSnapshot(Plan),
     Install,
 }
+
+type StoreTask<P> = Task<(Store<P>, BatchResults)>;
 
 #[derive(Debug)]
 pub(super) struct State<P> {
@@ -39,7 +45,11 @@ pub(super) struct State<P> {
     at_start: (Index, MemberRegistry),
     pub(super) clock: LogClock,
     waker: Arc<Waker>,
-    background: Option<(Work, Task<Store<P>>)>,
+    background: Option<(Work, StoreTask<P>)>,
+    /// Dropped after `background`, which cancels its task.
+    worker: Worker,
+    /// The committed entry at which this release had to stop applying.
+    pub(super) unsupported: Option<Index>,
     /// A snapshot and its directory, to install when the background work ends.
     next_install: Option<(Snapshot, PathBuf)>,
     /// Entries to apply when the background work ends.
@@ -56,8 +66,10 @@ impl<P: Program> State<P> {
         store: Store<P>,
         at_start: (Index, MemberRegistry),
         waker: Arc<Waker>,
-    ) -> Self {
-        Self {
+    ) -> Result<Self> {
+        Ok(Self {
+            worker: Worker::new()?,
+            unsupported: None,
             at_start,
             clock: LogClock::new(store.clock()),
             waker,
@@ -68,7 +80,12 @@ impl<P: Program> State<P> {
             commit_interval: COMMIT_INTERVAL,
             addresses: store.addresses().to_vec(),
             store,
-        }
+        })
+    }
+
+    /// Whether this server started with an empty log, and no client has written yet.
+    pub(super) fn is_new_cluster(&self) -> bool {
+        self.at_start.0 == 0 && !self.store.has_had_clients()
     }
 
     /// Whether a background thread has the store.
@@ -93,8 +110,9 @@ impl<P: Program> State<P> {
     pub(super) fn quiesce(&mut self) -> Result<()> {
         self.deferred.clear();
         self.next_install = None;
+        self.unsupported = None;
         if let Some((_, task)) = self.background.take() {
-            self.store = task.wait()?;
+            self.store = task.wait()?.0;
         }
         Ok(())
     }
@@ -109,17 +127,27 @@ impl<P: Program> State<P> {
         }
     }
 
-    /// Returns the reply to each command, with the position of its entry.
-    pub(super) fn apply(
+    /// Runs a batch. A `Program`'s reads are single lookups, so its batches are not worth a switch
+    /// of threads. The results of a `StateMachine` come from `poll`.
+    pub(super) fn run(&mut self, batch: Batch) -> Result<Option<BatchResults>> {
+        if P::STATE_MACHINE.is_none() {
+            return Ok(Some(batch.run(&mut self.store)?));
+        }
+        self.start(Work::Batch, move |store, _| Ok(batch.run(store)?))?;
+        Ok(None)
+    }
+
+    fn start(
         &mut self,
-        entries: &[Entry],
-        since_start: Duration,
-    ) -> Result<Vec<(Position, Reply)>> {
-        let mut replies = Vec::new();
-        self.store
-            .apply(entries, &mut |at, reply| replies.push((at, reply)))?;
-        self.clock.observe(self.store.clock(), since_start);
-        Ok(replies)
+        work: Work,
+        run: impl FnOnce(&mut Store<P>, &AtomicBool) -> Result<BatchResults> + Send + 'static,
+    ) -> Result<()> {
+        let mut store = self.store.detach();
+        let task = self.worker.submit(&self.waker, move |cancelled| {
+            run(&mut store, cancelled).map(|results| (store, results))
+        })?;
+        self.background = Some((work, task));
+        Ok(())
     }
 
     /// Returns the addresses that changed since the last call. The others are left out, because a
@@ -144,52 +172,60 @@ impl<P: Program> State<P> {
             self.next_install = Some((snapshot, dir));
             return Ok(());
         }
-        let mut store = self.store.detach();
-        let task = Task::spawn(&self.waker, move |cancelled| {
+        self.unsupported = None;
+        self.start(Work::Install, move |store, cancelled| {
             store.install(&snapshot, &dir, cancelled)?;
-            Ok(store)
-        })?;
-        self.background = Some((Work::Install, task));
-        Ok(())
+            Ok(BatchResults::default())
+        })
     }
 
-    /// Starts a commit if the interval has elapsed or a snapshot is due.
-    pub(super) fn maybe_start_commit(&mut self, is_snapshot_due: bool) -> Result<()> {
-        let ((started, committed), applied) = (self.last_commit, self.store.applied());
-        let is_due = started.elapsed() >= self.commit_interval && applied != committed;
-        if self.is_busy() || !is_snapshot_due && !is_due {
-            return Ok(());
-        }
-        let work = match is_snapshot_due {
-            true => Work::CommitForSnapshot,
-            false => Work::Commit,
-        };
-        self.last_commit = (Instant::now(), applied);
-        let mut store = self.store.detach();
-        let task = Task::spawn(&self.waker, move |_| {
-            store.commit()?;
-            Ok(store)
-        })?;
-        self.background = Some((work, task));
-        Ok(())
+    /// Whether the commit interval has elapsed, and entries were applied in it.
+    pub(super) fn is_commit_due(&self) -> bool {
+        let (started, committed) = self.last_commit;
+        started.elapsed() >= self.commit_interval && self.store.applied() != committed
     }
 
-    /// Returns the finished work if the store has become available since the last call.
-    pub(super) fn poll(&mut self) -> Result<Option<Work>> {
+    pub(super) fn start_commit(&mut self, snapshot: Option<Plan>) -> Result<()> {
+        let work = snapshot.map_or(Work::Commit, Work::CommitForSnapshot);
+        self.last_commit = (Instant::now(), self.store.applied());
+        self.start(work, move |store, _| {
+            match snapshot {
+                Some(Plan::Legacy) => without_schemas(|| store.commit())?,
+                Some(Plan::Reclaim) => store.commit_and_shrink()?,
+                _ => store.commit()?,
+            }
+            Ok(BatchResults::default())
+        })
+    }
+
+    /// Returns the work that has finished since the last call.
+    pub(super) fn poll(&mut self) -> Result<Option<(Work, BatchResults)>> {
         let background = self.background.as_ref();
-        let Some((work, store)) = background.and_then(|(work, task)| Some((*work, task.poll()?)))
+        let Some((work, done)) = background.and_then(|(work, task)| Some((*work, task.poll()?)))
         else {
             return Ok(None);
         };
-        (self.store, self.background) = (store?, None);
+        let (store, results) = done?;
+        (self.store, self.background) = (store, None);
         if let Some((snapshot, dir)) = self.next_install.take() {
             self.install(snapshot, dir)?;
-            return Ok(None);
+            // Only the clients' results outlast the replaced state.
+            let BatchResults {
+                replies, answers, ..
+            } = results;
+            return Ok(Some((
+                Work::Batch,
+                BatchResults {
+                    replies,
+                    answers,
+                    ..BatchResults::default()
+                },
+            )));
         }
-        if P::STATE_MACHINE.is_some() && work != Work::Install {
+        if P::STATE_MACHINE.is_some() && !matches!(work, Work::Install | Work::Batch) {
             self.commit_interval =
                 COMMIT_INTERVAL.max(self.last_commit.0.elapsed() * INTERVAL_PER_SAVE);
         }
-        Ok(Some(work))
+        Ok(Some((work, results)))
     }
 }

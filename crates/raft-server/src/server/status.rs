@@ -3,6 +3,7 @@
 use raft_log::Standing;
 
 use super::Server;
+use super::health::Outage;
 use crate::program::Program;
 use crate::protocol::Status;
 
@@ -12,6 +13,8 @@ impl<P: Program> Server<P> {
             _ if self.peers.admission.is_uninitialized() => "waits",
             _ if self.peers.admission.was_removed() => "removed",
             _ if self.peers.admission.is_fenced() => "copy",
+            Standing::Follower if self.outage() == Some(Outage::Diverged) => "diverged",
+            Standing::Follower if self.outage() == Some(Outage::Outdated) => "outdated",
             Standing::Follower if self.is_installing() => "installing",
             Standing::Follower => "follower",
             Standing::PreCandidate => "asks",
@@ -22,7 +25,8 @@ impl<P: Program> Server<P> {
 
     /// Whether a snapshot from the leader is being fetched or restored.
     pub(super) fn is_installing(&self) -> bool {
-        let is_downloading = self.snapshots.files.downloading(&self.log.raft).is_some();
+        let is_downloading = self.snapshots.files.downloading(&self.log.raft).is_some()
+            || self.snapshots.inline_download > self.log.raft.commit();
         let snapshot = self.log.raft.log().snapshot().last();
         is_downloading && self.snapshots.is_transferring()
             || self.state.store.applied().index < snapshot.index

@@ -3,11 +3,56 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, JoinHandle};
 
 use anyhow::{Context, Result, anyhow};
 use mio::Waker;
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// A thread for tasks that are too frequent to get one each. Dropping it waits for them.
+#[derive(Debug)]
+pub(super) struct Worker {
+    jobs: Option<Sender<Job>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Worker {
+    /// Applications get as much stack as on a main thread.
+    const STACK_BYTES: usize = 8 << 20;
+
+    pub(super) fn new() -> Result<Self> {
+        let (jobs, received) = mpsc::channel::<Job>();
+        let builder = thread::Builder::new()
+            .name("state".to_owned())
+            .stack_size(Self::STACK_BYTES);
+        let thread = builder.spawn(|| received.into_iter().for_each(|job| job()))?;
+        Ok(Self {
+            jobs: Some(jobs),
+            thread: Some(thread),
+        })
+    }
+
+    /// Like [`Task::spawn`].
+    pub(super) fn submit<T: Send + 'static>(
+        &self,
+        waker: &Arc<Waker>,
+        work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
+    ) -> Result<Task<T>> {
+        let (task, job) = Task::prepare(waker, work);
+        let sent = self.jobs.as_ref().and_then(|jobs| jobs.send(job).ok());
+        sent.map(|()| task)
+            .context("a background thread has exited")
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.jobs = None;
+        let _joined = self.thread.take().map(JoinHandle::join);
+    }
+}
 
 /// Dropping a task cancels and joins it, so that no thread uses a stopped server's files.
 #[derive(Debug)]
@@ -23,21 +68,30 @@ impl<T: Send + 'static> Task<T> {
         waker: &Arc<Waker>,
         work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
     ) -> Result<Self> {
+        let (mut task, job) = Self::prepare(waker, work);
+        task.thread = Some(thread::Builder::new().spawn(job)?);
+        Ok(task)
+    }
+
+    fn prepare(
+        waker: &Arc<Waker>,
+        work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
+    ) -> (Self, Job) {
         let (sender, result) = mpsc::channel();
         let cancelled = Arc::new(AtomicBool::new(false));
         let (flag, waker) = (cancelled.clone(), waker.clone());
-        let run: Box<dyn FnOnce() + Send> = Box::new(move || {
+        let job: Job = Box::new(move || {
             let result = catch_unwind(AssertUnwindSafe(|| work(&flag)));
             let result = result.unwrap_or_else(|_| Err(anyhow!("a background thread panicked")));
             // The server may have stopped.
             let _gone = sender.send(result).is_err() || waker.wake().is_err();
         });
-        let thread = Some(thread::Builder::new().spawn(run)?);
-        Ok(Self {
+        let task = Self {
             result,
             cancelled,
-            thread,
-        })
+            thread: None,
+        };
+        (task, job)
     }
 
     /// Returns the result once, if the work has ended.

@@ -7,10 +7,12 @@ use serde_bytes::Bytes;
 
 use super::sessions::ApplyContext;
 use super::{
-    ADDRESSES, ENTRY, REPLIES, SESSIONS, Store, StoreError, VALUES, decode_next, read_addresses,
+    ADDRESSES, ENTRY, NEWER_VERSION, REPLIES, SESSIONS, Store, StoreError, VALUES, decode_next,
+    read_addresses,
 };
 use crate::program::{Outcome, Program, Values};
 use crate::protocol::{Command, Effect, Reply};
+use crate::release::Release;
 
 impl<P: Program> Store<P> {
     /// Applies entries in order. Calls `on_result` for each command, with its entry's position and
@@ -28,6 +30,32 @@ impl<P: Program> Store<P> {
             Reply::Effect(effect) => on_result(at, effect),
             _ => on_result(at, Effect::Done),
         })
+    }
+
+    /// Whether this release can apply the entry.
+    pub(crate) fn supports(entry: &Entry) -> bool {
+        Self::all_commands(entry, |command| match command {
+            Command::Run { operation, .. } => P::STATE_MACHINE.is_none() || P::fits(operation),
+            Command::Address { node, address } => Release::from_record(*node, address)
+                .is_none_or(|release| release.version <= P::VERSION),
+            Command::Open | Command::Folder { .. } => true,
+        })
+    }
+
+    /// Whether each command of the entry can be decoded and satisfies `test`.
+    pub(crate) fn all_commands(
+        entry: &Entry,
+        test: impl for<'a> Fn(&Command<'a, P::Operation<'a>>) -> bool,
+    ) -> bool {
+        let Payload::Command(bytes) = &entry.payload else {
+            return true;
+        };
+        let mut rest = &**bytes;
+        let mut holds = decode_next::<u64>(&mut rest, ENTRY).is_ok();
+        while holds && !rest.is_empty() {
+            holds = decode_next(&mut rest, ENTRY).is_ok_and(|command| test(&command));
+        }
+        holds
     }
 
     /// Like `run`, with the replies for the clients.
@@ -53,7 +81,7 @@ impl<P: Program> Store<P> {
             self.registry.write(&transaction)?;
         }
         self.transaction = Some(transaction);
-        Ok(())
+        self.corruption.check()
     }
 
     fn apply_with<'e, O: Deserialize<'e>>(
@@ -65,7 +93,11 @@ impl<P: Program> Store<P> {
     ) -> Result<(), StoreError> {
         let replies = P::STATE_MACHINE.map(|_| transaction.open_table(REPLIES));
         let mut context = ApplyContext {
-            values: Values(transaction.open_table(VALUES)?),
+            values: Values {
+                table: transaction.open_table(VALUES)?,
+                version: self.cluster_version(),
+                changes: &mut self.changes,
+            },
             sessions: transaction.open_table(SESSIONS)?,
             replies: replies.transpose()?,
             apply_state: self.apply_state,
@@ -92,8 +124,18 @@ impl<P: Program> Store<P> {
                     } => context.apply_once(session, sequence, |values| run(operation, values))?,
                     Command::Address { node, address } => {
                         let mut table = transaction.open_table(ADDRESSES)?;
-                        table.insert(node, address)?;
-                        self.addresses = read_addresses(&table)?;
+                        if let Some(release) = Release::from_record(node, address) {
+                            // A new leader may not have applied the previous record yet.
+                            let release = release.union(self.agreed.unwrap_or_default());
+                            if release.version > P::VERSION {
+                                return Err(NEWER_VERSION);
+                            }
+                            context.values.version = release.version;
+                            table.insert(node, release.to_record().as_str())?;
+                        } else {
+                            table.insert(node, address)?;
+                        }
+                        (self.addresses, self.agreed) = read_addresses(&table)?;
                         Reply::Effect(Effect::Done)
                     }
                     Command::Folder { node, folder } => {

@@ -40,9 +40,11 @@ pub(super) fn load(
         chunk: Cursor::default(),
     };
     // Not a database error, which would make the server delete and rebuild the database.
-    machine
-        .load(&mut input)
-        .map_err(|_| StoreError::Format("`StateMachine::load` failed: the saved state"))
+    machine.load(&mut input).map_err(|error| {
+        // The released variant holds a static string. The leak is bounded, as the server stops.
+        let text = format!("`StateMachine::load` failed ({error}), so the saved state");
+        StoreError::Format(text.leak())
+    })
 }
 
 struct ChunkWriter<'t> {

@@ -58,7 +58,8 @@ impl ApplyContext<'_> {
         let Some((last, _, code)) = self.sessions.get(session)?.map(|row| row.value()) else {
             return Ok(Reply::Effect(Effect::Expired));
         };
-        if sequence < last {
+        // An earlier release may have logged number 0, which has no cached result.
+        if sequence < last || sequence == 0 {
             return Ok(Reply::Effect(Effect::Superseded));
         }
         let key: &[u8] = &session.to_be_bytes();

@@ -3,22 +3,36 @@
 //! The format is a sequence of postcard values: apply state, addresses, sessions, values, cluster
 //! identity, incarnations, replies and saved state. Earlier releases write only some of the last
 //! four, and ignore the others.
+//!
+//! A delta is `DELTA_HEADER` and the same sequence, but of the values it has only those that
+//! changed: each as a key, a flag, and the value unless it was removed.
 
 use std::io::{BufRead, Read, Write};
 
-use raft_log::{NodeId, Position};
+use raft_log::{Index, NodeId, Position};
 use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::changes::{CHANGED_KEYS, ChangeTracker, changed_keys};
 use super::registry::MemberRegistry;
 use super::{
     ADDRESSES, ApplyState, BytesTable, REPLIES, SAVED_STATE, SESSIONS, Store, StoreError, VALUES,
-    read_addresses,
+    decode_next,
 };
-use crate::program::Program;
+use crate::program::{Program, Values};
+use crate::release::RECORD_NODE;
 
 pub(super) const MALFORMED: StoreError = StoreError::Format("a snapshot");
+/// Version 1 has no header. It holds commands, and starts with the nonzero length of an entry.
+pub(super) const DELTA_HEADER: &[u8] = b"\0DELTA\x02";
+
+/// Whether a stream has all values, or only the changed ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    Base,
+    Delta,
+}
 
 /// A committed state, which later entries do not change.
 pub(crate) struct StateView {
@@ -30,6 +44,43 @@ pub(crate) struct StateView {
 
 impl StateView {
     pub(crate) fn write(&self, output: &mut dyn Write) -> Result<(), StoreError> {
+        self.write_head(output)?;
+        self.write_table(VALUES, output)?;
+        self.write_tail(output)
+    }
+
+    /// The argument of `write_delta`, if the changes after the entry `index` are known.
+    pub(crate) fn keys_changed_after(&self, index: Index) -> Result<Option<Vec<u8>>, StoreError> {
+        changed_keys(&self.transaction, index, self.apply_state.index)
+    }
+
+    pub(crate) fn write_delta(
+        &self,
+        mut encoded_keys: &[u8],
+        output: &mut dyn Write,
+    ) -> Result<(), StoreError> {
+        let mut keys: Vec<&[u8]> = Vec::new();
+        while !encoded_keys.is_empty() {
+            keys.push(decode_next(&mut encoded_keys, "a changed key")?);
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        output.write_all(DELTA_HEADER)?;
+        self.write_head(output)?;
+        write_length(keys.len() as u64, output)?;
+        let values = self.transaction.open_table(VALUES)?;
+        for key in keys {
+            let value = values.get(key)?;
+            write_bytes(key, output)?;
+            output.write_all(&[u8::from(value.is_some())])?;
+            if let Some(value) = value {
+                write_bytes(value.value(), output)?;
+            }
+        }
+        self.write_tail(output)
+    }
+
+    fn write_head(&self, output: &mut dyn Write) -> Result<(), StoreError> {
         write_value(&(self.apply_state, &self.addresses), output)?;
         let sessions = self.transaction.open_table(SESSIONS)?;
         write_length(sessions.len()?, output)?;
@@ -37,7 +88,10 @@ impl StateView {
             let (id, session) = row?;
             write_value(&(id.value(), session.value()), output)?;
         }
-        self.write_table(VALUES, output)?;
+        Ok(())
+    }
+
+    fn write_tail(&self, output: &mut dyn Write) -> Result<(), StoreError> {
         write_value(&self.registry.identity, output)?;
         write_value(&self.registry.incarnations, output)?;
         self.write_table(REPLIES, output)?;
@@ -77,10 +131,11 @@ impl<P: Program> Store<P> {
 
     /// Returns a view of the state, which must have just been committed.
     pub(crate) fn view(&self) -> Result<StateView, StoreError> {
+        let record = self.agreed.map(|agreed| (RECORD_NODE, agreed.to_record()));
         Ok(StateView {
-            transaction: self.database.begin_read()?,
+            transaction: self.database().begin_read()?,
             apply_state: self.apply_state,
-            addresses: self.addresses.clone(),
+            addresses: self.addresses.iter().cloned().chain(record).collect(),
             registry: self.registry.clone(),
         })
     }
@@ -94,20 +149,30 @@ impl<P: Program> Store<P> {
     pub fn restore(&mut self, last: Position, mut bytes: &[u8]) -> Result<(), StoreError> {
         // A malformed snapshot aborts the transaction, which must not take applied entries along.
         self.commit()?;
-        self.read_state(last, &mut bytes)?;
+        self.read_state(last, Extent::Base, &mut bytes)?;
         self.commit()
     }
 
-    /// Replaces the state, without a commit.
+    /// Replaces or updates the state, without a commit.
     pub(super) fn read_state(
         &mut self,
         last: Position,
+        extent: Extent,
         input: &mut dyn BufRead,
     ) -> Result<(), StoreError> {
         let transaction = self.take_transaction()?;
-        let (apply_state, registry) = read_tables(&transaction, input)?;
+        let mut changes = ChangeTracker::default();
+        match extent {
+            Extent::Base => {
+                transaction.delete_table(VALUES)?;
+            }
+            Extent::Delta => changes.summary = self.changes.summary,
+        }
+        transaction.delete_table(CHANGED_KEYS)?;
+        let (apply_state, registry) = read_tables(&transaction, extent, &mut changes, input)?;
+        self.load_addresses(&transaction)?;
         self.load_machine(&transaction)?;
-        self.addresses = read_addresses(&transaction.open_table(ADDRESSES)?)?;
+        self.changes = changes;
         (self.transaction, self.registry) = (Some(transaction), registry);
         self.apply_state = ApplyState {
             term: last.term,
@@ -120,13 +185,15 @@ impl<P: Program> Store<P> {
 
 fn read_tables(
     transaction: &WriteTransaction,
+    extent: Extent,
+    changes: &mut ChangeTracker,
     input: &mut dyn BufRead,
 ) -> Result<(ApplyState, MemberRegistry), StoreError> {
     transaction.delete_table(ADDRESSES)?;
     transaction.delete_table(SESSIONS)?;
     let mut addresses = transaction.open_table(ADDRESSES)?;
     let mut sessions = transaction.open_table(SESSIONS)?;
-    let (mut apply_state, mut values) = (ApplyState::default(), 0);
+    let (mut apply_state, mut rows) = (ApplyState::default(), 0);
     if !input.fill_buf()?.is_empty() {
         apply_state = read_value(input)?;
         let mut address = Vec::new();
@@ -139,9 +206,23 @@ fn read_tables(
             let (id, session): (u64, (u64, u64, u8)) = read_value(input)?;
             sessions.insert(id, session)?;
         }
-        values = read_value(input)?;
+        rows = read_value::<u64>(input)?;
     }
-    read_table(transaction, VALUES, values, input)?;
+    let mut values = Values {
+        table: transaction.open_table(VALUES)?,
+        changes,
+        version: 0,
+    };
+    let (mut key, mut value) = (Vec::new(), Vec::new());
+    for _ in 0..rows {
+        read_bytes(input, &mut key)?;
+        if extent == Extent::Base || read_value(input)? {
+            read_bytes(input, &mut value)?;
+            values.insert(&key, &value)?;
+        } else {
+            values.remove(&key)?;
+        }
+    }
     let registry = MemberRegistry {
         identity: read_or_default(input)?,
         incarnations: read_or_default(input)?,
@@ -178,7 +259,7 @@ fn write_length(length: u64, output: &mut dyn Write) -> Result<(), StoreError> {
     Ok(output.write_all(postcard::to_slice(&length, &mut [0; 10]).map_err(|_| MALFORMED)?)?)
 }
 
-pub(super) fn write_bytes(bytes: &[u8], output: &mut dyn Write) -> Result<(), StoreError> {
+fn write_bytes(bytes: &[u8], output: &mut dyn Write) -> Result<(), StoreError> {
     write_length(bytes.len() as u64, output)?;
     Ok(output.write_all(bytes)?)
 }

@@ -1,7 +1,7 @@
 //! Writes and installs snapshots of any size.
 //!
 //! A small state is stored inline in the WAL. A larger snapshot is a list of files: a *base* with
-//! the whole state, followed by *deltas* with the entries since.
+//! the whole state, followed by *deltas* with the rows that have changed since.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::mem;
@@ -15,7 +15,7 @@ use raft_log::wal::{Files, StorageError};
 use raft_log::{Entry, Position, Snapshot};
 use rustix::io::Errno;
 
-use super::snapshot::{MALFORMED, read_bytes, write_bytes};
+use super::snapshot::{DELTA_HEADER, Extent, MALFORMED, read_bytes};
 use super::{Store, StoreError};
 use crate::frame;
 use crate::program::Program;
@@ -80,14 +80,14 @@ fn os_error(error: StorageError) -> io::Error {
     }
 }
 
-pub(crate) fn write_delta(entries: &[Entry], output: &mut dyn Write) -> Result<(), StoreError> {
-    let mut bytes = Vec::new();
-    for entry in entries {
-        bytes.clear();
-        postcard::to_io(entry, &mut bytes).map_err(|_| MALFORMED)?;
-        write_bytes(&bytes, output)?;
-    }
-    Ok(())
+/// Whether the deltas hold commands, whose results depend on the release that restores them, or
+/// cannot be read. The two kinds of deltas are never mixed.
+pub(crate) fn has_command_deltas(files: &[SnapshotFile], storage: &Files) -> bool {
+    files.get(1).is_some_and(|delta| {
+        !delta
+            .read_block(storage, 0)
+            .is_ok_and(|block| block.starts_with(DELTA_HEADER))
+    })
 }
 
 impl<P: Program> Store<P> {
@@ -100,7 +100,7 @@ impl<P: Program> Store<P> {
         cancelled: &AtomicBool,
     ) -> Result<()> {
         let Some(Manifest { files }) = Manifest::decode(snapshot.data())? else {
-            self.read_state(snapshot.last(), &mut &**snapshot.data())?;
+            self.read_state(snapshot.last(), Extent::Base, &mut &**snapshot.data())?;
             return Ok(self.commit()?);
         };
         if files.last().map(SnapshotFile::last) != Some(snapshot.last()) {
@@ -116,8 +116,8 @@ impl<P: Program> Store<P> {
             let input =
                 &mut BufReader::new(Cancellable(FileReader::new(&storage, *file), cancelled));
             let read = match number {
-                0 => self.read_state(file.last(), input),
-                _ => self.replay_delta(input),
+                0 => self.read_state(file.last(), Extent::Base, input),
+                _ => self.read_delta(file.last(), input),
             };
             read.with_context(|| format!("cannot restore {}", dir.join(file.name()).display()))?;
             self.commit()?;
@@ -125,7 +125,19 @@ impl<P: Program> Store<P> {
         Ok(())
     }
 
-    fn replay_delta(&mut self, input: &mut dyn BufRead) -> Result<(), StoreError> {
+    pub(super) fn read_delta(
+        &mut self,
+        last: Position,
+        input: &mut dyn BufRead,
+    ) -> Result<(), StoreError> {
+        if !input.fill_buf()?.starts_with(DELTA_HEADER) {
+            return self.replay_commands(input);
+        }
+        input.consume(DELTA_HEADER.len());
+        self.read_state(last, Extent::Delta, input)
+    }
+
+    fn replay_commands(&mut self, input: &mut dyn BufRead) -> Result<(), StoreError> {
         let mut bytes = Vec::new();
         while !input.fill_buf()?.is_empty() {
             read_bytes(input, &mut bytes)?;

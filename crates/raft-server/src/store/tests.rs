@@ -1,6 +1,10 @@
 //! Tests of sessions, snapshots and the member registry.
 
+use raft_log::snapshot_files::{FileWriter, Manifest};
+use raft_log::wal::Files;
+
 use super::*;
+use crate::key_value::{KeyValue, Operation};
 use crate::program::Outcome;
 use crate::protocol::Effect;
 
@@ -28,7 +32,7 @@ type Store = super::Store<Appends>;
 type Command = crate::protocol::Command<'static, &'static str>;
 
 /// Encodes an entry as the leader does: a timestamp, then the commands.
-fn entry(index: u64, clock: u64, commands: &[Command]) -> Entry {
+fn entry(index: u64, clock: u64, commands: &[impl Serialize]) -> Entry {
     let mut bytes = postcard::to_allocvec(&clock).unwrap();
     for command in commands {
         bytes = postcard::to_extend(command, bytes).unwrap();
@@ -133,4 +137,84 @@ fn snapshot_restores_values_sessions_and_applied_index() {
     assert_eq!(other.applied(), Position { term: 1, index: 1 });
     store.restore(Position::default(), &[]).unwrap();
     assert_eq!(store.value(b"k").unwrap(), None);
+}
+
+#[test]
+fn released_deltas_of_commands_are_restored_and_recognized() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Store::open(&dir.path().join("state")).unwrap();
+    run(&mut store, entry(1, 1, &[Command::Open, append(1, 1)]));
+    let base = store.snapshot().unwrap()().unwrap();
+    let command = postcard::to_allocvec(&entry(2, 1, &[append(1, 2)])).unwrap();
+    let delta = postcard::to_allocvec(&command).unwrap();
+    let mut storage = Files::new(dir.path());
+    let files = [(1, base), (2, delta)].map(|(index, bytes)| {
+        let mut writer = FileWriter::new(&mut storage, index, Position { term: 1, index }, 100);
+        writer.append(&bytes).unwrap();
+        writer.finish().unwrap()
+    });
+    assert!(has_command_deltas(&files, &storage));
+    let manifest = Manifest {
+        files: files.into(),
+    };
+    let snapshot = raft_log::Snapshot::new(files[1].last(), Arc::default(), manifest.encode());
+    let mut other = Store::open(&dir.path().join("other")).unwrap();
+    other.install(&snapshot, dir.path(), &false.into()).unwrap();
+    assert_eq!(other.value(b"k").unwrap().unwrap(), b"xx");
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config::with_cases(4))]
+
+    #[test]
+    fn deltas_reproduce_state_and_digest(steps: Vec<(u8, Option<u8>, u8)>) {
+        follow_by_deltas(&steps);
+    }
+}
+
+/// Each step sets or deletes a key, and is sometimes followed by a commit or a delta.
+fn follow_by_deltas(steps: &[(u8, Option<u8>, u8)]) {
+    let dir = tempfile::tempdir().unwrap();
+    let open = |name| super::Store::<KeyValue>::open(&dir.path().join(name)).unwrap();
+    let (mut source, mut copy) = (open("source"), open("copy"));
+    source
+        .run(&[entry(1, 1, &[Command::Open])], |_, _| {})
+        .unwrap();
+    for (index, (key, value, then)) in (2..).zip(steps) {
+        let key = &[key % 8];
+        let operation = match value.as_slice() {
+            [] => Operation::Delete { key },
+            value => Operation::Put { key, value },
+        };
+        let command = crate::protocol::Command::Run {
+            session: 1,
+            sequence: index,
+            operation,
+        };
+        source
+            .run(&[entry(index, 1, &[command])], |_, _| {})
+            .unwrap();
+        source.delta_start = Some(copy.applied().index);
+        if then % 4 == 0 {
+            source.commit().unwrap();
+        }
+        if then % 8 == 0 {
+            let (view, mut delta) = (source.view().unwrap(), Vec::new());
+            let keys = view
+                .keys_changed_after(copy.applied().index)
+                .unwrap()
+                .unwrap();
+            view.write_delta(&keys, &mut delta).unwrap();
+            copy.read_delta(source.applied(), &mut delta.as_slice())
+                .unwrap();
+            assert_eq!(copy.digest(), source.digest());
+            assert_eq!(
+                copy.snapshot().unwrap()().unwrap(),
+                source.snapshot().unwrap()().unwrap()
+            );
+        }
+    }
+    let digest = copy.digest();
+    drop(copy);
+    assert_eq!(open("copy").digest(), digest);
 }

@@ -1,0 +1,209 @@
+//! Bit flips and truncations in a data directory.
+
+use std::fs::{self, File};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use raft_server::key_value::{KeyValue, Operation};
+use raft_server::protocol::ReadConsistency::Linearizable;
+use raft_server::recover::RecoverySource;
+use seeded_rng::splitmix64;
+
+type Cluster = crate::cluster::Cluster<KeyValue>;
+
+const KEYS: u8 = 24;
+
+fn value(key: u8) -> Vec<u8> {
+    format!("balance={key:04}").repeat(100).into_bytes()
+}
+
+/// One server with a base, deltas and later entries.
+fn filled(host: &'static str) -> Cluster {
+    let cluster = Cluster::new(host, 1, 8_000);
+    let mut client = cluster.client(1);
+    for key in 0..KEYS {
+        client
+            .write(Operation::Append {
+                key: &[key],
+                value: &value(key),
+            })
+            .unwrap();
+        if key % 5 == 0 {
+            cluster.snapshot(1);
+        }
+    }
+    cluster
+}
+
+fn assert_values(cluster: &Cluster) {
+    let mut client = cluster.client(1);
+    for key in 0..KEYS {
+        let found = client.get(&[key], Linearizable).unwrap();
+        assert!(found == Some(value(key)), "key {key} differs");
+    }
+}
+
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let paths = dir.read_dir().unwrap().map(|file| file.unwrap().path());
+    let mut all: Vec<_> = paths
+        .flat_map(|path| {
+            if path.is_dir() {
+                files(&path)
+            } else {
+                vec![path]
+            }
+        })
+        .collect();
+    all.sort();
+    all
+}
+
+/// Flips a bit of the first balance in each page.
+fn flip_balances(path: &Path) {
+    let file = File::options().write(true).open(path).unwrap();
+    for (number, page) in used_pages(&fs::read(path).unwrap()) {
+        if page.contains(&b'=')
+            && let Some(at) = page.windows(9).position(|text| text == b"balance=0")
+        {
+            file.write_all_at(b"8", (number * 4096 + at + 8) as u64)
+                .unwrap();
+        }
+    }
+}
+
+fn used_pages(bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    bytes
+        .chunks(4096)
+        .enumerate()
+        .filter(|(_, page)| *page != [0; 4096])
+}
+
+#[test]
+fn corrupt_database_is_rebuilt() {
+    let mut cluster = filled("127.0.93.1");
+    cluster.stop(1);
+    flip_balances(&cluster.data(1).join("state.redb"));
+    cluster.start(1);
+    assert_values(&cluster);
+}
+
+#[test]
+fn corruption_while_running_reaches_neither_clients_nor_snapshots() {
+    let mut cluster = filled("127.0.93.2");
+    cluster.snapshot(1);
+    let database = cluster.data(1).join("state.redb");
+    let incarnations = || fs::read(cluster.data(1).join("lives")).unwrap();
+    let before = incarnations();
+    flip_balances(&database);
+    // redb empties its cache when the file grows.
+    let (mut client, value) = (cluster.client(1), &vec![1; 1 << 20]);
+    for key in [b"x", b"y"] {
+        client.write(Operation::Put { key, value }).unwrap();
+    }
+    assert_values(&cluster);
+    assert_ne!(incarnations(), before, "the server has not restarted");
+    cluster.snapshot(1);
+    cluster.stop(1);
+    fs::remove_file(database).unwrap();
+    cluster.start(1);
+    assert_values(&cluster);
+}
+
+#[test]
+fn recovery_uses_the_intact_copy() {
+    for extension in ["redb", "snap", "log"] {
+        let mut cluster = filled("127.0.93.3");
+        cluster.stop(1);
+        let old = cluster.data(0);
+        fs::rename(cluster.data(1), &old).unwrap();
+        for path in files(&old) {
+            if path.extension().is_some_and(|found| found == extension) {
+                flip_balances(&path);
+            }
+        }
+        let source = RecoverySource::<KeyValue>::read(&old).unwrap();
+        source.begin_cluster(&cluster.data(1), "", 1).unwrap();
+        cluster.start(1);
+        assert_values(&cluster);
+    }
+}
+
+/// The server has no peer, so nothing can hide a wrong answer.
+fn damage_any_file(host: &'static str, seeds: Range<u64>) {
+    let mut cluster = filled(host);
+    cluster.stop(1);
+    let dir = cluster.data(1);
+    let originals: Vec<_> = files(&dir)
+        .into_iter()
+        .map(|path| (fs::read(&path).unwrap(), path))
+        .filter(|(bytes, _)| !bytes.is_empty())
+        .collect();
+    let used: Vec<Vec<_>> = originals
+        .iter()
+        .map(|(bytes, _)| used_pages(bytes).collect())
+        .collect();
+    let mut refused = 0;
+    for seed in seeds.clone() {
+        for path in files(&dir) {
+            fs::remove_file(path).unwrap();
+        }
+        for ((bytes, path), pages) in originals.iter().zip(&used) {
+            let file = File::create(path).unwrap();
+            file.set_len(bytes.len() as u64).unwrap();
+            for &(number, page) in pages {
+                file.write_all_at(page, number as u64 * 4096).unwrap();
+            }
+        }
+        let mut state = seed;
+        let mut below = |end: usize| usize::try_from(splitmix64(&mut state) % end as u64).unwrap();
+        // The database, which sorts last, has the most structure and gets a third of the seeds.
+        let (bytes, path) = &originals[below(originals.len() * 3 / 2).min(originals.len() - 1)];
+        let pages: Vec<_> = used_pages(bytes)
+            .filter(|(_, page)| *page != [255; 4096])
+            .collect();
+        let (number, page) = pages[below(pages.len())];
+        let at = number * 4096 + below(page.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1);
+        eprintln!("seed {seed}: byte {at} of {}", path.display());
+        let file = File::options().write(true).open(path).unwrap();
+        match below(10) {
+            bit @ 0..8 => file
+                .write_all_at(&[bytes[at] ^ (1 << bit)], at as u64)
+                .unwrap(),
+            _ => file.set_len(at as u64).unwrap(),
+        }
+        if let Err(error) = cluster.start_as::<KeyValue>(1) {
+            let text = error.to_string();
+            assert!(
+                text.contains("remove it") || text.contains("backup"),
+                "{text}"
+            );
+            assert!(
+                path.extension()
+                    .is_none_or(|it| it != "redb" && it != "snap"),
+                "{text}"
+            );
+            refused += 1;
+        } else {
+            assert_values(&cluster);
+            cluster.stop(1);
+        }
+    }
+    eprintln!("{refused} of seeds {seeds:?} were refused");
+}
+
+#[test]
+fn damage_is_repaired_or_refused() {
+    damage_any_file("127.0.93.4", 0..8);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_damage_is_repaired_or_refused() {
+    let hosts = ["127.0.93.5", "127.0.93.6", "127.0.93.7", "127.0.93.8"];
+    std::thread::scope(|scope| {
+        for (part, host) in (0..).zip(hosts) {
+            scope.spawn(move || damage_any_file(host, part * 250..(part + 1) * 250));
+        }
+    });
+}

@@ -1,0 +1,79 @@
+//! Addresses, registrations and lists of members that have become outdated.
+
+use std::fs;
+
+use raft_server::key_value::{KeyValue, Operation};
+use raft_server::protocol::ReadConsistency::Stale;
+
+use crate::cluster::until;
+
+type Cluster = crate::cluster::Cluster<KeyValue>;
+
+fn put(cluster: &Cluster, key: &[u8]) {
+    cluster
+        .client(1)
+        .write(Operation::Put { key, value: b"" })
+        .unwrap();
+}
+
+#[test]
+fn added_members_move_with_their_settings() {
+    let mut cluster = Cluster::new("127.0.96.1", 1, 1 << 20);
+    for id in 2..=3 {
+        cluster.assign_address(id);
+        cluster.start(id);
+        cluster.add_learner(id);
+    }
+    cluster.set_voters(&[1, 2, 3]);
+    cluster.converge();
+    (1..=3).for_each(|id| cluster.assign_address(id));
+    (1..=3).for_each(|id| cluster.stop(id));
+    (2..=3).for_each(|id| cluster.start(id));
+    put(&cluster, b"a");
+    let addresses = Vec::from_iter(cluster.peers.clone());
+    until(|| cluster.status(2).addresses == addresses);
+}
+
+#[test]
+fn returning_server_follows_a_replaced_member() {
+    let mut cluster = Cluster::new("127.0.96.2", 4, 1 << 20);
+    put(&cluster, b"a");
+    cluster.converge();
+    // A leader registers itself before any later write.
+    cluster.transfer_to(2);
+    put(&cluster, b"b");
+    cluster.converge();
+    cluster.stop(4);
+    cluster.set_voters(&[1, 3, 4]);
+    cluster.stop(2);
+    fs::remove_dir_all(cluster.data(2)).unwrap();
+    cluster.start(2);
+    cluster.add_learner(2);
+    cluster.set_voters(&[1, 2, 3]);
+    cluster.set_voters(&[2]);
+    put(&cluster, b"c");
+    // Only the replaced member can lead now.
+    [1, 3].into_iter().for_each(|id| cluster.stop(id));
+    let status = cluster.status(2);
+    cluster
+        .only(2)
+        .change_members(&status, [2].into(), [4].into())
+        .unwrap();
+    cluster.start(4);
+    until(|| cluster.only(4).get(b"c", Stale).unwrap().is_some());
+}
+
+#[test]
+fn change_from_outdated_members_is_declined() {
+    let cluster = Cluster::new("127.0.96.3", 1, 1 << 20);
+    let (mut client, seen) = (cluster.client(1), cluster.status(1));
+    client
+        .change_members(&seen, [1].into(), [8].into())
+        .unwrap();
+    assert!(
+        !client
+            .change_members(&seen, [1].into(), [9].into())
+            .unwrap()
+    );
+    assert_eq!(cluster.status(1).learners, [8].into());
+}
