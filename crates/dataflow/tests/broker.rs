@@ -387,3 +387,15 @@ fn checking_a_former_topic_does_not_fence_its_writer() {
     assert_eq!(new.length_at("kafka:lines/7").unwrap(), None);
     assert!(new.length_at("lines/0").is_err());
 }
+
+#[test]
+fn broker_that_cannot_commit_is_an_error() {
+    let broker = Broker::new();
+    let cluster = broker.client.client().mock_cluster().expect("a broker");
+    cluster
+        .apiversion(RDKafkaApiKey::EndTxn, None, None)
+        .unwrap();
+    let mut output = KafkaOutput::new(&broker.config, TOPIC, 0);
+    let error = output.write_at(0, b"line\n").unwrap_err();
+    assert!(error.to_string().contains("not supported"), "{error}");
+}

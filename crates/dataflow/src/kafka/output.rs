@@ -206,7 +206,10 @@ impl KafkaOutput {
         // commit continues in the background.
         while let Err(error) = producer.commit_transaction(Timeout::Never) {
             match &error {
-                KafkaError::Transaction(why) if why.is_retriable() => {}
+                // librdkafka also calls it retriable if the broker lacks the request.
+                KafkaError::Transaction(why)
+                    if why.is_retriable() && why.code() != RDKafkaErrorCode::UnsupportedFeature => {
+                }
                 _ => return Err(error),
             }
         }
