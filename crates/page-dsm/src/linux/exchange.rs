@@ -117,7 +117,7 @@ impl Service {
                     self.write(to, &Packet::Sequential(message))?;
                 }
                 Seen::Send(to, Envelope::Marker { id, .. }) => {
-                    self.write(to, &Packet::Marker(id.0))?
+                    self.write(to, &Packet::Marker(id.0))?;
                 }
                 Seen::Send(_, Envelope::End) => {}
                 Seen::TakeState(id) => {
