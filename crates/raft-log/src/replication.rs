@@ -243,8 +243,6 @@ impl Raft {
         self.send_chunk(to);
     }
 
-    /// After a compaction, switches to the new snapshot where the old one could never arrive: it is
-    /// too large, or its files may be removed.
     /// If `to` is receiving an earlier snapshot, sends it the latest one instead.
     pub fn restart_snapshot(&mut self, to: NodeId) {
         let latest = self.log.snapshot().last();
@@ -259,6 +257,8 @@ impl Raft {
         }
     }
 
+    /// After a compaction, switches to the new snapshot where the old one could never arrive: it is
+    /// too large, or its files may be removed.
     pub(crate) fn replace_unusable_snapshots(&mut self) {
         let limit = self.options.snapshot_bytes;
         let unusable = self.progress().filter(|(_, progress)| {

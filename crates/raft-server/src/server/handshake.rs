@@ -283,6 +283,13 @@ impl<P: Program> Server<P> {
         if is_repeated && self.log.is_leader() && !self.peers.partitioned.contains(&from) {
             let now = self.log.now();
             self.log.raft.record_progress(now, from);
+            // A follower's registry lags behind its commit index while it installs a snapshot.
+            if answer
+                .folder
+                .is_some_and(|dir_id| dir_id != self.peers.dir_id)
+            {
+                return Ok(());
+            }
         }
         let local = LocalIdentity {
             id: self.settings.id,

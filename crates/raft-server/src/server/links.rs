@@ -35,6 +35,8 @@ const ENDPOINTS_MAX: usize = 2;
 #[derive(Debug, Default)]
 struct Endpoint {
     is_configured: bool,
+    /// Whether a server of this cluster has replied there since it last caused a redial.
+    has_replied: bool,
     address: String,
     /// The resolved addresses, tried round-robin.
     resolved: Vec<SocketAddr>,
@@ -58,6 +60,8 @@ struct Link {
     last_received: Duration,
     /// Whether the peer has replied to the handshake.
     handshake_done: bool,
+    /// The peer has announced another address than that of the connection.
+    must_redial: bool,
 }
 
 impl Link {
@@ -144,7 +148,11 @@ impl Links {
     }
 
     pub(super) fn set_address(&mut self, node: NodeId, address: &str) {
-        self.by_node.entry(node).or_default().insert(address, 0);
+        let link = self.by_node.entry(node).or_default();
+        link.insert(address, 0);
+        // A replaced server may answer at the old address. An address that has never worked, as
+        // behind NAT, is no reason to redial: both peers would do so forever.
+        link.must_redial = link.current > 0 && std::mem::take(&mut link.endpoints[0].has_replied);
     }
 
     /// Adopts the peer addresses from the log, but prefers one that is known to work.
@@ -198,6 +206,7 @@ impl Links {
         // Without attempts, another address was learned after this connection was opened.
         if !is_foreign && link.attempts > 0 {
             link.endpoints[..=link.current].rotate_right(1);
+            link.endpoints[0].has_replied = true;
             (link.current, link.attempts) = (0, 0);
         }
         std::mem::replace(&mut link.handshake_done, true) && !is_foreign
@@ -254,8 +263,9 @@ impl Links {
         sockets: &mut Sockets,
     ) -> Option<usize> {
         let link = self.by_node.get_mut(&node)?;
+        let must_redial = std::mem::take(&mut link.must_redial);
         if let Some((slot, since)) = link.connection {
-            if now.saturating_sub(link.last_received.max(since)) < IDLE_TIMEOUT {
+            if !must_redial && now.saturating_sub(link.last_received.max(since)) < IDLE_TIMEOUT {
                 return Some(slot);
             }
             sockets.close(slot);
