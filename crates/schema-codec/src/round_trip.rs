@@ -33,8 +33,9 @@ impl RoundTrip {
         let start = reader.rest;
         self.attempt(reader, Matching::ByName, tolerance)
             .or_else(|error| {
-                // The type may be unchanged, but use other names or kinds for reading than for writing,
-                // as with `rename(deserialize = ..)`. Only an identical result proves that.
+                // The type may be unchanged, but use other names or kinds for reading than for
+                // writing, as with `rename(deserialize = ..)`. Only an identical result proves
+                // that.
                 (reader.rest, reader.may_differ) = (start, true);
                 self.attempt(reader, Matching::ByPosition, Tolerance::Exact)
                     .map_err(|_| error)

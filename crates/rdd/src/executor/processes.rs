@@ -1,5 +1,6 @@
 //! An executor that uses processes of this host, to test faults: each worker is another instance of
-//! the same binary, which builds the same lineage from the driver's values and gets tasks by number.
+//! the same binary, which builds the same lineage from the driver's values and gets tasks by
+//! number.
 //!
 //! Shuffle blocks are files in their worker's directory, so that readers do not need that worker.
 

@@ -41,8 +41,8 @@ type Input<'a, T> = &'a dyn Fn(CowSink<'_, T>) -> Result<(), Halt>;
 /// Receives a key with its left and right value.
 type Emit<'a, K, V, W> = &'a mut dyn FnMut(K, Option<V>, Option<W>) -> Result<(), Halt>;
 
-/// Reads each side once, and outputs `row` of the matches and the `unmatched` pairs. Equal keys need
-/// not be identical: a match has the key of its left pair.
+/// Reads each side once, and outputs `row` of the matches and the `unmatched` pairs. Equal keys
+/// need not be identical: a match has the key of its left pair.
 pub(crate) fn hash_join<K: Key, V: Data, W: Data, U: Data>(
     left: Input<'_, (K, V)>,
     right: Input<'_, (K, W)>,

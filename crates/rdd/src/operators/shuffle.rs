@@ -120,7 +120,8 @@ impl<'a, T: Data> PieceReader<'a, T> {
         self.lengths(piece).sum()
     }
 
-    /// The chunks of a piece, if it has no other values, is readable, and has at most `limit` bytes.
+    /// The chunks of a piece, if it has no other values, is readable, and has at most `limit`
+    /// bytes.
     pub(crate) fn encoded(&self, piece: usize, limit: usize) -> Option<Vec<Cow<'_, [u8]>>> {
         let (mut chunks, mut remaining) = (Vec::new(), limit as u64);
         for block in &self.blocks {

@@ -99,7 +99,8 @@ impl<T: Data> Rdd<T> {
     /// Chooses balanced ranges, and returns them with their shuffle.
     ///
     /// A full sample computes the input a second time. For input in random order, the start of each
-    /// partition suffices; whether it did is checked on the shuffle's blocks, which later jobs reuse.
+    /// partition suffices; whether it did is checked on the shuffle's blocks, which later jobs
+    /// reuse.
     fn shuffle_by_range<K: Key + Ord>(
         &self,
         key: &KeyOf<T, K>,

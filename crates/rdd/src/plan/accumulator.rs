@@ -66,8 +66,8 @@ impl Context {
 
 impl<T: Data> Accumulator<T> {
     /// Adds an amount. In a closure that a task runs, it counts once the task is done; elsewhere,
-    /// at once. A thread that a task starts must return its amounts to the task: adding there counts
-    /// for every attempt, and in a worker process it fails the task.
+    /// at once. A thread that a task starts must return its amounts to the task: adding there
+    /// counts for every attempt, and in a worker process it fails the task.
     pub fn add(&self, amount: T) {
         TASK.with_borrow_mut(|task| match task {
             Some(counts) => counts.add(&self.0, amount),

@@ -25,7 +25,8 @@ pub(crate) enum StoredBlock {
     Memory(Box<(Output, Reservation)>),
     /// A range of a file, whose list of chunks is read on demand.
     File(Arc<TempPath>, Range<u32>),
-    /// A block outside the budget: empty, on disk, or a result that the program is about to receive.
+    /// A block outside the budget: empty, on disk, or a result that the program is about to
+    /// receive.
     Uncounted(Block),
 }
 

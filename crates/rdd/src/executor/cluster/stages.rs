@@ -1,7 +1,8 @@
 //! Runs a job's scheduler against Ballista.
 //!
 //! Ballista places tasks, so the scheduler sees the cluster as one worker with unlimited slots. The
-//! tasks of a stage that it launches together become one Ballista job, on a connection of their own.
+//! tasks of a stage that it launches together become one Ballista job, on a connection of their
+//! own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -90,8 +91,9 @@ struct JobDriver<'a> {
     unreachable: BTreeSet<String>,
     /// The partition and cause of the last failed fetch.
     fetch_error: Option<(usize, String)>,
-    /// For each partition that an attempt with accumulator updates has persisted, its input version;
-    /// `None` if it was cancelled. A rollback discards the updates, so the stage computes it again.
+    /// For each partition that an attempt with accumulator updates has persisted, its input
+    /// version; `None` if it was cancelled. A rollback discards the updates, so the stage computes
+    /// it again.
     counted_in: BTreeMap<(StageId, RddId, usize), Option<u64>>,
 }
 
