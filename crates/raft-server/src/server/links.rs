@@ -342,3 +342,54 @@ impl Links {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mio::net::TcpListener;
+    use mio::{Poll, Token};
+
+    use super::*;
+    use crate::incarnations::DataDirState;
+
+    #[test]
+    fn an_announced_address_causes_a_redial_only_if_it_has_worked() {
+        let bind = || TcpListener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listeners = [bind(), bind(), bind()];
+        let [own, old, new] = listeners
+            .each_ref()
+            .map(|it| it.local_addr().unwrap().to_string());
+        let peers = [(1, own), (2, old.clone())].into();
+        let settings = Settings::new(1, peers, "unused".as_ref()).unwrap();
+        let history = IncarnationHistory {
+            lives: vec![1],
+            since: 0,
+            standing: DataDirState::Whole,
+            asks: false,
+        };
+        let local = HandshakeInfo {
+            dir_id: 1,
+            cluster: None,
+            is_empty: true,
+        };
+        let poll = Poll::new().unwrap();
+        let waker = Arc::new(Waker::new(poll.registry(), Token(0)).unwrap());
+        let mut sockets = Sockets::new(bind(), poll.registry().try_clone().unwrap(), None);
+        let mut links = Links::new(&settings, &[], waker, history);
+        let mut count_dials = |links: &mut Links, now| {
+            let slot = links.connect(2, now, local, &mut sockets).unwrap();
+            links.record_handshake_reply(2, now, false);
+            sockets.generation(slot)
+        };
+        let after = |attempts| RECONNECT_BACKOFF * attempts;
+
+        assert_eq!(count_dials(&mut links, after(0)), 1);
+        links.set_address(2, &new);
+        assert_eq!(count_dials(&mut links, after(1)), 1);
+        links.record_disconnect(2, after(1), false);
+        assert_eq!(count_dials(&mut links, after(2)), 2);
+        links.set_address(2, &old);
+        assert_eq!(count_dials(&mut links, after(3)), 3);
+        links.set_address(2, &old);
+        assert_eq!(count_dials(&mut links, after(4)), 3);
+    }
+}
