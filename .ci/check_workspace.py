@@ -31,6 +31,7 @@ TESTED_BY_SHARDS = {
     "crates/dataflow/tests/broker.rs",
     "crates/dataflow/tests/kafka.rs",
     "crates/blocking-store/src/settings.rs",
+    "crates/blocking-store/src/upload.rs",
     "crates/rdd/tests/object_stores.rs",
     "crates/rdd/tests/parquet_rows.rs",
     "crates/rdd/tests/sources.rs",

@@ -94,3 +94,52 @@ impl Drop for Upload {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+    use std::pin::Pin;
+    use std::sync::Arc;
+
+    use object_store::memory::InMemory;
+    use object_store::{PutPayload, PutResult, UploadPart};
+
+    use super::*;
+
+    type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+
+    #[derive(Debug)]
+    struct RejectsFullParts(Box<dyn MultipartUpload>);
+
+    impl MultipartUpload for RejectsFullParts {
+        fn put_part(&mut self, data: PutPayload) -> UploadPart {
+            if data.content_length() < REQUEST_BYTES {
+                return self.0.put_part(data);
+            }
+            let source = "too large".into();
+            Box::pin(ready(Err(Error::NotSupported { source })))
+        }
+
+        fn complete<'a: 'b, 'b>(&'a mut self) -> Pending<'b, PutResult> {
+            self.0.complete()
+        }
+
+        fn abort<'a: 'b, 'b>(&'a mut self) -> Pending<'b, ()> {
+            self.0.abort()
+        }
+    }
+
+    #[test]
+    fn an_object_with_a_lost_part_is_not_created() {
+        let (store, path) = (
+            BlockingStore::new(Arc::new(InMemory::new())),
+            Path::from("a"),
+        );
+        let multipart = store.wait(store.store.put_multipart(&path)).unwrap();
+        let mut upload = store.upload(path.clone());
+        upload.multipart = Some(Box::new(RejectsFullParts(multipart)));
+        upload.write_all(&vec![1; REQUEST_BYTES + 1]).unwrap_err();
+        upload.finish().unwrap_err();
+        assert!(matches!(store.head(&path), Err(Error::NotFound { .. })));
+    }
+}
