@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::TcpListener;
 use std::sync::Mutex;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use linearizability::{Budget, Model, Outcome, Recorder, check};
 use raft_server::Values;
@@ -17,7 +17,7 @@ use raft_server::store::StoreError;
 use serde::{Deserialize, Serialize};
 use serde_bytes::{ByteBuf, Bytes};
 
-use crate::cluster::{assert_refused, until};
+use crate::cluster::{TIMEOUT, assert_refused, until};
 
 /// Makes the saved state span several chunks, and snapshots use files.
 const PADDING: [u8; 1_000] = [7; 1_000];
@@ -224,6 +224,28 @@ fn snapshot_files_carry_state_and_cached_replies() {
     client.execute(&Command::Push(3)).unwrap();
     for id in 1..=3 {
         until(|| cluster.only(id).query(&(), Stale).unwrap() == [2, 3]);
+    }
+}
+
+#[test]
+fn queries_in_progress_are_answered_when_a_server_joins() {
+    let mut cluster = Cluster::new("127.0.92.5", 1, 64 << 20);
+    cluster.client(1).execute(&Command::Push(1)).unwrap();
+    for id in 2..=4 {
+        cluster.assign_address(id);
+        cluster.start(id);
+        thread::scope(|scope| {
+            for mut reader in [(); 4].map(|()| cluster.only(id)) {
+                let deadline = Instant::now() + TIMEOUT;
+                // Without pauses, so that the state machine is busy at the moment of the join.
+                scope.spawn(move || {
+                    while reader.query(&(), Stale).unwrap() != [1] {
+                        assert!(Instant::now() < deadline, "server {id} never joined");
+                    }
+                });
+            }
+            cluster.add_learner(id);
+        });
     }
 }
 

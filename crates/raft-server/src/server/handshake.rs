@@ -20,6 +20,7 @@ use crate::identity::{Answer, Greeting};
 use crate::incarnations::{DataDirState, IncarnationHistory, IncarnationId, PeerView};
 use crate::message::Envelope;
 use crate::program::Program;
+use crate::protocol::Reply;
 
 /// The data directory or the peers of this server belong to another cluster.
 #[derive(Debug, thiserror::Error)]
@@ -323,7 +324,7 @@ impl<P: Program> Server<P> {
             Decision::Rejoin(at, term) => {
                 self.report("readmitted to the cluster; resynchronizing from the leader");
                 // The local state may include entries that the cluster has since overwritten.
-                self.state.quiesce()?;
+                self.quiesce_state()?;
                 self.state.store.restore(Position::default(), &[])?;
                 self.log.applied_index.reset();
                 self.join(Some(term))?;
@@ -342,9 +343,19 @@ impl<P: Program> Server<P> {
         bail!(RestartRequired(reason))
     }
 
+    /// Stops the state machine's work. Its reads need a reply, because a client waits for as long
+    /// as the server answers probes.
+    fn quiesce_state(&mut self) -> Result<()> {
+        for (reply_to, _) in self.state.quiesce()?.answers {
+            let reason = "the server is joining the cluster";
+            self.reply(reply_to, Reply::Busy(reason.to_owned()));
+        }
+        Ok(())
+    }
+
     /// Starts participating with an empty log, after the cluster has admitted this server.
     fn join(&mut self, term: Option<Term>) -> Result<()> {
-        self.state.quiesce()?;
+        self.quiesce_state()?;
         self.snapshots.reset();
         self.health = Health::new(&self.settings.folder);
         self.log.reset_for_join(&self.settings, term)?;

@@ -107,14 +107,16 @@ impl<P: Program> State<P> {
     }
 
     /// Waits for the background work and drops the queued work, before the log is reset.
-    pub(super) fn quiesce(&mut self) -> Result<()> {
+    /// Returns the results of a batch that was running.
+    pub(super) fn quiesce(&mut self) -> Result<BatchResults> {
         self.deferred.clear();
         self.next_install = None;
         self.unsupported = None;
+        let mut results = BatchResults::default();
         if let Some((_, task)) = self.background.take() {
-            self.store = task.wait()?.0;
+            (self.store, results) = task.wait()?;
         }
-        Ok(())
+        Ok(results)
     }
 
     /// Returns the member registry. After a restart the store lags behind the log, so the registry
