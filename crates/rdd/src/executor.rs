@@ -151,7 +151,10 @@ pub(crate) fn with_source(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {
-        text = format!("{text}: {error}");
+        // Arrow's errors display their source themselves.
+        if !text.ends_with(&format!(": {error}")) {
+            text = format!("{text}: {error}");
+        }
         source = error.source();
     }
     text
