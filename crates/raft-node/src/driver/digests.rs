@@ -1,0 +1,113 @@
+//! Decides from state digests whether this replica differs from the others, without I/O.
+
+use std::collections::BTreeMap;
+
+use raft_log::{Index, Membership, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// The number of indexes whose digests are kept, for servers that lag.
+const INDEXES_MAX: usize = 64;
+
+/// Hashes of a replica's state after the entry `index`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digest {
+    /// The last applied entry.
+    pub index: Index,
+    /// A hash that is equal in all versions of the application.
+    pub values: u64,
+    /// The replica's version of the application.
+    pub version: u32,
+    /// A hash that depends on the types of that version.
+    pub memory: Option<u64>,
+}
+
+impl Digest {
+    pub(crate) fn contradicts(&self, other: &Self) -> bool {
+        let memory = self.memory.zip(other.memory);
+        self.values != other.values
+            || self.version == other.version && memory.is_some_and(|(ours, theirs)| ours != theirs)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Digests {
+    by_index: BTreeMap<Index, BTreeMap<NodeId, Digest>>,
+    /// The index of the latest result, which late reports must not overturn.
+    decided: Index,
+}
+
+impl Digests {
+    pub(crate) fn record(&mut self, node: NodeId, digest: Digest) {
+        self.by_index
+            .entry(digest.index)
+            .or_default()
+            .insert(node, digest);
+        if self.by_index.len() > INDEXES_MAX {
+            self.by_index.pop_first();
+        }
+    }
+
+    pub(crate) fn at(&self, index: Index) -> BTreeMap<NodeId, Digest> {
+        self.by_index.get(&index).cloned().unwrap_or_default()
+    }
+
+    /// Whether `node` differs at `index`, if that can be decided. A quorum decides. Without one, a
+    /// server yields to `leader`, so that two different states are not served side by side.
+    pub(crate) fn differs(
+        &mut self,
+        node: NodeId,
+        index: Index,
+        members: &Membership,
+        leader: Option<NodeId>,
+    ) -> Option<bool> {
+        let all = self
+            .by_index
+            .get(&index)
+            .filter(|_| index >= self.decided)?;
+        let own = all.get(&node)?;
+        let has_quorum = |digest: &Digest| {
+            members.agreed(|id| all.get(&id).is_some_and(|other| !other.contradicts(digest)))
+        };
+        let differs = !has_quorum(own);
+        let mut opponents = all.iter().filter(|(_, other)| other.contradicts(own));
+        if differs && !opponents.any(|(id, other)| Some(*id) == leader || has_quorum(other)) {
+            return None;
+        }
+        self.decided = index;
+        Some(differs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quorum_decides_before_leader() {
+        let members = Membership::of([1, 2, 3]);
+        // The version and hash of each server that has reported. Server 1 leads.
+        for (reports, expected) in [
+            (&[(0, 7)][..], [None, None]),
+            (&[(0, 7), (0, 8)], [None, Some(true)]),
+            (&[(0, 7), (1, 8)], [Some(false), Some(false)]),
+            (&[(0, 7), (0, 8), (0, 8)], [Some(true), Some(false)]),
+            (&[(0, 7), (0, 8), (0, 7)], [Some(false), Some(true)]),
+            (&[(0, 7), (0, 8), (0, 9)], [None, Some(true)]),
+        ] {
+            let mut digests = Digests::default();
+            for (node, &(version, hash)) in (1..).zip(reports) {
+                digests.record(
+                    node,
+                    Digest {
+                        index: 5,
+                        values: 0,
+                        version,
+                        memory: Some(hash),
+                    },
+                );
+            }
+            let found = [1, 2].map(|node| digests.differs(node, 5, &members, Some(1)));
+            assert_eq!(found, expected, "{reports:?}");
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Decides which commands all members can apply, without I/O.
+//!
+//! Each server announces its release to its peers. The leader records the part that all members
+//! support in the log, and accepts only the commands that this record covers.
+
+use raft_log::NodeId;
+use serde::de::{DeserializeSeed, EnumAccess, Error, IntoDeserializer, Visitor, value};
+use serde::{Deserialize, Deserializer, Serialize, forward_to_deserialize_any};
+
+/// What a build of the application supports, or what a command requires.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Release {
+    /// The version of the replicated behaviour.
+    pub version: u32,
+    /// The number of variants of the command type, or 0 if it is no enum.
+    pub variants: u16,
+}
+
+/// Whether a command may be proposed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Support {
+    /// All members can apply it.
+    Agreed,
+    /// No member is known to lack it, but the log does not record it yet.
+    Pending,
+    /// This member must be upgraded first.
+    LackingAt(NodeId),
+}
+
+impl Release {
+    /// Whether `self` has all that `other` has.
+    pub fn covers(self, other: Self) -> bool {
+        self.intersection(other) == other
+    }
+
+    /// What both have.
+    pub fn intersection(self, other: Self) -> Self {
+        Self {
+            version: self.version.min(other.version),
+            variants: self.variants.min(other.variants),
+        }
+    }
+
+    /// What either has.
+    pub fn union(self, other: Self) -> Self {
+        Self {
+            version: self.version.max(other.version),
+            variants: self.variants.max(other.variants),
+        }
+    }
+
+    /// Checks the requirement `self` against the log's record and the members that were heard.
+    pub fn support(
+        self,
+        agreed: Option<Self>,
+        mut members: impl Iterator<Item = (NodeId, Self)>,
+    ) -> Support {
+        if agreed.is_some_and(|agreed| agreed.covers(self)) {
+            return Support::Agreed;
+        }
+        match members.find(|(_, release)| !release.covers(self)) {
+            Some((node, _)) => Support::LackingAt(node),
+            None if agreed.is_none() && self.version == 0 => Support::Agreed,
+            None => Support::Pending,
+        }
+    }
+
+    /// The record that a leader of this release should propose, if all members support more than
+    /// `agreed`. A follower's release is `None` while it is unknown.
+    pub fn next_record(
+        self,
+        agreed: Option<Self>,
+        mut followers: impl Iterator<Item = Option<Self>>,
+    ) -> Option<Self> {
+        let is_new = |release: &Self| agreed.is_none_or(|agreed| !agreed.covers(*release));
+        let own = Some(self).filter(is_new)?;
+        followers
+            .try_fold(own, |common, release| Some(common.intersection(release?)))
+            .filter(is_new)
+    }
+}
+
+/// The number of variants of `T`, or 0 if it is no enum.
+pub fn count_variants<'de, T: Deserialize<'de>>() -> u16 {
+    // serde's list of names includes aliases, so each index is tried.
+    let is_missing = |index: &u16| {
+        let mut exists = false;
+        let _no_value = T::deserialize(VariantProbe {
+            index: *index,
+            exists: &mut exists,
+        });
+        !exists
+    };
+    (0..u16::MAX).find(is_missing).unwrap_or(u16::MAX)
+}
+
+struct VariantProbe<'a> {
+    index: u16,
+    exists: &'a mut bool,
+}
+
+impl<'de> EnumAccess<'de> for VariantProbe<'_> {
+    type Error = value::Error;
+    type Variant = <value::U32Deserializer<value::Error> as EnumAccess<'de>>::Variant;
+
+    fn variant_seed<V: DeserializeSeed<'de>>(
+        self,
+        seed: V,
+    ) -> Result<(V::Value, Self::Variant), value::Error> {
+        let variant = u32::from(self.index).into_deserializer().variant_seed(seed);
+        *self.exists = variant.is_ok();
+        variant
+    }
+}
+
+impl<'de> Deserializer<'de> for VariantProbe<'_> {
+    type Error = value::Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, value::Error> {
+        Err(Error::custom("no input"))
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &str,
+        variants: &[&str],
+        visitor: V,
+    ) -> Result<V::Value, value::Error> {
+        // With `#[serde(other)]`, every index is accepted.
+        match usize::from(self.index) < variants.len() {
+            true => visitor.visit_enum(self),
+            false => self.deserialize_any(visitor),
+        }
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit
+        unit_struct newtype_struct seq tuple tuple_struct map struct identifier ignored_any
+    }
+}
+
+#[test]
+fn aliases_are_not_counted_as_variants() {
+    #[derive(Deserialize)]
+    enum Command {
+        #[serde(alias = "Set", alias = "Store")]
+        Put(()),
+        Clear,
+    }
+    assert_eq!(
+        (count_variants::<Command>(), count_variants::<String>()),
+        (2, 0)
+    );
+}
