@@ -4,3 +4,5 @@
 pub mod driver;
 pub mod frame;
 pub mod release;
+#[cfg(feature = "tls")]
+pub mod tls;
