@@ -91,7 +91,14 @@ enum Action {
         #[command(subcommand)]
         action: admin::Admin,
     },
-    /// Create a new cluster from one server's data directory, after a permanent loss of quorum.
+    /// Copy the state of a running cluster, with all writes acknowledged so far.
+    Backup {
+        /// The directory to create; `recover` and `keys` read it.
+        directory: PathBuf,
+        #[command(flatten)]
+        to: ClientArgs,
+    },
+    /// Create a new cluster from a backup or a data directory, after a permanent loss of quorum.
     Recover(offline::RecoverArgs),
     /// List the keys in a stopped server's data directory, or print one value.
     Keys(offline::KeysArgs),
@@ -291,6 +298,10 @@ fn run(action: Action) -> Result<ExitCode> {
             }
         }
         Action::Admin { action } => admin::run(&action)?,
+        Action::Backup { directory, to } => {
+            let last = to.client()?.backup(&directory)?.index;
+            println!("{} has the state up to entry {last}", directory.display());
+        }
         Action::Recover(args) => return offline::recover(&args),
         Action::Keys(args) => return offline::keys(&args),
         Action::Rot { data } => {

@@ -14,7 +14,7 @@ use raft_kv::recover::Remains;
 
 #[derive(Debug, Args)]
 pub(crate) struct KeysArgs {
-    /// The data directory of a stopped server, or a copy of one. It is not modified.
+    /// A backup, a stopped server's data directory, or a copy of one. It is not modified.
     #[arg(long, value_name = "FOLDER")]
     from: PathBuf,
     /// Print only the value of this key, verbatim.
@@ -54,7 +54,7 @@ pub(crate) fn keys(args: &KeysArgs) -> Result<ExitCode> {
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// The data directory of a stopped surviving server, or a copy of one. It is not modified.
+    /// A backup, a stopped surviving server's data directory, or a copy of one. It is not modified.
     #[arg(long, value_name = "FOLDER")]
     from: PathBuf,
     /// The data directory to create for the new cluster's first server.
@@ -88,12 +88,16 @@ pub(crate) fn recover(args: &RecoverArgs) -> Result<ExitCode> {
     if let Some(lost) = remains.lost() {
         println!("its disk has lost {lost}: what clients wrote there is missing");
     }
-    let members = remains.members().members();
-    println!(
-        "entries that the other {} servers have acknowledged after entry {} are missing; this folder does not show how many there were",
-        members.len().saturating_sub(1),
-        last.index
-    );
+    if remains.is_backup() {
+        println!("writes made after this backup are missing");
+    } else {
+        let members = remains.members().members();
+        println!(
+            "entries that the other {} servers have acknowledged after entry {} are missing; this folder does not show how many there were",
+            members.len().saturating_sub(1),
+            last.index
+        );
+    }
     if !args.accept_loss {
         eprintln!(
             "raft-kv: nothing was changed. If no majority of the old servers can be started any more, give --accept-loss"

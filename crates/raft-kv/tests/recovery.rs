@@ -156,3 +156,37 @@ fn keys_and_values_are_readable_offline() {
     let message = String::from_utf8(output.unwrap().stderr).unwrap();
     assert!(message.contains("has no log"), "{message}");
 }
+
+#[test]
+fn cluster_recovers_from_an_online_backup() {
+    let mut cluster = Cluster::new();
+    cluster.spawn_among(1, [1]);
+    let backup = cluster.directory.path().join("backups/monday");
+    let arguments = ["backup", backup.to_str().unwrap()];
+    cluster.cli_ok(&["put", "colour", "blue"]);
+    cluster.cli_ok(&arguments);
+    cluster.cli_ok(&["put", "colour", "red"]);
+    let (before, again) = (contents(&backup), cluster.cli(&arguments));
+    assert!(String::from_utf8_lossy(&again.stderr).contains("choose a new directory"));
+    cluster.kill(1);
+
+    let mut command = program(&["server", "--id", "1", "--peers", &cluster.peers([1])]);
+    command.arg("--data").arg(&backup);
+    cluster.run(1, command);
+    assert_eq!(cluster.end(1), Some(2));
+    cluster.wait_for_message(1, "is a backup: use `raft-kv recover`");
+
+    let (code, message) = recover(&backup, &cluster.data(2), &["--accept-loss", "--id", "2"]);
+    assert!(
+        code == Some(0) && message.contains("after this backup"),
+        "{message}"
+    );
+    assert!(contents(&backup) == before, "the backup was changed");
+    cluster.spawn_among(2, [2]);
+    cluster.spawn_among_joining(3, [2, 3]);
+    cluster.cli_ok(&["admin", "add", "3", &cluster.addresses[&3]]);
+    let value = cluster
+        .client_of([3])
+        .get(b"colour", ReadConsistency::Linearizable);
+    assert_eq!(value.unwrap().unwrap(), b"blue");
+}

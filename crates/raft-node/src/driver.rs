@@ -137,6 +137,23 @@ impl<P, R> Driver<P, R> {
         })
     }
 
+    /// Starts again from `boot`, after the owner has replaced the log. Abandons the proposals, and
+    /// fails the reads whose index came from the old log. All work must have ended.
+    ///
+    /// # Errors
+    ///
+    /// As [`new`](Self::new); nothing changes then.
+    pub fn reset(&mut self, options: Options, boot: &Boot, now: Time) -> Result<(), BootError> {
+        let mut old = mem::replace(self, Self::new(options, boot, now)?);
+        old.abandon_proposals();
+        old.fail_all_rounds();
+        old.events
+            .retain(|event| !matches!(event, Event::Send(..) | Event::Write(_)));
+        self.set_diverged(old.has_diverged());
+        (self.reads, self.events) = (old.reads, old.events);
+        Ok(())
+    }
+
     /// The consensus state.
     pub fn raft(&self) -> &Raft {
         &self.raft
@@ -272,10 +289,14 @@ impl<P, R> Driver<P, R> {
         let before = mem::replace(&mut self.role, role);
         if before != role {
             self.events.push_back(Event::RoleChanged(before.1, role.1));
-            let abandoned = self.proposals.drain(..);
-            self.events
-                .extend(abandoned.map(|(_, proposal)| Event::ProposalAbandoned(proposal)));
+            self.abandon_proposals();
         }
+    }
+
+    fn abandon_proposals(&mut self) {
+        let abandoned = self.proposals.drain(..);
+        self.events
+            .extend(abandoned.map(|(_, proposal)| Event::ProposalAbandoned(proposal)));
     }
 
     /// Whether the next work starts with a snapshot.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use raft_log::NodeId;
 
+mod backup;
 mod state_machine;
 mod transport;
 

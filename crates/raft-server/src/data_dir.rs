@@ -7,6 +7,7 @@
 //! - `lives`: the server's recent [incarnations](crate::incarnations).
 //! - `ran`: the last applied entry, for diagnostics.
 //! - `diverged`: exists while the state is known to differ from the cluster's.
+//! - `online-backup`: marks an online backup, on which no server may start.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -26,6 +27,8 @@ use crate::store::{Store, StoreError, is_corruption};
 
 /// The subdirectory with snapshot files.
 pub(crate) const SNAPSHOTS: &str = "snapshots";
+/// The empty file that marks an online backup.
+pub(crate) const BACKUP: &str = "online-backup";
 /// The file with the state machine.
 pub(crate) const DATABASE: &str = "state.redb";
 
@@ -63,6 +66,12 @@ pub(crate) fn open_or_create<P: Program>(
     id: NodeId,
     members: &Membership,
 ) -> Result<Opened<P>> {
+    ensure!(
+        !is_backup(dir),
+        "{} is a backup: use `{} recover` to create a data directory from it",
+        dir.display(),
+        P::NAME
+    );
     if *members != Membership::default() {
         members.validate().context("invalid initial members")?;
     }
@@ -107,6 +116,10 @@ pub(crate) fn open_or_create<P: Program>(
         boot,
         lost,
     })
+}
+
+pub(crate) fn is_backup(dir: &Path) -> bool {
+    dir.join(BACKUP).is_file()
 }
 
 /// The latest membership in the log, committed or not.

@@ -6,7 +6,6 @@ mod applied_index;
 pub mod authority;
 pub mod client;
 pub mod data_dir;
-mod digests;
 mod error;
 mod foreign_protocol;
 pub mod frame;

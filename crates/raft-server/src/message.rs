@@ -1,13 +1,10 @@
 //! The wire encoding of Raft messages.
 
-use std::collections::BTreeMap;
-
+use raft_log::Message;
 use raft_log::follower_reads::ReadMessage;
 use raft_log::snapshot_files::FileMessage;
-use raft_log::{Message, NodeId};
+use raft_node::driver::HealthMessage;
 use serde::{Deserialize, Serialize};
-
-use crate::digests::Digest;
 
 /// A message between servers.
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,20 +18,6 @@ pub(crate) enum Extension {
     File(FileMessage),
     /// Only for peers that have also announced their release.
     Health(HealthMessage),
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum HealthMessage {
-    /// From a follower to the leader.
-    Report {
-        digest: Option<Digest>,
-        is_disk_low: bool,
-    },
-    /// The reply: all known digests of the reported index, and whether the leader has diverged.
-    Digests {
-        all: BTreeMap<NodeId, Digest>,
-        has_diverged: bool,
-    },
 }
 
 impl Extension {

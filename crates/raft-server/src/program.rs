@@ -4,11 +4,11 @@ use std::fmt::Debug;
 use std::ops::RangeBounds;
 
 use raft_log::NodeId;
+use raft_node::release::count_variants;
 use redb::{AccessGuard, ReadableTable, Table};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::Effect;
-use crate::release::count_variants;
 use crate::state_machine::Instance;
 use crate::store::{ChangeTracker, StoreError};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use raft_log::NodeId;
+use raft_log::{NodeId, Position};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
@@ -60,6 +60,26 @@ pub(crate) fn conditional_id(voters: &BTreeSet<NodeId>, learners: &BTreeSet<Node
 
 pub(crate) fn is_conditional(request_id: u64) -> bool {
     request_id >> 40 == CONDITIONAL_PREFIX
+}
+
+/// A `Request::Snapshot` whose ID has this prefix asks for the chunk of a backup that the rest of
+/// the ID numbers. Each is a `Reply::Value`: first a `BackupHeader`, then the pieces of a snapshot,
+/// then `None`. Earlier releases reply `Accepted`.
+const BACKUP_PREFIX: u64 = 0xba_c0b5;
+
+pub(crate) fn backup_id(chunk: u64) -> u64 {
+    BACKUP_PREFIX << 40 | chunk
+}
+
+pub(crate) fn backup_chunk(request_id: u64) -> Option<u64> {
+    (request_id >> 40 == BACKUP_PREFIX).then(|| request_id - backup_id(0))
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct BackupHeader {
+    pub(crate) cluster: String,
+    pub(crate) server: NodeId,
+    pub(crate) last: Position,
 }
 
 /// A client request.

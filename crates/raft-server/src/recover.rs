@@ -1,5 +1,5 @@
-//! Disaster recovery: creates a new cluster from one data directory after quorum is permanently
-//! lost.
+//! Disaster recovery: creates a new cluster from one data directory or
+//! [online backup](crate::client::Client::backup), after quorum is permanently lost.
 //!
 //! All entries of that log are applied, committed or not. Committed entries that never reached it
 //! are lost.
@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, Result, bail, ensure};
 use raft_log::wal::{Files, Recovery, Wal, WalError};
-use raft_log::{Boot, HardState, Membership, NodeId, Position, Snapshot};
+use raft_log::{Boot, HardState, Membership, NodeId, Position, Snapshot, Term};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
@@ -39,7 +39,7 @@ pub struct RecoverySource<P> {
 pub type Remains<P> = RecoverySource<P>;
 
 impl<P: Program> RecoverySource<P> {
-    /// Reads the data directory of a stopped server, or a copy of one.
+    /// Reads the data directory of a stopped server, a copy of one, or an online backup.
     ///
     /// # Errors
     ///
@@ -58,6 +58,11 @@ impl<P: Program> RecoverySource<P> {
             error => anyhow::Error::from(error).context(path.display().to_string()),
         })?;
         ensure!(
+            log.boot.snapshot.last().index > 0 || !data_dir::is_backup(dir),
+            "the backup in {} is damaged: use another one",
+            dir.display()
+        );
+        ensure!(
             log.boot.snapshot.last().index > 0 || starts_at_one(&log.boot),
             "the log in {} lacks its first entries: use another server's data directory, or an \
              older backup",
@@ -69,6 +74,11 @@ impl<P: Program> RecoverySource<P> {
             program: PhantomData,
             _lock: lock,
         })
+    }
+
+    /// Whether the source is an online backup.
+    pub fn is_backup(&self) -> bool {
+        data_dir::is_backup(&self.dir)
     }
 
     /// The last intact entry of the log. A new cluster keeps at least the entries up to it.
@@ -164,42 +174,63 @@ impl<P: Program> RecoverySource<P> {
         if fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()) {
             bail!("{} is not empty: choose a new directory", dir.display());
         }
-        data_dir::create_dir_durably(&dir.join("log"))
+        data_dir::create_dir_durably(dir)
             .with_context(|| format!("cannot create {}", dir.display()))?;
-        let (last, data) = {
-            let mut store = self.replay(&dir.join(data_dir::DATABASE))?;
-            let last = store.applied();
-            store.reset_cluster_metadata()?;
-            store.commit()?;
-            let snapshot_dir = dir.join(data_dir::SNAPSHOTS);
-            data_dir::create_dir_durably(&snapshot_dir)?;
-            let mut storage = Files::new(&snapshot_dir);
-            let mut writer =
-                SnapshotWriter::new(&mut storage, random()?, last, SnapshotWriter::INLINE_MAX);
-            store.view()?.write(&mut writer)?;
-            (last, writer.finish()?)
-        };
-        let members = Arc::new(Membership::of([id]));
-        let boot = Boot {
-            hard_state: HardState {
-                // Start in a term that no recovered entry has.
-                term: self.term() + 1,
-                ..HardState::default()
-            },
-            snapshot: Snapshot::new(last, members, data),
-            entries: Vec::new(),
-            applied: last.index,
-            ..Boot::joining()
-        };
-        identity::write(dir, cluster, id)?;
-        // Create the WAL last: a server refuses to start with an identity but no WAL.
-        Wal::create(
-            Files::new(&dir.join("log")),
-            Wal::<Files>::SEGMENT_BYTES,
-            &boot,
-        )?;
-        Ok(())
+        let mut store = self.replay(&dir.join(data_dir::DATABASE))?;
+        let last = store.applied();
+        store.reset_cluster_metadata()?;
+        store.commit()?;
+        let data = write_snapshot(dir, last, SnapshotWriter::INLINE_MAX, &mut |output| {
+            Ok(store.view()?.write(output)?)
+        })?;
+        // Start in a term that no recovered entry has.
+        write_log(dir, (cluster, id), self.term() + 1, last, data)
     }
+}
+
+/// Writes a snapshot for the data directory `dir`. Returns the data for `write_log`.
+pub(crate) fn write_snapshot(
+    dir: &Path,
+    last: Position,
+    inline_max: u64,
+    write: &mut dyn FnMut(&mut dyn io::Write) -> Result<()>,
+) -> Result<Arc<[u8]>> {
+    let snapshot_dir = dir.join(data_dir::SNAPSHOTS);
+    data_dir::create_dir_durably(&snapshot_dir)?;
+    let mut storage = Files::new(&snapshot_dir);
+    let mut writer = SnapshotWriter::new(&mut storage, random()?, last, inline_max);
+    write(&mut writer)?;
+    Ok(writer.finish()?)
+}
+
+/// Writes the identity of a sole member, and a log that holds only a snapshot.
+pub(crate) fn write_log(
+    dir: &Path,
+    (cluster, id): (&str, NodeId),
+    term: Term,
+    last: Position,
+    data: Arc<[u8]>,
+) -> Result<()> {
+    data_dir::create_dir_durably(&dir.join("log"))?;
+    let members = Arc::new(Membership::of([id]));
+    let boot = Boot {
+        hard_state: HardState {
+            term,
+            ..HardState::default()
+        },
+        snapshot: Snapshot::new(last, members, data),
+        entries: Vec::new(),
+        applied: last.index,
+        ..Boot::joining()
+    };
+    identity::write(dir, cluster, id)?;
+    // Create the WAL last: a server refuses to start with an identity but no WAL.
+    Wal::create(
+        Files::new(&dir.join("log")),
+        Wal::<Files>::SEGMENT_BYTES,
+        &boot,
+    )?;
+    Ok(())
 }
 
 fn starts_at_one(boot: &Boot) -> bool {

@@ -5,12 +5,13 @@
 //! commits, snapshots, DNS lookups and a `StateMachine` run on background threads.
 
 mod admission;
+mod backups;
 mod batch;
 mod clients;
 mod clock;
 mod connection;
 mod dispatch;
-mod driver;
+mod events;
 mod handshake;
 mod health;
 mod links;
@@ -44,6 +45,7 @@ use anyhow::{Context, Result};
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token, Waker};
 use raft_log::{Membership, NodeId};
+use raft_node::release::Release;
 
 use crate::data_dir;
 use crate::error::Error;
@@ -51,13 +53,13 @@ use crate::identity;
 use crate::incarnations::{DataDirState, IncarnationFile};
 use crate::names::resolve_all;
 use crate::program::Program;
-use crate::release::Release;
 use crate::tls::Tls;
 use admission::Admission;
+use backups::Backup;
 use clients::Clients;
 use clock::Uptime;
 pub use handshake::Misplaced;
-use health::Health;
+use health::DigestTimer;
 use links::Links;
 use log::Log;
 use metrics::Metrics;
@@ -145,12 +147,14 @@ pub struct Server<P> {
     started: Uptime,
     release: Release,
     poll: Poll,
+    waker: Arc<Waker>,
     sockets: Sockets,
     log: Log,
     clients: Clients,
     peers: Peers,
-    health: Health,
-    /// Dropped before `state`, which holds the lock on the data directory.
+    digest_timer: DigestTimer,
+    /// These two are dropped before `state`, which holds the lock on the data directory.
+    backups: Vec<Backup>,
     snapshots: Snapshots,
     state: State<P>,
     /// Messages already logged by `report_once`.
@@ -210,6 +214,8 @@ impl<P: Program> Server<P> {
             started,
             waker.clone(),
         )?;
+        log.driver
+            .set_diverged(health::is_marked_diverged(&settings.folder));
         let registry = opened.store.registry_after(settings.id, &opened.boot)?;
         let mut incarnations =
             IncarnationFile::start(&settings.folder, registry.incarnation(settings.id))?;
@@ -222,17 +228,22 @@ impl<P: Program> Server<P> {
         let (known, history) = (opened.store.addresses(), incarnations.history.clone());
         let links = Links::new(&settings, known, waker.clone(), history);
         let applied_bytes = log.committed_bytes();
-        let snapshots = Snapshots::new(&settings, &log.raft, applied_bytes, waker.clone())?;
-        let at_start = (log.raft.log().last().index, registry);
+        let snapshots = Snapshots::new(&settings, log.raft(), applied_bytes, waker.clone())?;
+        let at_start = (log.raft().log().last().index, registry);
         Ok(Self {
             started,
-            release: Release::of::<P>(),
+            release: Release {
+                version: P::VERSION,
+                variants: P::variants(),
+            },
             sockets: Sockets::new(listener, poll.registry().try_clone()?, settings.tls.clone()),
             poll,
+            waker: waker.clone(),
             log,
             clients: Clients::default(),
-            health: Health::new(&settings.folder),
+            digest_timer: DigestTimer::default(),
             peers: Peers::new(links, dir_id, incarnations, admission),
+            backups: Vec::new(),
             snapshots,
             state: State::new(opened.store, at_start, waker)?,
             reported: BTreeSet::new(),
@@ -309,11 +320,9 @@ impl<P: Program> Server<P> {
             } else {
                 ADMISSION_POLL_INTERVAL
             };
-            let wait = self.clients.next_deadline().map_or(wait, |(_, deadline)| {
-                wait.min(deadline.saturating_sub(self.started.elapsed()))
-            });
             // Settling delays the next sync, so require a longer idle period on a slow disk.
-            let settle_delay = SETTLE_AFTER.max(Duration::from_micros(self.log.raft.write_time()));
+            let settle_delay =
+                SETTLE_AFTER.max(Duration::from_micros(self.log.raft().write_time()));
             let should_settle = !self.log.wal_writer.is_settled() && wait >= settle_delay;
             let idle = if should_settle {
                 settle_delay
@@ -358,9 +367,9 @@ impl<P: Program> Server<P> {
     /// Settles the WAL, so that damage to its last entry cannot be taken for a torn write.
     fn shut_down(mut self) -> Result<()> {
         self.log.wal_writer.wait_for_wal()?.settle()?;
-        if !self.state.is_installing() {
-            self.state.quiesce()?;
-            self.state.store.delta_start = self.snapshots.delta_start(&self.log.raft)?;
+        if !self.is_restoring() {
+            self.state.wait()?;
+            self.state.store.delta_start = self.snapshots.delta_start(self.log.raft())?;
             self.state.store.commit()?;
         }
         Ok(())

@@ -8,6 +8,7 @@ use std::io::{self, Read, Write};
 use std::marker::PhantomData;
 
 use raft_log::NodeId;
+use raft_node::release::count_variants;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_bytes::Bytes;
@@ -15,7 +16,6 @@ use twox_hash::XxHash3_64;
 
 use crate::frame::decode;
 use crate::program::{Outcome, Program, Values};
-use crate::release::count_variants;
 use crate::store::StoreError;
 #[expect(deprecated, reason = "released programs use it")]
 pub use saved_value::load_value;

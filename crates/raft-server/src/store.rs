@@ -22,15 +22,16 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_log::{Boot, Entry, Index, NodeId, Payload, Position};
+use raft_node::driver::Digest;
+use raft_node::release::Release;
 use redb::{
     CompactionError, Database, Durability, ReadableTable, TableDefinition, WriteTransaction,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::digests::Digest;
 use crate::program::{Program, Values};
 use crate::protocol::{Command, Reply};
-use crate::release::Release;
+use crate::release;
 use crate::state_machine::Instance;
 pub(crate) use changes::ChangeTracker;
 pub(crate) use checked_file::{CorruptionFlag, is_corruption};
@@ -404,7 +405,7 @@ impl<P: Program> Store<P> {
         self.registry.write(&transaction)?;
         transaction
             .open_table(ADDRESSES)?
-            .retain(|node, address| Release::from_record(node, address).is_some())?;
+            .retain(|node, address| release::from_record(node, address).is_some())?;
         self.addresses.clear();
         // Clients may hold session IDs from lost entries. If a new session reused one, the two
         // clients' writes would be mistaken for each other's retries.
@@ -465,7 +466,7 @@ fn read_addresses(
     let (mut addresses, mut agreed) = (Vec::new(), None);
     for row in table.iter()? {
         let (node, address) = row?;
-        match Release::from_record(node.value(), address.value()) {
+        match release::from_record(node.value(), address.value()) {
             None => addresses.push((node.value(), address.value().to_owned())),
             release => agreed = release,
         }

@@ -1,5 +1,6 @@
 //! All tests of the public interface in one program, so that shared code is compiled once.
 
+mod backup;
 mod cluster;
 mod corruption;
 mod deprecated;

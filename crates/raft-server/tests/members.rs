@@ -1,11 +1,16 @@
 //! Addresses, registrations and lists of members that have become outdated.
 
 use std::fs;
+use std::io::{self, Write};
+use std::net::{Shutdown, TcpListener};
 
+use raft_server::frame;
+use raft_server::identity::Answer;
 use raft_server::key_value::{KeyValue, Operation};
 use raft_server::protocol::ReadConsistency::Stale;
+use raft_server::protocol::Request;
 
-use crate::cluster::until;
+use crate::cluster::{TIMEOUT, until};
 
 type Cluster = crate::cluster::Cluster<KeyValue>;
 
@@ -76,4 +81,54 @@ fn change_from_outdated_members_is_declined() {
             .unwrap()
     );
     assert_eq!(cluster.status(1).learners, [8].into());
+}
+
+/// While a follower installs a snapshot, its keepalives combine a current commit index with the
+/// data directory that the leader has replaced.
+#[test]
+fn lagging_followers_keepalive_does_not_depose_a_replacement() {
+    let cluster = Cluster::new("127.0.96.4", 1, 1 << 20);
+    put(&cluster, b"a");
+    let follower = TcpListener::bind("127.0.96.4:0").unwrap();
+    follower.set_nonblocking(true).unwrap();
+    let (mut client, address) = (
+        cluster.client(1),
+        follower.local_addr().unwrap().to_string(),
+    );
+    client
+        .admin(&Request::Address { node: 2, address })
+        .unwrap();
+    client
+        .change_members(&cluster.status(1), [1].into(), [2].into())
+        .unwrap();
+    let current = cluster.status(1).last;
+    // Returns whether the leader has read a reply with each commit index.
+    let reply = |commits: &[u64]| {
+        let mut frames = Vec::new();
+        for &commit in commits {
+            let answer = Answer {
+                cluster_id: None,
+                is_empty: false,
+                commit,
+                is_member: true,
+                folder: Some(7),
+            };
+            frame::push(&answer, &mut frames).unwrap();
+        }
+        let closed = follower.accept().and_then(|(mut stream, _)| {
+            stream.set_read_timeout(Some(TIMEOUT))?;
+            stream.write_all(&frames)?;
+            stream.shutdown(Shutdown::Write)?;
+            io::copy(&mut stream, &mut io::sink())
+        });
+        closed.is_ok()
+    };
+    until(|| reply(&[1, current]));
+    assert_eq!(cluster.status(1).role, "leader");
+    put(&cluster, b"b");
+    // As the first reply, the same answer means that this server is the replaced one.
+    until(|| {
+        reply(&[current]);
+        cluster.status(1).role == "removed"
+    });
 }

@@ -7,6 +7,7 @@ use std::marker::PhantomData;
 
 use raft_server::Values;
 use raft_server::protocol::ReadConsistency::{Linearizable, Stale};
+use raft_server::recover::RecoverySource;
 use raft_server::state_machine::{
     Replicated, StateMachine, digest_value, restore_value, save_value,
 };
@@ -86,6 +87,22 @@ fn snapshots_hold_results() {
     assert_eq!(cluster.only(2).query(&(), Stale).unwrap(), (1_400, 10));
     let files = cluster.data(2).join("snapshots").read_dir().unwrap();
     assert_eq!(files.count(), 3, "a base and two deltas");
+}
+
+#[test]
+fn backup_holds_results_and_sessions() {
+    let mut cluster = Cluster::<Bank<0>>::new("127.0.94.8", 1, 1 << 20);
+    let (mut client, backup) = (cluster.client(1), cluster.data(9));
+    client.execute_as(1, &100).unwrap();
+    client.backup(&backup).unwrap();
+    client.execute_as(2, &50).unwrap();
+    cluster.stop(1);
+    fs::remove_dir_all(cluster.data(1)).unwrap();
+    let source = RecoverySource::<Bank<1>>::read(&backup).unwrap();
+    source.begin_cluster(&cluster.data(1), "", 1).unwrap();
+    cluster.start_as::<Bank<1>>(1).unwrap();
+    assert_eq!(client.execute_as(1, &100).unwrap(), 100);
+    assert_eq!(client.query(&(), Linearizable).unwrap(), (100, 1));
 }
 
 #[test]
@@ -219,6 +236,29 @@ fn new_command_is_refused_until_all_members_have_it() {
     }
     until(|| client.execute(&NewCommand::Tick).is_ok());
     assert_eq!(client.query(&(), Linearizable).unwrap(), "[1000, 1000]");
+}
+
+#[test]
+fn alias_does_not_pass_for_a_new_command() {
+    #[derive(Default, Serialize, Deserialize)]
+    enum RenamedCommand {
+        #[default]
+        #[serde(alias = "Push")]
+        Add,
+    }
+    let mut cluster = Cluster::<List<RenamedCommand>>::new("127.0.94.7", 2, 1 << 20);
+    let mut client = cluster.client_as::<List<NewCommand>>(1);
+    client.execute(&NewCommand::Add).unwrap();
+    cluster.converge();
+    cluster.stop(1);
+    cluster.start_as::<List<NewCommand, Vec<i64>>>(1).unwrap();
+    // Server 2 refuses with another reason if the request reaches it first.
+    until(|| {
+        cluster.transfer_to(1);
+        let mut client = cluster.client_as::<List<NewCommand>>(1);
+        let error = client.execute(&NewCommand::Tick).unwrap_err();
+        error.to_string().contains("server 2 lacks this command")
+    });
 }
 
 /// A nested variant is not recognized before it is logged.

@@ -67,6 +67,11 @@ impl<P, R> Driver<P, R> {
         self.health.has_failed = has_failed;
     }
 
+    /// The value from [`set_failed`](Self::set_failed).
+    pub fn has_failed(&self) -> bool {
+        self.health.has_failed
+    }
+
     /// Whether the replica has neither diverged nor failed. Otherwise it fails all reads, and
     /// gives up leadership.
     pub fn is_serving(&self) -> bool {

@@ -135,6 +135,14 @@ impl<P, R> Driver<P, R> {
         }
     }
 
+    pub(super) fn fail_all_rounds(&mut self) {
+        let confirmed = self.reads.confirmed.keys().map(|(_, round)| round);
+        let rounds = self.reads.unconfirmed.keys().chain(confirmed).copied();
+        for round in rounds.filter(|round| *round != 0).collect::<Vec<_>>() {
+            self.fail_round(round);
+        }
+    }
+
     pub(super) fn fail_round(&mut self, round: u64) {
         let reads = &mut self.reads;
         reads.deadlines.remove(&round);

@@ -1,12 +1,16 @@
-//! One unit of the application's work: committed entries, then the reads that waited for them.
+//! Runs one unit of the driver's work on the store.
 
-use raft_log::{Entry, Index, Payload, Position};
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
 
-use super::clients::{PendingRead, ReplyHandle};
-use crate::digests::Digest;
+use anyhow::Result;
+use raft_log::{Entries, Index, Payload, Position};
+use raft_node::driver::{Digest, Work};
+
+use super::clients::{PendingRead, Query, ReplyHandle};
 use crate::program::Program;
 use crate::protocol::Reply;
-use crate::store::{Store, StoreError};
+use crate::store::{StateView, Store};
 
 /// The first entry in each such period of log time gets a digest, so that busy servers have
 /// digests of the same index.
@@ -14,41 +18,56 @@ const DIGEST_PERIOD_MS: u64 = 10_000;
 
 #[derive(Debug)]
 pub(super) struct Batch {
-    pub(super) entries: Vec<Entry>,
-    pub(super) reads: Vec<PendingRead>,
+    pub(super) work: Work<Vec<ReplyHandle>, PendingRead>,
     pub(super) wants_digest: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct BatchResults {
-    pub(super) applied: Vec<Entry>,
+    pub(super) applied: Entries,
     /// The first entry that this release cannot apply.
     pub(super) unsupported: Option<Index>,
     /// If the registry has changed: whether it had a cluster ID before.
     pub(super) registry_change: Option<bool>,
-    pub(super) replies: Vec<(Position, Reply)>,
+    /// The number of applied commands.
+    pub(super) commands: usize,
+    /// `None` if the command was not applied, so that its client must try another server.
+    pub(super) replies: Vec<(ReplyHandle, Option<Reply>)>,
     pub(super) answers: Vec<(ReplyHandle, Reply)>,
+    pub(super) views: Vec<(ReplyHandle, StateView)>,
     pub(super) digest: Option<Digest>,
 }
 
 impl Batch {
+    /// Whether the batch commits the database, which a view requires.
+    pub(super) fn commits(&self) -> bool {
+        self.work.reads.iter().any(|read| read.query == Query::View)
+    }
+
     pub(super) fn run<P: Program>(
         mut self,
         store: &mut Store<P>,
-    ) -> Result<BatchResults, StoreError> {
+        snapshot_dir: &Path,
+        cancelled: &AtomicBool,
+    ) -> Result<BatchResults> {
         let mut results = BatchResults::default();
         if let Some(at) = self
+            .work
             .entries
             .iter()
             .position(|entry| !Store::<P>::supports(entry))
         {
-            results.unsupported = Some(self.entries[at].at.index);
-            self.entries.truncate(at);
+            results.unsupported = Some(self.work.entries[at].at.index);
+            self.work.entries.truncate(at);
         }
         let had_cluster = store.cluster_identity().cluster.is_some();
         let registry_version = store.registry_version();
-        let on_reply = &mut |at, reply| results.replies.push((at, reply));
-        let (before, after) = self.entries.split_at(self.digest_point(store.clock()));
+        if let Some(snapshot) = &self.work.snapshot {
+            store.install(snapshot, snapshot_dir, cancelled)?;
+        }
+        let mut replies = Vec::new();
+        let on_reply = &mut |at, reply| replies.push((at, reply));
+        let (before, after) = self.work.entries.split_at(self.digest_point(store.clock()));
         if !before.is_empty() {
             store.apply(before, on_reply)?;
             results.digest = Some(store.digest());
@@ -56,26 +75,34 @@ impl Batch {
         if !after.is_empty() {
             store.apply(after, on_reply)?;
         }
-        if self.wants_digest && self.entries.is_empty() {
+        if self.wants_digest && self.work.entries.is_empty() {
             results.digest = Some(store.digest());
         }
-        for read in self.reads {
-            let answer = match results.unsupported {
-                None => store.read(&read.key)?,
-                Some(_) => Reply::NotLeader { leader: None },
-            };
-            results.answers.push((read.reply_to, answer));
+        if self.commits() {
+            store.commit()?;
         }
-        results.registry_change =
-            (registry_version != store.registry_version()).then_some(had_cluster);
-        results.applied = self.entries;
+        results.commands = replies.len();
+        results.replies = match_replies(self.work.proposals, replies);
+        for PendingRead { reply_to, query } in self.work.reads {
+            match query {
+                _ if results.unsupported.is_some() => results
+                    .answers
+                    .push((reply_to, Reply::NotLeader { leader: None })),
+                Query::Key(key) => results.answers.push((reply_to, store.read(&key)?)),
+                Query::View => results.views.push((reply_to, store.view()?)),
+            }
+        }
+        results.registry_change = (self.work.snapshot.is_some()
+            || registry_version != store.registry_version())
+        .then_some(had_cluster);
+        results.applied = self.work.entries;
         Ok(results)
     }
 
     /// The number of entries up to the last one that starts a period, or 0.
     fn digest_point(&self, mut clock: u64) -> usize {
         let mut point = 0;
-        for (count, entry) in (1..).zip(&self.entries) {
+        for (count, entry) in (1..).zip(&self.work.entries) {
             if let Payload::Command(bytes) = &entry.payload
                 && let Ok(time) = postcard::from_bytes::<u64>(bytes)
                 && time / DIGEST_PERIOD_MS > clock / DIGEST_PERIOD_MS
@@ -85,4 +112,20 @@ impl Batch {
         }
         point
     }
+}
+
+/// Pairs the requests of each proposed entry with the results of its commands, in order.
+fn match_replies(
+    proposals: Vec<(Index, Vec<ReplyHandle>)>,
+    replies: Vec<(Position, Reply)>,
+) -> Vec<(ReplyHandle, Option<Reply>)> {
+    let (mut replies, mut matched) = (replies.into_iter().peekable(), Vec::new());
+    for (index, waiters) in proposals {
+        while replies.next_if(|(at, _)| at.index < index).is_some() {}
+        matched.extend(waiters.into_iter().map(|reply_to| {
+            let reply = replies.next_if(|(at, _)| at.index == index);
+            (reply_to, reply.map(|(_, reply)| reply))
+        }));
+    }
+    matched
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use raft_log::NodeId;
+use raft_node::release::Release;
 
-use crate::release::Release;
 use crate::stream::Stream;
 
 /// The kind of endpoint at the other end of a connection.

@@ -10,7 +10,7 @@ use crate::frame::{self, FrameError};
 use crate::message::{Envelope, Extension};
 use crate::program::Program;
 use crate::protocol::{Hello, Reply};
-use crate::release::Release;
+use crate::release;
 use crate::tls::{describe_error, is_tls};
 
 /// An error while handling a connection's input.
@@ -119,7 +119,7 @@ impl<P: Program> Server<P> {
         self.peers
             .links
             .record_disconnect(peer, self.started.elapsed(), hung_up);
-        self.log.raft.unreachable(peer);
+        self.log.raft_mut().unreachable(peer);
     }
 
     /// Handles all complete frames, and advances `input` past them.
@@ -146,7 +146,7 @@ impl<P: Program> Server<P> {
         if matches!(remote, Remote::InboundPeer(_) | Remote::Refused)
             && payload.starts_with(&[0])
             && let Ok(Envelope(message)) = frame::decode(payload)
-            && let Some(release) = Release::from_announcement(&message)
+            && let Some(release) = release::from_announcement(&message)
             && let Some(connection) = self.sockets.get_mut(slot)
         {
             connection.release = Some(release);

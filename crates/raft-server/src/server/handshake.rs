@@ -12,7 +12,6 @@ use super::admission::{Decision, LocalIdentity};
 use super::clients::ReplyHandle;
 use super::connection::Remote;
 use super::dispatch::ReceiveError;
-use super::health::Health;
 use super::links::HandshakeInfo;
 use super::{RestartRequired, Server};
 use crate::frame;
@@ -20,7 +19,6 @@ use crate::identity::{Answer, Greeting};
 use crate::incarnations::{DataDirState, IncarnationHistory, IncarnationId, PeerView};
 use crate::message::Envelope;
 use crate::program::Program;
-use crate::protocol::Reply;
 
 /// The data directory or the peers of this server belong to another cluster.
 #[derive(Debug, thiserror::Error)]
@@ -162,8 +160,8 @@ impl<P: Program> Server<P> {
         let Envelope(message) = frame::decode(payload).ok()?;
         match message.body {
             Body::Heartbeat { .. } | Body::Append { .. }
-                if message.term >= self.log.raft.term() => {}
-            Body::RequestVote { last, .. } if last > self.log.raft.log().last() => {}
+                if message.term >= self.log.raft().term() => {}
+            Body::RequestVote { last, .. } if last > self.log.raft().log().last() => {}
             _ => return None,
         }
         let (from, address) = (greeting.from, greeting.address.clone());
@@ -177,7 +175,7 @@ impl<P: Program> Server<P> {
         let view = peer.history.as_ref().map(|_| PeerView {
             recorded: self.state.registry().incarnation(node),
             elsewhere: self.duplicate_address(peer).map(str::to_owned),
-            term: self.log.raft.term(),
+            term: self.log.raft().term(),
         });
         (self.answer_to(node), view)
     }
@@ -220,7 +218,7 @@ impl<P: Program> Server<P> {
         }
         // A single-node cluster accepts no peers until it has a cluster ID. Otherwise another
         // cluster's leader could overwrite its log.
-        let members = self.log.raft.log().membership();
+        let members = self.log.raft().log().membership();
         let alone = members.is_voter(self.settings.id) && members.members().len() == 1;
         if alone && identity.cluster.is_none() && !self.peers.admission.is_uninitialized() {
             return Some("this server is a single-node cluster".to_owned());
@@ -248,9 +246,9 @@ impl<P: Program> Server<P> {
     /// Returns this server's view of the membership and registration of `node`.
     fn answer_to(&self, node: NodeId) -> Answer {
         let (log, identity, commit) = (
-            self.log.raft.log(),
+            self.log.raft().log(),
             &self.state.registry().identity,
-            self.log.raft.commit(),
+            self.log.raft().commit(),
         );
         let members = log.membership_at(commit);
         Answer {
@@ -281,9 +279,9 @@ impl<P: Program> Server<P> {
             self.peers
                 .links
                 .record_handshake_reply(from, self.started.elapsed(), is_foreign);
-        if is_repeated && self.log.is_leader() && !self.peers.partitioned.contains(&from) {
+        if is_repeated && self.log.driver.is_leader() && !self.peers.partitioned.contains(&from) {
             let now = self.log.now();
-            self.log.raft.record_progress(now, from);
+            self.log.raft_mut().record_progress(now, from);
             // A follower's registry lags behind its commit index while it installs a snapshot.
             if answer
                 .folder
@@ -296,7 +294,7 @@ impl<P: Program> Server<P> {
             id: self.settings.id,
             dir_id: self.peers.dir_id,
             cluster: self.state.registry().identity.cluster,
-            membership_index: self.log.raft.log().membership_index(),
+            membership_index: self.log.raft().log().membership_index(),
         };
         if let Some(view) =
             view.filter(|_| answer.folder.is_none_or(|known| known == self.peers.dir_id))
@@ -324,7 +322,7 @@ impl<P: Program> Server<P> {
             Decision::Rejoin(at, term) => {
                 self.report("readmitted to the cluster; resynchronizing from the leader");
                 // The local state may include entries that the cluster has since overwritten.
-                self.quiesce_state()?;
+                self.wait_for_state()?;
                 self.state.store.restore(Position::default(), &[])?;
                 self.log.applied_index.reset();
                 self.join(Some(term))?;
@@ -343,21 +341,10 @@ impl<P: Program> Server<P> {
         bail!(RestartRequired(reason))
     }
 
-    /// Stops the state machine's work. Its reads need a reply, because a client waits for as long
-    /// as the server answers probes.
-    fn quiesce_state(&mut self) -> Result<()> {
-        for (reply_to, _) in self.state.quiesce()?.answers {
-            let reason = "the server is joining the cluster";
-            self.reply(reply_to, Reply::Busy(reason.to_owned()));
-        }
-        Ok(())
-    }
-
     /// Starts participating with an empty log, after the cluster has admitted this server.
     fn join(&mut self, term: Option<Term>) -> Result<()> {
-        self.quiesce_state()?;
+        self.wait_for_state()?;
         self.snapshots.reset();
-        self.health = Health::new(&self.settings.folder);
         self.log.reset_for_join(&self.settings, term)?;
         self.peers.admission.activate();
         Ok(())
@@ -369,7 +356,7 @@ impl<P: Program> Server<P> {
         let now = self.started.elapsed();
         let timed_out = now >= self.settings.election_timeout;
         self.peers.try_activate(timed_out, now, &mut self.sockets);
-        let is_member = self.log.is_member(self.settings.id);
+        let is_member = self.log.driver.is_member(self.settings.id);
         if !self.peers.admission.needs_replies()
             && (is_member || self.peers.admission.was_removed())
         {
@@ -387,7 +374,7 @@ impl<P: Program> Server<P> {
         HandshakeInfo {
             dir_id: self.peers.dir_id,
             cluster: self.state.registry().identity.cluster,
-            is_empty: self.log.raft.log().last().index == 0,
+            is_empty: self.log.raft().log().last().index == 0,
         }
     }
 

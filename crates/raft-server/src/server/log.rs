@@ -1,18 +1,17 @@
-//! The Raft node together with its WAL, log compaction and disk space checks.
+//! The replica's driver together with its WAL, log compaction and disk space checks.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mio::Waker;
-use raft_log::follower_reads::FollowerReads;
 use raft_log::snapshot_files::SnapshotFile;
 use raft_log::wal::{Files, Wal};
-use raft_log::{
-    Boot, Entry, HardState, Index, Membership, NodeId, Options, Position, Raft, Standing, Term,
-};
+use raft_log::{Boot, Entry, HardState, Index, Membership, Options, Position, Raft, Term};
+use raft_node::driver::Driver;
 
 use super::Settings;
+use super::clients::{PendingRead, ReplyHandle};
 use super::clock::Uptime;
 use super::resources::Disk;
 use super::snapshots::files_of;
@@ -22,28 +21,23 @@ use crate::data_dir;
 use crate::protocol::Lost;
 use crate::tls::random;
 
-/// Maximum number of entries kept in memory after compaction, for slow followers. They are also
-/// limited to half of `Settings::snapshot_bytes`, and to `CATCH_UP_BYTES`.
-const CATCH_UP_ENTRIES: usize = 1_000;
+/// Maximum size of the entries kept in memory after compaction, for slow followers. They are also
+/// limited to half of `Settings::snapshot_bytes`.
 const CATCH_UP_BYTES: u64 = 8 << 20;
 /// Without entry 1 in the archive, a new member gets the snapshot's results, and does not run the
 /// commands of earlier releases again.
 const ARCHIVE_START: Index = 2;
-/// A learner may be promoted once it is at most this many entries behind the commit index.
-const PROMOTION_LAG_MAX: u64 = 100;
 
 #[derive(Debug)]
 pub(super) struct Log {
     started: Uptime,
-    pub(super) raft: Raft,
-    pub(super) reads: FollowerReads,
+    /// A proposal is one entry, with a request for each of its commands.
+    pub(super) driver: Driver<Vec<ReplyHandle>, PendingRead>,
     pub(super) wal_writer: WalWriter,
     pub(super) applied_index: AppliedIndexFile,
     pub(super) disk: Disk,
     /// Acknowledged entries that were corrupt or missing at startup.
     pub(super) lost: Option<Lost>,
-    /// The term and role at the last call of `take_role_change`.
-    last_role: (Term, Standing),
     /// The snapshot index, commit index and result of the last call of `committed_bytes`.
     counted: (Index, Index, u64),
 }
@@ -57,18 +51,18 @@ impl Log {
         started: Uptime,
         waker: Arc<Waker>,
     ) -> Result<Self> {
-        let mut raft = Raft::new(options(settings), boot, 0)?;
+        let mut driver = Driver::new(options(settings)?, boot, 0)?;
         keep_history(&mut wal, boot.snapshot.data())?;
-        raft.set_archive(wal.first_index().max(ARCHIVE_START));
+        driver
+            .raft_mut()
+            .set_archive(wal.first_index().max(ARCHIVE_START));
         Ok(Self {
             started,
-            last_role: (raft.term(), raft.standing()),
-            raft,
+            driver,
             wal_writer: WalWriter::new(wal, waker)?,
             applied_index: AppliedIndexFile::open(&settings.folder),
             disk: Disk::new(&settings.folder),
             lost,
-            reads: FollowerReads::new(random()?),
             counted: (0, 0, 0),
         })
     }
@@ -78,13 +72,12 @@ impl Log {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    pub(super) fn is_leader(&self) -> bool {
-        self.raft.standing() == Standing::Leader
+    pub(super) fn raft(&self) -> &Raft {
+        self.driver.raft()
     }
 
-    pub(super) fn is_member(&self, node: NodeId) -> bool {
-        let members = self.raft.log().membership();
-        members.is_voter(node) || members.learners.contains(&node)
+    pub(super) fn raft_mut(&mut self) -> &mut Raft {
+        self.driver.raft_mut()
     }
 
     /// Whether free disk space is too low to accept new entries.
@@ -94,7 +87,7 @@ impl Log {
 
     /// The size of the committed entries after the snapshot.
     pub(super) fn committed_bytes(&mut self) -> u64 {
-        let (log, commit) = (self.raft.log(), self.raft.commit());
+        let (log, commit) = (self.driver.raft().log(), self.raft().commit());
         let snapshot = log.snapshot().last().index;
         let (counted, before) = match self.counted {
             (from, to, bytes) if from == snapshot => (to, bytes),
@@ -106,30 +99,24 @@ impl Log {
         bytes
     }
 
-    /// Time until Raft's next timer expires.
+    /// Time until the next timer of Raft or the driver expires.
     pub(super) fn time_to_deadline(&self) -> Duration {
-        let deadline = Duration::from_micros(self.raft.next_deadline());
+        let driver = self.driver.next_deadline().unwrap_or(u64::MAX);
+        let deadline = Duration::from_micros(self.raft().next_deadline().min(driver));
         deadline.saturating_sub(self.started.elapsed())
     }
 
     pub(super) fn tick(&mut self) {
         let now = self.now();
-        if now >= self.raft.next_deadline() {
-            self.raft.tick(now);
+        if now >= self.raft().next_deadline() {
+            self.raft_mut().tick(now);
         }
-    }
-
-    /// Returns the old and new role, if the role or term has changed since the last call.
-    pub(super) fn take_role_change(&mut self) -> Option<(Standing, Standing)> {
-        let now = (self.raft.term(), self.raft.standing());
-        let before = std::mem::replace(&mut self.last_role, now);
-        (before != now).then_some((before.1, now.1))
     }
 
     /// Reads compacted entries from the WAL for a lagging follower. Returns their count, or `None`
     /// if Raft needs none or a sync is in progress, in which case the request stays pending.
     pub(super) fn fetch_entries(&mut self) -> Option<u64> {
-        let wanted = self.raft.wanted()?;
+        let wanted = self.raft().wanted()?;
         let mut entries = self.wal_writer.wal()?.entries(wanted.first, wanted.bytes);
         // The WAL may exceed the requested size by one entry, which could overflow the frame.
         if entries.len() > 2 && entries.iter().map(Entry::size).sum::<u64>() > wanted.bytes {
@@ -137,24 +124,15 @@ impl Log {
         }
         let count = u64::try_from(entries.len()).unwrap_or(0);
         let now = self.now();
-        self.raft.supply(now, wanted.to, entries);
+        self.raft_mut().supply(now, wanted.to, entries);
         Some(count)
     }
 
     /// Returns the inclusive range of applied entries that were overwritten, at most once.
     pub(super) fn take_overwritten(&mut self) -> Option<(Index, Index)> {
-        let (log, floor) = (self.raft.log(), self.raft.hard_state().floor);
+        let (log, floor) = (self.driver.raft().log(), self.raft().hard_state().floor);
         self.applied_index
-            .take_overwritten(log, self.raft.commit(), floor)
-    }
-
-    /// Whether a learner is close enough to the commit index to be promoted.
-    pub(super) fn has_caught_up(&self, id: NodeId) -> bool {
-        let mut all = self.raft.progress();
-        let found = all.find(|(node, _)| *node == id);
-        found.is_some_and(|(_, progress)| {
-            progress.matched > 0 && progress.matched + PROMOTION_LAG_MAX >= self.raft.commit()
-        })
+            .take_overwritten(log, self.driver.raft().commit(), floor)
     }
 
     /// Compacts the log up to `last` with the snapshot `data`. Returns `false` if `last` is no
@@ -165,39 +143,26 @@ impl Log {
         data: Arc<[u8]>,
         snapshot_bytes: u64,
     ) -> Result<bool> {
-        if !self.raft.log().has(last) {
+        let (now, catch_up_bytes) = (self.now(), CATCH_UP_BYTES.min(snapshot_bytes / 2));
+        if !self
+            .driver
+            .compact(now, last, data.clone(), catch_up_bytes)?
+        {
             return Ok(false);
         }
         let is_disk_low = self.is_disk_low();
         let wal = self.wal_writer.wait_for_wal()?;
         keep_history(wal, if is_disk_low { &[] } else { &data })?;
         let first = wal.first_index();
-        let (now, keep) = (
-            self.now(),
-            self.entries_to_retain(last.index, CATCH_UP_BYTES.min(snapshot_bytes / 2)),
-        );
-        self.raft.try_compact(now, last, data, keep)?;
-        self.raft.set_archive(first.max(ARCHIVE_START));
+        self.raft_mut().set_archive(first.max(ARCHIVE_START));
         Ok(true)
-    }
-
-    /// Counts the entries, from `last` backwards, that fit in `budget` bytes.
-    fn entries_to_retain(&self, last: Index, mut budget: u64) -> u64 {
-        let fits = |index: &Index| {
-            let size = self.raft.log().entry(*index).map(Entry::size);
-            let rest = size.and_then(|size| budget.checked_sub(size));
-            budget = rest.unwrap_or(0);
-            rest.is_some()
-        };
-        let before = (1..=last).rev().take_while(fits);
-        u64::try_from(before.take(CATCH_UP_ENTRIES).count()).unwrap_or(0)
     }
 
     /// Resets the log of a newly admitted server, which learns the membership from the leader. The
     /// server may have forgotten a vote in `term`, so it records a vote for itself to avoid
     /// granting a second one.
     pub(super) fn reset_for_join(&mut self, settings: &Settings, term: Option<Term>) -> Result<()> {
-        let mut boot = Boot::first(Membership::clone(self.raft.log().membership()));
+        let mut boot = Boot::first(Membership::clone(self.raft().log().membership()));
         let mut initial = Boot::forgotten();
         if let Some(term) = term {
             initial.hard_state = HardState {
@@ -207,7 +172,7 @@ impl Log {
             };
         }
         data_dir::reset_log(self.wal_writer.wait_for_wal()?, &mut boot, initial)?;
-        self.raft = Raft::new(options(settings), &boot, self.now())?;
+        self.driver.reset(options(settings)?, &boot, self.now())?;
         self.counted = (0, 0, 0);
         Ok(())
     }
@@ -221,16 +186,14 @@ fn keep_history(wal: &mut Wal<Files>, snapshot: &[u8]) -> Result<()> {
     wal.keep_history(bytes).context("cannot trim the WAL")
 }
 
-fn options(settings: &Settings) -> Options {
+fn options(settings: &Settings) -> Result<Options> {
     let timeout = u64::try_from(settings.election_timeout.as_micros()).unwrap_or(u64::MAX);
-    let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let nanos = clock.map_or(0, |time| u64::from(time.subsec_nanos()));
-    Options {
+    Ok(Options {
         election_timeout: timeout,
         heartbeat_interval: (timeout / 5).max(1),
         lease_drift_percent: Some(1),
         // Vary the seed by node and start, so that election timeouts differ and split votes do not
         // repeat (Raft paper, section 5.2).
-        ..Options::new(settings.id, settings.id << 32 | nanos)
-    }
+        ..Options::new(settings.id, random()?)
+    })
 }

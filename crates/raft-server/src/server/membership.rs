@@ -1,8 +1,9 @@
-//! Validates membership changes before they are proposed.
+//! Handles requests for membership changes.
 
 use std::time::Duration;
 
-use raft_log::{Membership, NodeId};
+use raft_log::Membership;
+use raft_node::driver::ChangeError;
 
 use super::Server;
 use super::clients::ReplyHandle;
@@ -23,19 +24,24 @@ pub(super) struct PendingChange {
 
 impl<P: Program> Server<P> {
     pub(super) fn change_members(&mut self, reply_to: ReplyHandle, target: &Membership) {
-        if self.log.is_leader() {
-            let (current, id) = (self.log.raft.log().membership(), reply_to.request_id);
-            if is_conditional(id) && id != conditional_id(&current.voters, &current.learners) {
-                return self.reply(reply_to, Reply::Effect(Effect::Swapped(false)));
-            }
-            let since = self.track_change(target);
-            if let Some(rejection) = self.rejection(target, since) {
-                return self.reply(reply_to, rejection);
-            }
-            self.clients.changes.clear();
+        if !self.log.driver.is_leader() {
+            return self.reply_not_leader(reply_to);
         }
-        let now = self.log.now();
-        let result = self.log.raft.change_membership(now, target).map(|_| ());
+        let (current, id) = (self.log.raft().log().membership(), reply_to.request_id);
+        if is_conditional(id) && id != conditional_id(&current.voters, &current.learners) {
+            return self.reply(reply_to, Reply::Effect(Effect::Swapped(false)));
+        }
+        let (since, now) = (self.track_change(target), self.log.now());
+        let is_reachable = |id| self.peers.links.received_since(id, since);
+        let result = match self.log.driver.change_membership(now, target, is_reachable) {
+            Ok(()) => Ok(()),
+            Err(ChangeError::Rejected(error)) => Err(error),
+            Err(error @ (ChangeError::Lagging(_) | ChangeError::NoQuorum(_))) => {
+                return self.reply(reply_to, Reply::Busy(error.to_string()));
+            }
+            Err(error) => return self.reply(reply_to, Reply::Refused(error.to_string())),
+        };
+        self.clients.changes.clear();
         self.reply_to_proposal(reply_to, result);
     }
 
@@ -56,33 +62,5 @@ impl<P: Program> Server<P> {
             last_requested: now,
         });
         now
-    }
-
-    /// Returns a rejection if the change would endanger availability. A configuration takes effect
-    /// as soon as it is appended (Raft paper, section 6), so one without a reachable quorum could
-    /// be neither committed nor reverted.
-    fn rejection(&self, target: &Membership, since: Duration) -> Option<Reply> {
-        if target.voters.is_empty() {
-            let reason = "the last server cannot be removed: stop it instead";
-            return Some(Reply::Refused(reason.to_owned()));
-        }
-        let current = self.log.raft.log().membership();
-        let is_lagging = |id: &NodeId| !current.is_voter(*id) && !self.log.has_caught_up(*id);
-        if let Some(id) = target.voters.iter().copied().find(is_lagging) {
-            return Some(Reply::Busy(format!(
-                "server {id} has not caught up, so it cannot become a voter yet"
-            )));
-        }
-        let is_reachable =
-            |id| id == self.settings.id || self.peers.links.received_since(id, since);
-        let changes_voters = target.voters != current.voters;
-        (changes_voters && !target.agreed(is_reachable)).then(|| {
-            let unreachable = target.voters.iter().filter(|id| !is_reachable(**id));
-            let unreachable: Vec<_> = unreachable.map(ToString::to_string).collect();
-            Reply::Busy(format!(
-                "the new configuration would have no quorum: no response from server {}",
-                unreachable.join(", ")
-            ))
-        })
     }
 }

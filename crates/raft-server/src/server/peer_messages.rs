@@ -17,6 +17,7 @@ use crate::incarnations::DataDirState;
 use crate::message::{Envelope, Extension};
 use crate::program::Program;
 use crate::protocol::Command;
+use crate::release;
 use crate::store::Store;
 
 impl<P: Program> Server<P> {
@@ -59,7 +60,7 @@ impl<P: Program> Server<P> {
         {
             self.sockets.push(slot, &Extension::ANNOUNCEMENT);
             self.sockets
-                .push(slot, &Envelope(self.release.to_announcement()));
+                .push(slot, &Envelope(release::to_announcement(self.release)));
         }
         self.sockets.push(slot, payload);
         self.metrics.messages_sent.add(1);
@@ -79,15 +80,10 @@ impl<P: Program> Server<P> {
             return Ok(());
         };
         match frame::decode(payload)? {
-            Extension::Health(message) => self.handle_health(from, message)?,
+            Extension::Health(message) => self.handle_health(from, message),
             _ if !self.admit_message(slot, from) => {}
             Extension::File(message) => self.handle_file_message(from, message)?,
-            Extension::Read(message) => {
-                let (now, log) = (self.log.now(), &mut self.log);
-                if let Some(routed) = log.reads.receive(&mut log.raft, now, from, message) {
-                    self.process_routed(routed)?;
-                }
-            }
+            Extension::Read(message) => self.log.driver.receive_read(self.log.now(), from, message),
         }
         Ok(())
     }
@@ -100,7 +96,7 @@ impl<P: Program> Server<P> {
         }
         let (time, now) = (self.started.elapsed(), self.log.now());
         self.peers.links.record_message(from, time);
-        self.log.raft.record_progress(now, from);
+        self.log.raft_mut().record_progress(now, from);
         if self.is_installing() {
             self.snapshots.record_transfer();
         }
@@ -152,7 +148,7 @@ impl<P: Program> Server<P> {
             self.snapshots.record_transfer();
         }
         let now = self.log.now();
-        let result = self.log.raft.receive(now, from, message);
+        let result = self.log.raft_mut().receive(now, from, message);
         result.or_else(|error| self.handle_invalid_message(from, error))
     }
 
@@ -167,7 +163,7 @@ impl<P: Program> Server<P> {
         match self
             .snapshots
             .files
-            .receive(&mut self.log.raft, now, from, message)
+            .receive(self.log.raft_mut(), now, from, message)
         {
             Ok(Some((to, response))) => self.send_extension(to, &Extension::File(response)),
             Ok(None) => {}
@@ -187,7 +183,7 @@ impl<P: Program> Server<P> {
 
     /// A new snapshot needs a new entry. An unused session expires by itself.
     pub(super) fn ensure_entry_after_snapshot(&mut self) {
-        let log = self.log.raft.log();
+        let log = self.log.raft().log();
         if log.last() == log.snapshot().last() {
             self.enqueue_command(ReplyHandle::NONE, &Command::Open);
         }

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use raft_log::NodeId;
+use raft_node::release::Release;
 
 use super::admission::Admission;
 use super::handshake::InboundPeer;
@@ -12,7 +13,6 @@ use super::links::Links;
 use super::sockets::Sockets;
 use crate::identity::DataDirId;
 use crate::incarnations::{IncarnationFile, IncarnationId};
-use crate::release::Release;
 
 #[derive(Debug)]
 pub(super) struct Peers {

@@ -13,7 +13,7 @@ impl<P: Program> Server<P> {
     /// On the leader, proposes to register the members' new directory and incarnation IDs.
     pub(super) fn propose_registrations(&mut self) {
         let now = self.started.elapsed();
-        if !self.log.is_leader() || now < self.peers.register_after {
+        if !self.log.driver.is_leader() || now < self.peers.register_after {
             return;
         }
         let local = self.unrecorded_id(
@@ -39,7 +39,7 @@ impl<P: Program> Server<P> {
     /// Returns the next ID to register for a member: first its directory ID, then its incarnation.
     fn unrecorded_id(&self, node: NodeId, dir_id: u64, incarnation: IncarnationId) -> Option<u64> {
         let registry = self.state.registry();
-        if !self.log.is_member(node) {
+        if !self.log.driver.is_member(node) {
             return None;
         }
         if !registry.identity.folders.contains_key(&node) {

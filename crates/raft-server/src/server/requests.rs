@@ -1,7 +1,7 @@
 //! Handles client requests.
 
 use anyhow::Result;
-use raft_log::{Membership, NodeId, Position, ProposeError};
+use raft_log::{Membership, NodeId, ProposeError};
 
 use super::Server;
 use super::clients::ReplyHandle;
@@ -10,8 +10,10 @@ use super::dispatch::ReceiveError;
 use super::resources::Reserve;
 use crate::frame;
 use crate::program::Program;
-use crate::protocol::{Command, KEY_MAX, MESSAGE_MAX, Numbered, Reply, Request, SEQUENCE_ZERO};
-use crate::release::Release;
+use crate::protocol::{
+    Command, KEY_MAX, MESSAGE_MAX, Numbered, Reply, Request, SEQUENCE_ZERO, backup_chunk,
+};
+use crate::release;
 
 /// Maximum length of a server's address: a DNS name and a port. Each status reply lists them all.
 const ADDRESS_MAX: usize = 260;
@@ -54,8 +56,8 @@ impl<P: Program> Server<P> {
             return Ok(());
         }
         if is_write
-            && self.log.is_leader()
-            && let Some(id) = self.full_server()
+            && self.log.driver.is_leader()
+            && let Some(id) = self.log.driver.full_server()
             && !self.may_use_reserve(&body)
         {
             let reason =
@@ -65,7 +67,7 @@ impl<P: Program> Server<P> {
             return Ok(());
         }
         match body {
-            _ if is_write && self.log.is_leader() && self.is_log_full() => {
+            _ if is_write && self.log.driver.is_leader() && self.is_log_full() => {
                 let reason = "writes arrive faster than the disk stores snapshots";
                 self.reply(reply_to, Reply::Busy(reason.to_owned()));
             }
@@ -116,18 +118,21 @@ impl<P: Program> Server<P> {
                 };
                 self.change_members(reply_to, &target);
             }
-            Request::Transfer { to } if to == self.settings.id && self.log.is_leader() => {
+            Request::Transfer { to } if to == self.settings.id && self.log.driver.is_leader() => {
                 self.reply(reply_to, Reply::Accepted);
             }
             Request::Transfer { to } => {
                 let now = self.log.now();
-                let result = self.log.raft.transfer(now, to);
+                let result = self.log.raft_mut().transfer(now, to);
                 self.reply_to_proposal(reply_to, result);
             }
-            Request::Snapshot => {
-                self.snapshots.request();
-                self.reply(reply_to, Reply::Accepted);
-            }
+            Request::Snapshot => match backup_chunk(number) {
+                Some(chunk) => self.handle_backup(reply_to, chunk),
+                None => {
+                    self.snapshots.request();
+                    self.reply(reply_to, Reply::Accepted);
+                }
+            },
             Request::Cut { from } if self.settings.faults => {
                 self.peers.partitioned = from;
                 self.reply(reply_to, Reply::Accepted);
@@ -170,10 +175,10 @@ impl<P: Program> Server<P> {
             let reason = format!("the address is too long: the limit is {ADDRESS_MAX} bytes");
             return self.reply(reply_to, Reply::Refused(reason));
         }
-        if Release::from_record(node, address).is_some() {
+        if release::from_record(node, address).is_some() {
             return self.reply(reply_to, Reply::Refused("expected HOST:PORT".to_owned()));
         }
-        let members = self.log.raft.log().membership().members();
+        let members = self.log.raft().log().membership().members();
         let mut others = members.into_iter().filter(|other| *other != node);
         let owner = others.find(|other| self.peers.links.address(*other) == Some(address));
         if let Some(owner) = owner {
@@ -190,7 +195,7 @@ impl<P: Program> Server<P> {
         reply_to: ReplyHandle,
         command: &Command<'_, P::Operation<'_>>,
     ) {
-        if !self.log.is_leader() {
+        if !self.log.driver.is_leader() {
             return self.reply_not_leader(reply_to);
         }
         let millis = || self.state.clock.at(self.started.elapsed());
@@ -201,19 +206,14 @@ impl<P: Program> Server<P> {
 
     /// Proposes the batched commands as one entry.
     pub(super) fn propose(&mut self) {
-        let Some((command, waiters)) = self.clients.take_batch() else {
+        let Some(entry) = self.clients.take_batch() else {
             return;
         };
-        let now = self.log.now();
-        match self.log.raft.propose(now, [command]) {
-            Ok(range) => {
-                self.metrics.entries.add(1);
-                let (term, index) = (self.log.raft.term(), range.start);
-                self.clients
-                    .track_proposal(Position { term, index }, waiters);
-            }
+        let mut entries = vec![entry];
+        match self.log.driver.propose(self.log.now(), &mut entries) {
+            Ok(()) => self.metrics.entries.add(1),
             Err(error) => {
-                for reply_to in waiters {
+                for reply_to in entries.into_iter().flat_map(|(_, waiters)| waiters) {
                     self.reply_to_proposal(reply_to, Err(error));
                 }
             }
@@ -239,7 +239,11 @@ impl<P: Program> Server<P> {
     }
 
     pub(super) fn reply_not_leader(&mut self, reply_to: ReplyHandle) {
-        let others = self.log.raft.leader().filter(|id| *id != self.settings.id);
+        let others = self
+            .log
+            .raft()
+            .leader()
+            .filter(|id| *id != self.settings.id);
         let leader = others.and_then(|id| Some((id, self.peers.links.address(id)?.to_owned())));
         self.reply(reply_to, Reply::NotLeader { leader });
     }

@@ -5,14 +5,14 @@
 //! for it, while replication and heartbeats continue.
 
 use std::mem;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use mio::Waker;
-use raft_log::{Entries, Entry, Index, NodeId, Position, Snapshot};
+use raft_log::{Index, NodeId, Position};
 
 use super::batch::{Batch, BatchResults};
 use super::clock::LogClock;
@@ -33,6 +33,7 @@ pub(super) enum Work {
     Batch,
     Commit,
     CommitForSnapshot(Plan),
+    /// A batch that starts with a snapshot.
     Install,
 }
 
@@ -48,12 +49,6 @@ pub(super) struct State<P> {
     background: Option<(Work, StoreTask<P>)>,
     /// Dropped after `background`, which cancels its task.
     worker: Worker,
-    /// The committed entry at which this release had to stop applying.
-    pub(super) unsupported: Option<Index>,
-    /// A snapshot and its directory, to install when the background work ends.
-    next_install: Option<(Snapshot, PathBuf)>,
-    /// Entries to apply when the background work ends.
-    deferred: Vec<Entry>,
     /// When the latest commit started, and its last applied entry.
     last_commit: (Instant, Position),
     commit_interval: Duration,
@@ -69,13 +64,10 @@ impl<P: Program> State<P> {
     ) -> Result<Self> {
         Ok(Self {
             worker: Worker::new()?,
-            unsupported: None,
             at_start,
             clock: LogClock::new(store.clock()),
             waker,
             background: None,
-            next_install: None,
-            deferred: Vec::new(),
             last_commit: (Instant::now(), store.applied()),
             commit_interval: COMMIT_INTERVAL,
             addresses: store.addresses().to_vec(),
@@ -94,29 +86,7 @@ impl<P: Program> State<P> {
     }
 
     pub(super) fn is_installing(&self) -> bool {
-        self.next_install.is_some() || matches!(self.background, Some((Work::Install, _)))
-    }
-
-    /// Queues entries to be applied after the background work.
-    pub(super) fn defer(&mut self, entries: Entries) {
-        self.deferred.extend(entries);
-    }
-
-    pub(super) fn take_deferred(&mut self) -> Vec<Entry> {
-        mem::take(&mut self.deferred)
-    }
-
-    /// Waits for the background work and drops the queued work, before the log is reset.
-    /// Returns the results of a batch that was running.
-    pub(super) fn quiesce(&mut self) -> Result<BatchResults> {
-        self.deferred.clear();
-        self.next_install = None;
-        self.unsupported = None;
-        let mut results = BatchResults::default();
-        if let Some((_, task)) = self.background.take() {
-            (self.store, results) = task.wait()?;
-        }
-        Ok(results)
+        matches!(self.background, Some((Work::Install, _)))
     }
 
     /// Returns the member registry. After a restart the store lags behind the log, so the registry
@@ -130,12 +100,25 @@ impl<P: Program> State<P> {
     }
 
     /// Runs a batch. A `Program`'s reads are single lookups, so its batches are not worth a switch
-    /// of threads. The results of a `StateMachine` come from `poll`.
-    pub(super) fn run(&mut self, batch: Batch) -> Result<Option<BatchResults>> {
-        if P::STATE_MACHINE.is_none() {
-            return Ok(Some(batch.run(&mut self.store)?));
-        }
-        self.start(Work::Batch, move |store, _| Ok(batch.run(store)?))?;
+    /// of threads, unless they install a snapshot or commit. Other results come from `poll`.
+    pub(super) fn run(
+        &mut self,
+        batch: Batch,
+        snapshot_dir: &Path,
+    ) -> Result<Option<BatchResults>> {
+        let work = match batch.work.snapshot {
+            Some(_) => Work::Install,
+            None if P::STATE_MACHINE.is_some() || batch.commits() => Work::Batch,
+            None => {
+                return batch
+                    .run(&mut self.store, snapshot_dir, &AtomicBool::new(false))
+                    .map(Some);
+            }
+        };
+        let dir = snapshot_dir.to_path_buf();
+        self.start(work, move |store, cancelled| {
+            batch.run(store, &dir, cancelled)
+        })?;
         Ok(None)
     }
 
@@ -167,20 +150,6 @@ impl<P: Program> State<P> {
             .collect()
     }
 
-    /// Starts to replace the state by a snapshot, which supersedes all queued work.
-    pub(super) fn install(&mut self, snapshot: Snapshot, dir: PathBuf) -> Result<()> {
-        self.deferred.clear();
-        if self.is_busy() {
-            self.next_install = Some((snapshot, dir));
-            return Ok(());
-        }
-        self.unsupported = None;
-        self.start(Work::Install, move |store, cancelled| {
-            store.install(&snapshot, &dir, cancelled)?;
-            Ok(BatchResults::default())
-        })
-    }
-
     /// Whether the commit interval has elapsed, and entries were applied in it.
     pub(super) fn is_commit_due(&self) -> bool {
         let (started, committed) = self.last_commit;
@@ -207,27 +176,27 @@ impl<P: Program> State<P> {
         else {
             return Ok(None);
         };
-        let (store, results) = done?;
+        Ok(Some(self.finish(work, done?)))
+    }
+
+    /// Like `poll`, but blocks while work is running.
+    pub(super) fn wait(&mut self) -> Result<Option<(Work, BatchResults)>> {
+        let Some((work, task)) = self.background.take() else {
+            return Ok(None);
+        };
+        Ok(Some(self.finish(work, task.wait()?)))
+    }
+
+    fn finish(
+        &mut self,
+        work: Work,
+        (store, results): (Store<P>, BatchResults),
+    ) -> (Work, BatchResults) {
         (self.store, self.background) = (store, None);
-        if let Some((snapshot, dir)) = self.next_install.take() {
-            self.install(snapshot, dir)?;
-            // Only the clients' results outlast the replaced state.
-            let BatchResults {
-                replies, answers, ..
-            } = results;
-            return Ok(Some((
-                Work::Batch,
-                BatchResults {
-                    replies,
-                    answers,
-                    ..BatchResults::default()
-                },
-            )));
-        }
         if P::STATE_MACHINE.is_some() && !matches!(work, Work::Install | Work::Batch) {
             self.commit_interval =
                 COMMIT_INTERVAL.max(self.last_commit.0.elapsed() * INTERVAL_PER_SAVE);
         }
-        Ok(Some((work, results)))
+        (work, results)
     }
 }

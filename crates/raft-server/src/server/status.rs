@@ -9,7 +9,7 @@ use crate::protocol::Status;
 
 impl<P: Program> Server<P> {
     fn role(&self) -> &'static str {
-        match self.log.raft.standing() {
+        match self.log.raft().standing() {
             _ if self.peers.admission.is_uninitialized() => "waits",
             _ if self.peers.admission.was_removed() => "removed",
             _ if self.peers.admission.is_fenced() => "copy",
@@ -25,23 +25,23 @@ impl<P: Program> Server<P> {
 
     /// Whether a snapshot from the leader is being fetched or restored.
     pub(super) fn is_installing(&self) -> bool {
-        let is_downloading = self.snapshots.files.downloading(&self.log.raft).is_some()
-            || self.snapshots.inline_download > self.log.raft.commit();
-        let snapshot = self.log.raft.log().snapshot().last();
+        let is_downloading = self.snapshots.files.downloading(self.log.raft()).is_some()
+            || self.snapshots.inline_download > self.log.raft().commit();
+        let snapshot = self.log.raft().log().snapshot().last();
         is_downloading && self.snapshots.is_transferring()
             || self.state.store.applied().index < snapshot.index
     }
 
     pub(super) fn status(&self) -> Status {
-        let log = self.log.raft.log();
+        let log = self.log.raft().log();
         let members = log.membership();
-        let floor = self.log.raft.hard_state().floor;
+        let floor = self.log.raft().hard_state().floor;
         Status {
             node: self.settings.id,
-            term: self.log.raft.term(),
+            term: self.log.raft().term(),
             role: self.role().to_owned(),
-            leader: self.log.raft.leader(),
-            commit: self.log.raft.commit(),
+            leader: self.log.raft().leader(),
+            commit: self.log.raft().commit(),
             applied: self.state.store.applied().index,
             last: log.last().index,
             snapshot: log.snapshot().last().index,
@@ -50,7 +50,7 @@ impl<P: Program> Server<P> {
             learners: members.learners.clone(),
             matched: self
                 .log
-                .raft
+                .raft()
                 .progress()
                 .map(|(id, progress)| (id, progress.matched))
                 .collect(),

@@ -1,36 +1,35 @@
-//! Keeps commands and snapshots from members that could not read them; see [`crate::release`].
+//! Keeps commands and snapshots from members that could not read them; see [`raft_node::release`].
 
 use anyhow::Result;
 use raft_log::{NodeId, Position};
+use raft_node::release::{Release, Support};
 
 use super::Server;
 use super::clients::ReplyHandle;
 use super::snapshots::files_of;
 use crate::program::Program;
 use crate::protocol::{Command, Numbered, Reply, Request};
-use crate::release::{RECORD_NODE, Release, Support};
+use crate::release::{self, RECORD_NODE};
 
 impl<P: Program> Server<P> {
     /// On the leader, records what all members support, if that has grown.
     pub(super) fn propose_release(&mut self) {
-        let agreed = self.state.store.agreed;
-        let is_agreed = |release| agreed.is_some_and(|agreed| agreed.covers(release));
-        if !self.log.is_leader() || is_agreed(self.release) {
+        let (agreed, now) = (self.state.store.agreed, self.started.elapsed());
+        if !self.log.driver.is_leader() || now < self.peers.propose_release_after {
             return;
         }
-        let mut common = self.release;
-        for (node, _) in self.log.raft.progress() {
-            match self.peers.releases.get(&node) {
-                Some(Some(release)) => common = common.intersection(*release),
-                // A new cluster must not wait for a member that has never started.
-                None if agreed.is_none() && self.state.is_new_cluster() => {}
-                _ => return,
-            }
-        }
-        let now = self.started.elapsed();
-        if !is_agreed(common) && now >= self.peers.propose_release_after {
+        // A new cluster must not wait for a member that has never started.
+        let skips_unheard = agreed.is_none() && self.state.is_new_cluster();
+        let releases = self
+            .log
+            .raft()
+            .progress()
+            .map(|(node, _)| self.peers.releases.get(&node).copied())
+            .filter(|heard| heard.is_some() || !skips_unheard)
+            .map(Option::flatten);
+        if let Some(common) = self.release.next_record(agreed, releases) {
             self.peers.propose_release_after = now + self.settings.election_timeout;
-            let (node, address) = (RECORD_NODE, &common.to_record());
+            let (node, address) = (RECORD_NODE, &release::to_record(common));
             self.enqueue_command(ReplyHandle::NONE, &Command::Address { node, address });
         }
     }
@@ -42,7 +41,8 @@ impl<P: Program> Server<P> {
         request: &[u8],
     ) -> Option<Reply> {
         let agreed = self.state.store.agreed;
-        if !self.log.is_leader() || agreed.is_some_and(|agreed| agreed.covers(self.release)) {
+        if !self.log.driver.is_leader() || agreed.is_some_and(|agreed| agreed.covers(self.release))
+        {
             return None;
         }
         let variant = variant_of(request, P::STATE_MACHINE.is_some());
@@ -52,9 +52,9 @@ impl<P: Program> Server<P> {
                 variant.saturating_add(1).min(self.release.variants)
             }),
         };
-        let heard = self.log.raft.progress().filter_map(|(node, _)| {
+        let heard = self.log.raft().progress().filter_map(|(node, _)| {
             let release = self.peers.releases.get(&node)?;
-            Some((node, release.unwrap_or(Release::UNANNOUNCED)))
+            Some((node, release.unwrap_or(release::UNANNOUNCED)))
         });
         match required.support(agreed, heard) {
             Support::Agreed => None,
@@ -89,7 +89,7 @@ impl<P: Program> Server<P> {
             Some(_) => P::VERSION,
             None => self.state.store.cluster_version(),
         };
-        if release.unwrap_or(Release::UNANNOUNCED).version < required {
+        if release.unwrap_or(release::UNANNOUNCED).version < required {
             self.report_once(&format!(
                 "server {to} needs a snapshot of version {required}: upgrade it"
             ));
@@ -98,11 +98,11 @@ impl<P: Program> Server<P> {
         let needs_legacy = release.is_none()
             && self.snapshots.legacy_index != Some(last.index)
             && (P::STATE_MACHINE.is_some() || files_of(chunk).is_ok_and(|files| files.len() > 1));
-        if !needs_legacy && !self.snapshots.replace_commands(&self.log.raft)? {
+        if !needs_legacy && !self.snapshots.replace_commands(self.log.raft())? {
             return Ok(true);
         }
-        if last != self.log.raft.log().snapshot().last() {
-            self.log.raft.restart_snapshot(to);
+        if last != self.log.raft().log().snapshot().last() {
+            self.log.raft_mut().restart_snapshot(to);
         } else if !self.snapshots.is_transferring() && !self.snapshots.is_building() {
             match needs_legacy {
                 true => self.snapshots.request_legacy(),

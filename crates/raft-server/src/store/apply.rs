@@ -12,7 +12,7 @@ use super::{
 };
 use crate::program::{Outcome, Program, Values};
 use crate::protocol::{Command, Effect, Reply};
-use crate::release::Release;
+use crate::release;
 
 impl<P: Program> Store<P> {
     /// Applies entries in order. Calls `on_result` for each command, with its entry's position and
@@ -36,7 +36,7 @@ impl<P: Program> Store<P> {
     pub(crate) fn supports(entry: &Entry) -> bool {
         Self::all_commands(entry, |command| match command {
             Command::Run { operation, .. } => P::STATE_MACHINE.is_none() || P::fits(operation),
-            Command::Address { node, address } => Release::from_record(*node, address)
+            Command::Address { node, address } => release::from_record(*node, address)
                 .is_none_or(|release| release.version <= P::VERSION),
             Command::Open | Command::Folder { .. } => true,
         })
@@ -124,14 +124,14 @@ impl<P: Program> Store<P> {
                     } => context.apply_once(session, sequence, |values| run(operation, values))?,
                     Command::Address { node, address } => {
                         let mut table = transaction.open_table(ADDRESSES)?;
-                        if let Some(release) = Release::from_record(node, address) {
+                        if let Some(release) = release::from_record(node, address) {
                             // A new leader may not have applied the previous record yet.
                             let release = release.union(self.agreed.unwrap_or_default());
                             if release.version > P::VERSION {
                                 return Err(NEWER_VERSION);
                             }
                             context.values.version = release.version;
-                            table.insert(node, release.to_record().as_str())?;
+                            table.insert(node, release::to_record(release).as_str())?;
                         } else {
                             table.insert(node, address)?;
                         }

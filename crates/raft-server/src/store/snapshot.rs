@@ -21,7 +21,7 @@ use super::{
     decode_next,
 };
 use crate::program::{Program, Values};
-use crate::release::RECORD_NODE;
+use crate::release::{self, RECORD_NODE};
 
 pub(super) const MALFORMED: StoreError = StoreError::Format("a snapshot");
 /// Version 1 has no header. It holds commands, and starts with the nonzero length of an entry.
@@ -35,6 +35,7 @@ pub(super) enum Extent {
 }
 
 /// A committed state, which later entries do not change.
+#[derive(Debug)]
 pub(crate) struct StateView {
     transaction: ReadTransaction,
     apply_state: ApplyState,
@@ -131,7 +132,9 @@ impl<P: Program> Store<P> {
 
     /// Returns a view of the state, which must have just been committed.
     pub(crate) fn view(&self) -> Result<StateView, StoreError> {
-        let record = self.agreed.map(|agreed| (RECORD_NODE, agreed.to_record()));
+        let record = self
+            .agreed
+            .map(|agreed| (RECORD_NODE, release::to_record(agreed)));
         Ok(StateView {
             transaction: self.database().begin_read()?,
             apply_state: self.apply_state,

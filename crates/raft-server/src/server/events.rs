@@ -1,18 +1,15 @@
-//! Drives the Raft node: feeds it proposals and ticks, and executes the actions that it
-//! returns. This corresponds to the `Ready` loop of etcd and raft-rs.
-//!
-//! `raft-log` holds back votes and acknowledgements until `Raft::stored` confirms the writes that
-//! they depend on, so every `Action::Send` can be sent immediately.
+//! Connects [`raft_node::driver`] to the sockets, the WAL and the store.
 
+use std::mem;
 use std::time::Duration;
-use std::{iter, mem};
 
 use anyhow::Result;
-use raft_log::follower_reads::Routed;
-use raft_log::{Action, Standing};
+use raft_log::Standing;
+use raft_node::driver::Event;
 
 use super::Server;
 use super::batch::{Batch, BatchResults};
+use super::clients::{PendingRead, ReplyHandle};
 use super::resources::{Reserve, caused_by_exhaustion};
 use super::state::Work;
 use crate::message::Extension;
@@ -33,30 +30,28 @@ impl<P: Program> Server<P> {
         self.propose_release();
         self.propose();
         self.begin_reads();
-        self.exchange_health();
-        self.transfer_if_unfit();
-        self.run_state()?;
+        self.check_health();
         self.compact_log()?;
-        self.process_actions()?;
+        self.process_events()?;
         self.sync_wal()?;
+        self.poll_backups();
         self.flush();
-        self.handle_role_change();
         self.report_overwritten();
         let applied = self.state.store.applied().index;
         self.maybe_start_commit()?;
-        if !self.state.is_installing() {
-            self.snapshots.clean_up(&self.log.raft)?;
+        if !self.is_restoring() {
+            self.snapshots.clean_up(self.log.raft())?;
         }
-        self.metrics.observe(&self.log.raft, applied);
+        self.metrics.observe(self.log.raft(), applied);
         Ok(())
     }
 
     fn maybe_start_commit(&mut self) -> Result<()> {
-        if self.state.is_busy() {
+        if self.state.is_busy() || self.is_restoring() {
             return Ok(());
         }
         let is_disk_low = self.log.is_disk_low();
-        let raft = &self.log.raft;
+        let raft = self.log.raft();
         self.snapshots.replace_commands(raft)?;
         let plan = self.snapshots.plan(
             raft,
@@ -71,7 +66,7 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Syncs the WAL, reports durable writes to Raft, and executes the resulting actions.
+    /// Syncs the WAL, reports durable writes to Raft, and handles the resulting events.
     fn sync_wal(&mut self) -> Result<()> {
         loop {
             if self.log.wal_writer.needs_sync() {
@@ -82,10 +77,10 @@ impl<P: Program> Server<P> {
             match self.log.wal_writer.sync(self.sync_timeout())? {
                 Some(ticket) => {
                     let now = self.log.now();
-                    self.log.raft.stored(now, ticket);
+                    self.log.raft_mut().stored(now, ticket);
                     // Under load, the WAL is idle only here.
                     self.compact_log()?;
-                    self.process_actions()?;
+                    self.process_events()?;
                 }
                 // The thread has just finished settling; sync the writes queued meanwhile.
                 None if self.log.wal_writer.needs_sync() => {}
@@ -102,7 +97,7 @@ impl<P: Program> Server<P> {
 
     /// Reports once that the disk is slow, which explains slow elections and writes.
     fn report_slow_disk(&mut self) {
-        let latency = Duration::from_micros(self.log.raft.write_time());
+        let latency = Duration::from_micros(self.log.raft().write_time());
         if latency > self.settings.election_timeout / 4
             && self.reported.insert(SLOW_DISK.to_owned())
         {
@@ -120,56 +115,45 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Executes Raft's actions until none are left.
-    fn process_actions(&mut self) -> Result<()> {
-        let mut has_read = false;
+    /// Handles the driver's events and work until none are left.
+    fn process_events(&mut self) -> Result<()> {
+        let mut has_fetched = false;
         loop {
-            let actions: Vec<_> = self.log.raft.actions().collect();
-            if actions.is_empty() {
-                // Fetch at most one batch per call; the follower's reply triggers the next.
-                if has_read || !self.fetch_entries() {
-                    return Ok(());
-                }
-                has_read = true;
+            while let Some(event) = self.log.driver.poll() {
+                self.handle_event(event)?;
             }
-            for action in actions {
-                let routed = self.log.reads.route(action);
-                self.process_routed(routed)?;
+            if let Some(results) = self.run_batch()? {
+                self.finish_batch(results);
+                continue;
             }
+            // Fetch at most once per call; the follower's reply triggers the next.
+            if has_fetched || !self.fetch_entries() {
+                return Ok(());
+            }
+            has_fetched = true;
         }
     }
 
-    pub(super) fn process_routed(&mut self, routed: Routed) -> Result<()> {
-        match routed {
-            Routed::Local(action) => self.process_action(action)?,
-            Routed::Send(to, message) => self.send_extension(to, &Extension::Read(message)),
-        }
-        Ok(())
-    }
-
-    fn process_action(&mut self, action: Action) -> Result<()> {
-        match action {
-            Action::Send { to, message } => self.send(to, message)?,
-            Action::Write(write) => {
+    fn handle_event(&mut self, event: Event<Vec<ReplyHandle>, PendingRead>) -> Result<()> {
+        match event {
+            Event::Send(to, message) => self.send(to, message)?,
+            Event::SendRead(to, message) => self.send_extension(to, &Extension::Read(message)),
+            Event::SendHealth(to, message) => self.send_health(to, message),
+            Event::Write(write) => {
                 if let Some(first) = write.entries.first() {
                     self.log.applied_index.record_append(first.at.index);
                 }
                 self.log.wal_writer.append(write)?;
             }
-            Action::Apply(entries) => {
-                self.state.defer(entries);
-                self.run_state()?;
+            Event::ProposalAbandoned(waiters) => {
+                for reply_to in waiters {
+                    self.reply_not_leader(reply_to);
+                }
             }
-            Action::Restore(snapshot) => {
-                self.snapshots.reset();
-                self.state.install(snapshot, self.snapshots.dir.clone())?;
-                self.metrics.snapshots_installed.add(1);
-            }
-            Action::ReadReady { id, index } => {
-                self.clients.confirm_round(id, index);
-                self.run_state()?;
-            }
-            Action::ReadFailed { id } => self.redirect_round(id),
+            Event::ReadFailed(read) => self.reply_read_failed(read.reply_to),
+            Event::RoleChanged(old, new) => self.report_role_change(old, new),
+            Event::Verified(_) => {}
+            Event::DivergenceChanged(index) => self.store_divergence(index)?,
         }
         Ok(())
     }
@@ -187,79 +171,79 @@ impl<P: Program> Server<P> {
             .settings
             .snapshot_bytes
             .saturating_add(LOG_HEADROOM_BYTES);
-        (self.state.is_busy() || self.state.unsupported.is_some() || self.snapshots.is_building())
+        (self.state.is_busy() || self.log.driver.has_failed() || self.snapshots.is_building())
             && self.log.committed_bytes() > limit
     }
 
-    /// Applies the queued entries and serves the reads that they complete, if the store is free.
-    fn run_state(&mut self) -> Result<()> {
-        if self.outage().is_some() {
-            while let Some(reads) = self.clients.take_ready(u64::MAX) {
-                for read in reads {
-                    self.reply_outage(read.reply_to);
-                }
-            }
-        }
-        if self.state.is_busy() || self.state.unsupported.is_some() {
-            return Ok(());
-        }
-        let entries = self.state.take_deferred();
-        let last = entries
-            .last()
-            .map_or_else(|| self.state.store.applied(), |entry| entry.at);
-        let reads: Vec<_> = iter::from_fn(|| self.clients.take_ready(last.index))
-            .flatten()
-            .collect();
-        let wants_digest = mem::take(&mut self.health.wants_digest);
-        if entries.is_empty() && reads.is_empty() && !wants_digest {
-            return Ok(());
-        }
-        match self.state.run(Batch {
-            entries,
-            reads,
-            wants_digest,
-        })? {
-            Some(results) => self.finish_batch(results),
-            None => Ok(()),
-        }
+    /// Whether a snapshot is replacing the state, or waits for the store to do so.
+    pub(super) fn is_restoring(&self) -> bool {
+        self.log.driver.must_restore() || self.state.is_installing()
     }
 
-    fn finish_batch(&mut self, results: BatchResults) -> Result<()> {
-        let (entries, replies) = (results.applied, results.replies);
+    /// Starts the driver's work, if the store is free. Returns its results if it has ended already.
+    fn run_batch(&mut self) -> Result<Option<BatchResults>> {
+        if self.state.is_busy() {
+            return Ok(None);
+        }
+        let driver = &mut self.log.driver;
+        if driver.must_restore() {
+            // The snapshot supersedes any entry that this release could not apply.
+            driver.set_failed(false);
+            self.snapshots.reset();
+            self.metrics.snapshots_installed.add(1);
+        }
+        let wants_digest = mem::take(&mut self.digest_timer.is_due);
+        if driver.has_failed() || !(driver.has_work() || wants_digest) {
+            return Ok(None);
+        }
+        let batch = Batch {
+            work: driver.take_work(),
+            wants_digest,
+        };
+        if batch.commits() {
+            self.state.store.delta_start = self.snapshots.delta_start(self.log.raft())?;
+        }
+        self.state.run(batch, &self.snapshots.dir)
+    }
+
+    fn finish_batch(&mut self, results: BatchResults) {
         self.state
             .clock
             .observe(self.state.store.clock(), self.started.elapsed());
-        self.snapshots.record_applied(&entries);
+        self.snapshots.record_applied(&results.applied);
         if let Some(had_cluster) = results.registry_change {
             self.handle_registry_change(had_cluster);
         }
         self.update_addresses();
-        self.metrics.commands.add(replies.len() as u64);
-        for (reply_to, reply) in self.clients.take_completed(&replies) {
+        self.metrics.commands.add(results.commands as u64);
+        for (reply_to, reply) in results.replies {
             match reply {
                 Some(reply) => self.reply(reply_to, reply),
                 None => self.reply_not_leader(reply_to),
             }
         }
-        if let Some(last) = entries.last() {
+        if let Some(last) = results.applied.last() {
             self.log.applied_index.record_applied(last.at);
-            let now = self.log.now();
-            self.log.raft.applied(now, last.at.index);
         }
+        let (now, applied) = (self.log.now(), self.state.store.applied().index);
+        self.log.driver.applied(now, applied);
         self.metrics.reads.add(results.answers.len() as u64);
         for (reply_to, answer) in results.answers {
             self.reply(reply_to, answer);
         }
+        for (reply_to, view) in results.views {
+            self.start_backup(reply_to, view);
+        }
         if let Some(index) = results.unsupported {
-            self.state.unsupported = Some(index);
+            self.log.driver.set_failed(true);
             self.report(&format!(
                 "entry {index} needs a later release: upgrade this server. Until then it votes, \
                  but serves no clients"
             ));
         }
-        results
-            .digest
-            .map_or(Ok(()), |digest| self.record_own_digest(digest))
+        if let Some(digest) = results.digest {
+            self.log.driver.record_digest(digest);
+        }
     }
 
     fn update_addresses(&mut self) {
@@ -269,30 +253,33 @@ impl<P: Program> Server<P> {
 
     /// Handles finished work of the background thread.
     pub(super) fn poll_state(&mut self) -> Result<()> {
-        let had_cluster = self.state.store.cluster_identity().cluster.is_some();
         let Some((work, results)) = self.state.poll()? else {
             return Ok(());
         };
-        let applied = self.state.store.applied();
+        self.finish_work(work, results)?;
+        if work == Work::Batch {
+            // Under load, the store is free only here.
+            self.maybe_start_commit()?;
+        }
+        self.process_events()
+    }
+
+    /// Blocks until the store is free.
+    pub(super) fn wait_for_state(&mut self) -> Result<()> {
+        let finished = self.state.wait()?;
+        finished.map_or(Ok(()), |(work, results)| self.finish_work(work, results))
+    }
+
+    fn finish_work(&mut self, work: Work, results: BatchResults) -> Result<()> {
         match work {
             Work::Commit => {}
-            Work::Batch => {
-                self.finish_batch(results)?;
-                // Under load, the store is free only here.
-                self.maybe_start_commit()?;
-            }
+            Work::Batch | Work::Install => self.finish_batch(results),
             Work::CommitForSnapshot(plan) => {
-                let view = self.state.store.view()?;
-                self.snapshots.start(&self.log.raft, applied, view, plan)?;
-            }
-            Work::Install => {
-                self.handle_registry_change(had_cluster);
-                self.update_addresses();
-                let now = self.log.now();
-                self.log.raft.applied(now, applied.index);
+                let (applied, view) = (self.state.store.applied(), self.state.store.view()?);
+                self.snapshots.start(self.log.raft(), applied, view, plan)?;
             }
         }
-        self.run_state()
+        Ok(())
     }
 
     /// Compacts the log with a finished snapshot, unless a sync is in progress.
@@ -320,22 +307,13 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Logs leadership changes. On stepping down, redirects the clients of pending proposals.
-    fn handle_role_change(&mut self) {
-        let term = self.log.raft.term();
-        match self.log.take_role_change() {
-            Some((_, Standing::Leader)) => {
-                self.report(&format!("became leader in term {term}"));
-                self.metrics.elections_won.add(1);
-            }
-            Some((Standing::Leader, _)) => {
-                self.report(&format!("stepped down in term {term}"));
-                for reply_to in self.clients.drain_proposals() {
-                    self.reply_not_leader(reply_to);
-                }
-                self.flush();
-            }
-            _ => {}
+    fn report_role_change(&self, old: Standing, new: Standing) {
+        let term = self.log.raft().term();
+        if new == Standing::Leader {
+            self.report(&format!("became leader in term {term}"));
+            self.metrics.elections_won.add(1);
+        } else if old == Standing::Leader {
+            self.report(&format!("stepped down in term {term}"));
         }
     }
 

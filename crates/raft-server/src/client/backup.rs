@@ -1,0 +1,78 @@
+//! Downloads the state of a running cluster.
+
+use std::fs::{self, File};
+use std::path::{self, Path};
+
+use anyhow::{Context, Result, bail, ensure};
+use raft_log::Position;
+
+use super::{Client, ClientError};
+use crate::error::Error;
+use crate::program::Program;
+use crate::protocol::{BackupHeader, Reply, Request, backup_id};
+use crate::recover::{write_log, write_snapshot};
+use crate::{data_dir, frame};
+
+impl<P: Program> Client<P> {
+    /// Copies the state of the running cluster into the new directory `dir`, and returns the last
+    /// entry in it. The copy is consistent, has checksums, and includes every write that was
+    /// acknowledged before the call. [`RecoverySource`](crate::recover::RecoverySource) turns it
+    /// into a new cluster. The client's timeout applies to each MiB.
+    ///
+    /// # Errors
+    ///
+    /// If `dir` exists, the disk fails, the cluster has no quorum, or the connection is lost.
+    /// `dir` appears only once the copy is complete.
+    pub fn backup(&mut self, dir: &Path) -> Result<Position, Error> {
+        let result = self.download(dir);
+        // Closing the connection makes the server drop an unfinished backup.
+        self.stream.take_if(|_| result.is_err());
+        Ok(result?)
+    }
+
+    fn download(&mut self, dir: &Path) -> Result<Position> {
+        ensure!(
+            !dir.exists(),
+            "{} exists: choose a new directory",
+            dir.display()
+        );
+        let target = path::absolute(dir)?;
+        let parent = target.parent().unwrap_or(&target);
+        let mut staging = data_dir::create_dir_durably(parent)
+            .and_then(|()| tempfile::TempDir::with_prefix_in("unfinished-backup-", parent))
+            .with_context(|| format!("cannot create {}", dir.display()))?;
+        data_dir::write_durably(staging.path(), data_dir::BACKUP, b"")?;
+        let BackupHeader {
+            cluster,
+            server,
+            last,
+        } = frame::decode(&self.backup_chunk(0)?.unwrap_or_default())?;
+        let data = write_snapshot(staging.path(), last, 0, &mut |output| {
+            let mut number = 1;
+            while let Some(chunk) = self.backup_chunk(number)? {
+                output
+                    .write_all(&chunk)
+                    .with_context(|| format!("cannot write {}", dir.display()))?;
+                number += 1;
+            }
+            Ok(())
+        })?;
+        write_log(staging.path(), (&cluster, server), last.term, last, data)?;
+        fs::rename(&staging, &target)
+            .with_context(|| format!("cannot create {}", dir.display()))?;
+        staging.disable_cleanup(true);
+        File::open(parent)?.sync_all()?;
+        Ok(last)
+    }
+
+    fn backup_chunk(&mut self, number: u64) -> Result<Option<Vec<u8>>> {
+        match self.call_as(backup_id(number), &Request::Snapshot)? {
+            Reply::Value(chunk) => Ok(chunk),
+            Reply::Accepted => bail!(
+                "the server at {} has no online backup: upgrade it",
+                self.addresses[self.target]
+            ),
+            other => bail!(ClientError::Unexpected(Box::new(other))),
+        }
+    }
+}
