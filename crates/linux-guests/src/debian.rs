@@ -8,6 +8,7 @@ mod kernel_packages;
 mod module_index;
 pub(crate) mod modules;
 mod record;
+mod suites;
 mod trees;
 
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use modules::Modules;
 use trees::kernel_in;
 
 pub use module_index::ModuleIndex;
+pub use suites::{KernelSource, LATEST, kernel_sources};
 pub(crate) use trees::{kernels_in, release, release_of_build};
 
 /// The files needed to boot a guest.
@@ -45,15 +47,17 @@ pub fn obtain(flavour: Flavour, net: Option<Net>) -> Result<Files> {
     Files::new(kernel, busybox(&apt)?, net)
 }
 
-/// Like [`obtain`], for the newest kernel in the package index that matches `version`, such as 6.1
-/// or 6.1.140.
+/// Like [`obtain`], for the newest kernel that matches `version`: 6.1, 6.1.0-59 or [`LATEST`].
+///
+/// A version that the host's sources lack comes from another suite of Debian. Its index is kept in
+/// the cache, and must be signed with a key of the host's `debian-archive-keyring`.
 ///
 /// # Errors
 ///
 /// As [`obtain`]. For an unknown version, the error lists the available ones.
 pub fn obtain_version(version: &str, flavour: Flavour, net: Option<Net>) -> Result<Files> {
     let apt = Apt::new(cache::directory()?)?;
-    let kernel = kernel_in(&apt.kernel_of(version, flavour)?)?;
+    let kernel = kernel_in(&suites::kernel_of(&apt, version, flavour)?)?;
     Files::new(kernel, busybox(&apt)?, net)
 }
 
@@ -91,6 +95,28 @@ pub fn beside(kernel: &Path, net: Option<Net>) -> Result<Files> {
         own => own.ok_or_else(|| programs::missing("busybox"))?,
     };
     Files::new(kernel.to_path_buf(), busybox, net)
+}
+
+/// The host directories from which guests load modules on demand: those of all cached kernels, and
+/// the module tree of `custom_kernel`. An export of the host's root must show them.
+#[must_use]
+pub fn module_directories(custom_kernel: Option<&Path>) -> Vec<PathBuf> {
+    let entries = |dir: &Path| {
+        let entries = dir.read_dir().into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).collect::<Vec<_>>()
+    };
+    let mut found = Vec::from_iter(custom_kernel.and_then(trees::of));
+    if let Ok(cache) = cache::directory() {
+        found.push(cache.join("modules"));
+        let sources = entries(&cache.join(suites::DIRECTORY))
+            .into_iter()
+            .chain([cache]);
+        found.extend(sources.flat_map(|dir| entries(&dir)).filter(|path| {
+            let name = path.file_name().unwrap_or_default();
+            name.as_encoded_bytes().starts_with(b"linux-image-")
+        }));
+    }
+    found
 }
 
 /// Debian's busybox, falling back to the host's.

@@ -5,9 +5,11 @@ mod caller;
 mod commands;
 mod drivers;
 mod full_setup;
+mod overlay;
 mod scripts;
 mod shares;
 mod streams;
+mod supervisor;
 mod trees;
 
 use std::collections::HashSet;
@@ -21,6 +23,7 @@ use archive::{Archive, DIRECTORY, EXECUTABLE, FILE, LINK, PIPE, STICKY_DIRECTORY
 
 pub use caller::Caller;
 pub use full_setup::numeric_user;
+pub use overlay::Overlay;
 pub use scripts::quoted;
 pub use streams::Streams;
 pub(crate) use trees::of_dirs_excluding;
@@ -89,6 +92,8 @@ pub struct RamDisk<'a> {
     full_setup: bool,
     module_index: Option<&'a ModuleIndex>,
     caller: Option<&'a Caller>,
+    supervisor: bool,
+    overlay: Option<&'a Overlay>,
 }
 
 /// Files of the host that the guest sees, shared by the tag [`SHARE`].
@@ -143,6 +148,8 @@ impl<'a> RamDisk<'a> {
             full_setup: false,
             module_index: None,
             caller: None,
+            supervisor: false,
+            overlay: None,
         }
     }
 
@@ -251,6 +258,22 @@ impl<'a> RamDisk<'a> {
         Self { streams, ..self }
     }
 
+    /// Makes a guest with [`Streams`] send [`Streams::STARTED`], and then handle [`Streams::SIGNAL`]
+    /// and [`Streams::KILL`]. Any guest gets `/dev/stdin`, `/dev/stdout` and `/dev/stderr`.
+    ///
+    /// This is off by default, because the digest of a run depends on each byte of the initramfs.
+    #[must_use]
+    pub fn with_supervisor(self, supervisor: bool) -> Self {
+        Self { supervisor, ..self }
+    }
+
+    /// Mounts an overlay, in a guest with the full setup and the host's programs. Pass the module
+    /// `overlay` to [`with_disk`](Self::with_disk).
+    #[must_use]
+    pub fn with_overlay(self, overlay: Option<&'a Overlay>) -> Self {
+        Self { overlay, ..self }
+    }
+
     /// Adds executables, each with its path relative to the root.
     #[must_use]
     pub fn with_programs(self, programs: &'a [(String, Vec<u8>)]) -> Self {
@@ -295,6 +318,9 @@ impl<'a> RamDisk<'a> {
         let mut setup = String::new();
         if self.is_full() {
             setup += &self.add_full_setup(&mut archive)?;
+        } else if self.supervisor && !self.starts_system() {
+            full_setup::add_stream_links(&mut archive)?;
+            setup += "cp -a /etc/dev /\n";
         }
         setup += &self.modules(&mut archive)?;
         if self.own_kernel {
@@ -317,7 +343,10 @@ impl<'a> RamDisk<'a> {
                 archive.add(pipe, PIPE, b"")?;
             }
         }
-        for (name, mode, text) in self.init() {
+        for (name, mode, mut text) in self.init() {
+            if name == "etc/inittab" && self.supervisor && (self.later || self.reports()) {
+                text += supervisor::POWER_OFF;
+            }
             archive.add(name, mode, text.as_bytes())?;
         }
         if self.usable_module_index().is_none() {
@@ -348,6 +377,7 @@ impl<'a> RamDisk<'a> {
                 folders: &[],
                 user: None,
                 caller: None,
+                overlay: None,
                 ..described
             };
         }

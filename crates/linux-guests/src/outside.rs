@@ -8,7 +8,7 @@ mod services;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -49,6 +49,7 @@ pub struct Outside {
     commands: (Sender<PortRequest>, Receiver<PortRequest>),
     services: Services,
     allows_outbound: bool,
+    allows_host: bool,
     dns: dns::Forwarder,
     next_poll: u64,
     /// When the guest last sent a frame.
@@ -73,6 +74,7 @@ impl Outside {
             commands: mpsc::channel(),
             services: Services::default(),
             allows_outbound: false,
+            allows_host: true,
             dns: dns::Forwarder::new(
                 &std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
             ),
@@ -96,6 +98,16 @@ impl Outside {
     pub fn allow_outbound(self) -> Self {
         Self {
             allows_outbound: true,
+            ..self
+        }
+    }
+
+    /// Excludes the host's loopback interface, its other addresses and link-local addresses from
+    /// [`allow_outbound`](Self::allow_outbound). Names are still resolved.
+    #[must_use]
+    pub fn deny_host(self) -> Self {
+        Self {
+            allows_host: false,
             ..self
         }
     }
@@ -202,6 +214,7 @@ impl Outside {
         match to.port() {
             _ if !self.allows_outbound => None,
             dns::PORT if is_host || is_names => Some(self.dns.tcp_server),
+            _ if !self.allows_host && (is_host || is_local(*to.ip())) => None,
             port if is_host => Some((Ipv4Addr::LOCALHOST, port).into()),
             _ if is_names => None,
             _ => Some(to.into()),
@@ -320,6 +333,14 @@ impl Wire for Outside {
         self.links = Links::default();
         self.nat.restore(saved)
     }
+}
+
+/// A socket can be bound only to the host's own addresses, and to those for broadcast and multicast.
+fn is_local(address: Ipv4Addr) -> bool {
+    let is_remote = |error: io::Error| error.kind() == ErrorKind::AddrNotAvailable;
+    address.is_loopback()
+        || address.is_link_local()
+        || !UdpSocket::bind((address, 0)).is_err_and(is_remote)
 }
 
 /// Links only read, write and shut down an open socket, so a Unix socket serves as well as TCP.

@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use rustix::fs::{FlockOperation, flock};
 
@@ -16,7 +16,7 @@ use super::commands::{run, run_with_stderr, update_failure};
 use super::record::{Record, no_package};
 use super::{dependencies, kernel_packages};
 use crate::error::ErrorContext;
-use crate::output::say;
+use crate::output::{complain, say};
 use crate::{Error, Flavour, Result, cache, new_file, programs};
 
 /// The host's apt with our cache directory, which stays locked while this value exists.
@@ -25,6 +25,8 @@ pub(super) struct Apt {
     _lock: File,
     /// The packages' architecture, if it is not the host's.
     architecture: Option<&'static str>,
+    /// The line of `sources.list` that replaces the host's sources.
+    source: Option<String>,
     /// A package was missing or failed to download, so the index may be stale.
     is_outdated: Cell<bool>,
 }
@@ -38,6 +40,7 @@ impl Apt {
             cache,
             _lock: lock,
             architecture: None,
+            source: None,
             is_outdated: Cell::new(false),
         })
     }
@@ -48,10 +51,60 @@ impl Apt {
         fs::create_dir_all(&cache).at(&cache)?;
         let mut apt = Self::new(cache)?;
         apt.architecture = Some(architecture);
-        if !apt.private_index_dir().exists() {
+        if !apt.has_private_index() {
             apt.fetch_index()?;
         }
         Ok(apt)
+    }
+
+    /// For the packages of one line of `sources.list`, which have their own index and cache.
+    pub(super) fn with_source(cache: PathBuf, source: String) -> Result<Self> {
+        let mut apt = Self::new(cache)?;
+        let path = apt.cache.join(SOURCES);
+        fs::write(&path, &source).at(&path)?;
+        apt.source = Some(source);
+        Ok(apt)
+    }
+
+    pub(super) fn has_private_index(&self) -> bool {
+        self.private_index_dir().exists()
+    }
+
+    /// Fetches the private index if it is missing or a day old. Offline, an old one stays in use.
+    pub(super) fn update_daily(&self, suite: &str) -> Result<()> {
+        let lists = self.private_index_dir();
+        let age = stamp(&lists).map(|(_, _, modified)| modified.elapsed().unwrap_or_default());
+        if age.is_some_and(|age| age < Duration::from_secs(24 * 3600)) {
+            return Ok(());
+        }
+        complain(format_args!(
+            "package: downloading the index of Debian {suite}"
+        ));
+        match self.fetch_index() {
+            Err(error) if age.is_some() => {
+                complain(format_args!(
+                    "package: keeping the old index for a day: {error}"
+                ));
+                let directory = File::open(&lists).at(&lists)?;
+                directory.set_modified(SystemTime::now()).at(&lists)
+            }
+            result => result,
+        }
+    }
+
+    /// The URL of Debian's main archive among the sources.
+    pub(super) fn debian_mirror(&self) -> Option<String> {
+        let arguments = ["indextargets", "--format", "$(LABEL)=$(REPO_URI)"];
+        let sources = self.query_of("apt-get", &arguments).ok()?;
+        let mirror = sources
+            .lines()
+            .find_map(|line| line.strip_prefix("Debian="));
+        mirror.map(str::to_owned)
+    }
+
+    /// The names of all kernel packages, one on each line.
+    pub(super) fn kernel_names(&self) -> Result<String> {
+        self.query(&["pkgnames", "linux-image-"])
     }
 
     /// The directory with the newest kernel of a flavour and its modules.
@@ -76,25 +129,21 @@ impl Apt {
         })
     }
 
-    /// The directory with the newest kernel of a version and its modules.
-    pub(super) fn kernel_of(&self, version: &str, flavour: Flavour) -> Result<PathBuf> {
+    /// The directory with the newest kernel of a version and its modules, if there is one.
+    pub(super) fn kernel_of(&self, version: &str, flavour: Flavour) -> Result<Option<PathBuf>> {
         self.with_index(|| {
-            let names = self.query(&["pkgnames", "linux-image-"])?;
+            let names = self.kernel_names()?;
             let image = kernel_packages::of_version(version, flavour == Flavour::Cloud, &names);
-            let image = image.ok_or_else(|| {
-                let known = kernel_packages::versions(&names).join(", ");
-                let what = format!("the package index has no kernel {version}, but {known}");
-                let release =
-                    "add a release of Debian that has it to apt's sources, such as backports";
-                Error::missing(what, release)
-            })?;
+            let Some(image) = image else {
+                return Ok(None);
+            };
             let query_args = [&kernel_packages::DEPENDS_ARGS[..], &[image]].concat();
             let mut packages = vec![image.to_owned()];
             packages.extend(kernel_packages::named_by(
                 &[image],
                 &self.query(&query_args)?,
             ));
-            self.unpacked(&packages)
+            self.unpacked(&packages).map(Some)
         })
     }
 
@@ -173,9 +222,9 @@ impl Apt {
         let run_query = || run(self.command(program)?.args(arguments));
         match run_query() {
             Ok(output) if !output.trim().is_empty() => Ok(output),
-            _ if self.private_index_dir().exists() => run_query(),
+            _ if self.has_private_index() => run_query(),
             _ => {
-                say("package: no package index yet, fetching one");
+                complain("package: downloading the package index");
                 self.fetch_index()?;
                 run_query()
             }
@@ -226,9 +275,14 @@ impl Apt {
     }
 
     /// The directory of the private index, for non-root users and containers without package lists.
-    /// There is one per `APT_CONFIG`, which may select another release.
+    /// There is one per source or `APT_CONFIG`, which may select another release.
     fn private_index_dir(&self) -> PathBuf {
-        match apt_config_file() {
+        match self
+            .source
+            .as_ref()
+            .map(PathBuf::from)
+            .or_else(apt_config_file)
+        {
             None => self.cache.join("lists"),
             Some(settings) => {
                 let mut hasher = DefaultHasher::new();
@@ -257,6 +311,14 @@ impl Apt {
                 command.args(["-o", &format!("APT::{key}={architecture}")]);
             }
         }
+        if self.source.is_some() {
+            let sources = self.cache.join(SOURCES);
+            command.arg(format!("-oDir::Etc::SourceList={}", sources.display()));
+            for key in ["SourceParts", "Preferences", "PreferencesParts"] {
+                command.arg(format!("-oDir::Etc::{key}=/dev/null"));
+            }
+            command.arg("-oAPT::Default-Release=");
+        }
         // Container images disable apt's binary caches, which makes each query take seconds.
         for (key, file) in APT_CACHES {
             let setting = format!("Dir::Cache::{key}={}", self.cache.join(file).display());
@@ -282,6 +344,8 @@ impl Drop for Apt {
         }
     }
 }
+
+const SOURCES: &str = "sources.list";
 
 /// The setting and file name of each of apt's binary caches.
 const APT_CACHES: [(&str, &str); 2] = [

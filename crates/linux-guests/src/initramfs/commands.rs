@@ -2,7 +2,7 @@
 
 use super::archive::{EXECUTABLE, FILE};
 use super::scripts::{self, ROOT};
-use super::{FAILED, RamDisk, Streams, quoted, streams};
+use super::{FAILED, Overlay, RamDisk, Streams, quoted, streams, supervisor};
 
 impl RamDisk<'_> {
     pub(super) fn mount_tools(&self) -> String {
@@ -34,7 +34,11 @@ impl RamDisk<'_> {
             .map(|files| files.mounts(base, self.folders, self.virtio_fs, self.is_full()));
         let has_names = self.files.is_some_and(|files| files.tools) && !self.network.is_empty();
         let names = has_names.then(|| scripts::SETUP_RESOLV_CONF.to_owned());
-        [root, files, names].into_iter().flatten().collect()
+        let overlay = self.overlay.map(Overlay::mount);
+        [root, overlay, files, names]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// The quoted paths at which init finds the directories that use virtio-fs.
@@ -62,17 +66,21 @@ impl RamDisk<'_> {
         self.streams.is_some() && self.commands.is_some()
     }
 
+    fn streams_script(&self, streams: Streams) -> String {
+        let virtio_fs = self.virtio_fs_mount_points();
+        match self.supervisor {
+            true => supervisor::script(streams, &virtio_fs, self.overlay.is_some()),
+            false => streams.script(self.is_full(), &virtio_fs),
+        }
+    }
+
     /// The inittab and the scripts that it runs.
     pub(super) fn init(&self) -> Vec<(&'static str, u32, String)> {
         let mut files = match self.streams {
             _ if self.later => return streams::waiting().into(),
             Some(streams) if self.reports() => vec![
                 ("etc/inittab", FILE, streams.inittab()),
-                (
-                    "etc/streams",
-                    EXECUTABLE,
-                    streams.script(self.is_full(), &self.virtio_fs_mount_points()),
-                ),
+                ("etc/streams", EXECUTABLE, self.streams_script(streams)),
             ],
             _ => {
                 let inittab = match self.commands {

@@ -24,7 +24,7 @@ const KERNEL_MOUNTS: [(&str, &str); 6] = [
 /// Devices that udev opens to all users.
 const PUBLIC_DEVICES: [&str; 2] = ["fuse", "net/tun"];
 /// The host's root without the guest's mounts, which may hide the modules.
-const HOST_FILES: &str = "host-files";
+pub(super) const HOST_FILES: &str = "host-files";
 
 impl<'a> RamDisk<'a> {
     /// Sets the guest up as a distribution does: `/dev/stdin`, `/dev/stdout` and `/dev/stderr`,
@@ -69,10 +69,7 @@ impl<'a> RamDisk<'a> {
 
     /// Adds the files of the full setup, and returns the commands that install them.
     pub(super) fn add_full_setup(&self, archive: &mut Archive) -> io::Result<String> {
-        for (number, name) in ["stdin", "stdout", "stderr"].iter().enumerate() {
-            let target = format!("/proc/self/fd/{number}");
-            archive.add_with_parents(&format!("etc/dev/{name}"), LINK, target.as_bytes())?;
-        }
+        add_stream_links(archive)?;
         archive.add("etc/dev/mqueue", DIRECTORY, b"")?;
         archive.add("run/lock", STICKY_DIRECTORY, b"")?;
         archive.add("var/lock", LINK, b"/run/lock")?;
@@ -189,6 +186,15 @@ pub fn numeric_user(user: &str) -> Option<(u32, Option<u32>)> {
         Some((uid, gid)) => Some((id(uid)?, Some(id(gid)?))),
         None => Some((id(user)?, None)),
     }
+}
+
+/// Adds `/dev/stdout` and its siblings to `/etc/dev`, from where the guest copies them.
+pub(super) fn add_stream_links(archive: &mut Archive) -> io::Result<()> {
+    for (number, name) in ["stdin", "stdout", "stderr"].iter().enumerate() {
+        let target = format!("/proc/self/fd/{number}");
+        archive.add_with_parents(&format!("etc/dev/{name}"), LINK, target.as_bytes())?;
+    }
+    Ok(())
 }
 
 fn add_module_index(archive: &mut Archive, index: &ModuleIndex) -> io::Result<()> {

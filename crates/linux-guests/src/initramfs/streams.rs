@@ -62,6 +62,14 @@ impl Streams {
     pub const NO_TIME: &str = "none";
     /// The guest's notice that it has just set its clock.
     pub const TIME_SET: &str = "time-set";
+    /// The prefix of the host's request that a [supervisor](super::RamDisk::with_supervisor) signal
+    /// the commands' process group. The number of SIGHUP, SIGINT, SIGQUIT or SIGTERM follows.
+    pub const SIGNAL: &str = "signal ";
+    /// The host's request that a supervisor kill all processes of the commands.
+    pub const KILL: &str = "kill";
+    /// The prefix of a name in an [`Overlay`](super::Overlay) below which the commands have changed
+    /// something. Reported before the exit code.
+    pub const DISCARDED: &str = "discarded ";
 
     pub(super) fn inittab(self) -> String {
         inittab(match self {
@@ -80,9 +88,12 @@ impl Streams {
 
     /// The script that runs `/etc/run`, reports its exit code and powers off. `virtio_fs` has the
     /// quoted mount points of the directories that use this protocol.
+    ///
+    /// Stored digests and counts depend on each byte of it. New features belong in the supervisor.
     pub(super) fn script(self, is_full: bool, virtio_fs: &[String]) -> String {
         let has_virtio_fs = !virtio_fs.is_empty();
-        let agent = format!("set -- {}\n{VIRTIO_FS_AGENT}", virtio_fs.join(" "));
+        let agent = VIRTIO_FS_AGENT.replace("@VIRTIO_FS@", VIRTIO_FS_REQUESTS);
+        let agent = format!("set -- {}\n{agent}", virtio_fs.join(" "));
         let readers = match has_virtio_fs {
             true => &format!("exec 8> /dev/ttyS3\n{agent}"),
             false => READERS,
@@ -96,7 +107,11 @@ impl Streams {
                 input,
                 joined,
                 virtio,
-            } if is_full => with_anonymous_pipes(input, joined, virtio, readers),
+            } if is_full => format!(
+                "exec 8> /dev/ttyS3\n{}{readers}\
+                 /etc/run <&3 >&4 2>&5 {CLOSE_PIPES} 6>&- 7>&- 8>&-\ncode=$?\nexec {CLOSE_PIPES}\n",
+                anonymous_pipes(input, joined, virtio)
+            ),
             Self::Apart {
                 input,
                 joined,
@@ -127,13 +142,15 @@ impl Streams {
         let end = END.replace("@ROOT@", ROOT);
         let causes = if is_full { REPORT_CAUSES } else { "" };
         let time = if has_virtio_fs { SET_TIME } else { "" };
-        format!("#!/bin/sh\n{time}{start}{drain}{causes}{REPORT}{SIGNAL_LEFTOVERS}{end}")
+        format!(
+            "#!/bin/sh\n{time}{start}{drain}{causes}{REPORT}{SIGNAL_LEFTOVERS}{END_HELPERS}{end}"
+        )
     }
 }
 
-/// Runs the commands with anonymous pipes. With named ones, opening `/dev/stdin` would block once
+/// Opens descriptors 3 to 5 as the streams. With named pipes, opening `/dev/stdin` would block once
 /// all input has arrived, and so would `/dev/stdout` once its reader has gone.
-fn with_anonymous_pipes(input: bool, joined: bool, virtio: bool, readers: &str) -> String {
+pub(super) fn anonymous_pipes(input: bool, joined: bool, virtio: bool) -> String {
     // Busybox makes a pipe for a here-document, and /proc opens its other end.
     let pipe = |read: u8, write: u8| format!("exec {read}<<E\nE\nexec {write}> /dev/fd/{read}\n");
     let port = if virtio { "/dev/hvc" } else { "/dev/ttyS" };
@@ -153,12 +170,10 @@ fn with_anonymous_pipes(input: bool, joined: bool, virtio: bool, readers: &str) 
         true => "exec 5>&4\n".to_owned(),
         false => copy("err", 2),
     };
-    let close = "3<&- 4>&- 5>&-";
-    format!(
-        "exec 8> /dev/ttyS3\n{pump}{output}{errors}{readers}\
-         /etc/run <&3 >&4 2>&5 {close} 6>&- 7>&- 8>&-\ncode=$?\nexec {close}\n"
-    )
+    format!("{pump}{output}{errors}")
 }
+
+pub(super) const CLOSE_PIPES: &str = "3<&- 4>&- 5>&-";
 
 /// The init files of a guest that receives its commands later, through the input protocol.
 pub(super) fn waiting() -> [(&'static str, u32, String); 2] {
@@ -199,8 +214,14 @@ exec 8> /dev/ttyS3
     done 2> /dev/null
 ) < /dev/ttyS3 & readers=$!
 ";
-/// Like [`READERS`], and handles the requests for virtio-fs. A signal changes the state of a
-/// waiting thread from `S` to `D`. Echoed digits could become part of the exit code.
+/// A signal changes the state of a waiting thread from `S` to `D`.
+pub(super) const VIRTIO_FS_REQUESTS: &str = "            sync) sync; echo flushed ;;
+            refresh) eval \"share=\\${$number}\"; true < \"$share/$id\" ;;
+            waiter) read -r state < /proc/$number/stat &&
+                case ${state##*) } in D*) echo signalled $number $id ;; esac ;;
+";
+/// Like [`READERS`], and handles the requests for virtio-fs. Echoed digits could become part of the
+/// exit code.
 const VIRTIO_FS_AGENT: &str = "\
 (
     stty -echo
@@ -208,16 +229,12 @@ const VIRTIO_FS_AGENT: &str = "\
         case $request in
             out) kill -PIPE $out ;;
             err) kill -PIPE $err ;;
-            sync) sync; echo flushed ;;
-            refresh) eval \"share=\\${$number}\"; true < \"$share/$id\" ;;
-            waiter) read -r state < /proc/$number/stat &&
-                case ${state##*) } in D*) echo signalled $number $id ;; esac ;;
-        esac
+@VIRTIO_FS@        esac
     done
 ) < /dev/ttyS3 > /dev/ttyS3 2> /dev/null & readers=$!
 ";
 /// In a subshell, because a session leader would make the port its controlling terminal.
-const SET_TIME: &str = "\
+pub(super) const SET_TIME: &str = "\
 (
     echo time-request && read -r now && [ $now != none ] && exec date -s @$now +time-set
 ) < /dev/ttyS3 > /dev/ttyS3
@@ -237,16 +254,16 @@ code=$?
 ";
 /// `stty` waits for pending output. SIGTTOU is ignored because a killed shell may have left one of
 /// its jobs in the foreground.
-const DRAIN_CONSOLE: &str = "trap '' TTOU\nstty cs8\n";
+pub(super) const DRAIN_CONSOLE: &str = "trap '' TTOU\nstty cs8\n";
 /// The kernel logs these events below the level that a quiet console shows.
-const REPORT_CAUSES: &str = "\
+pub(super) const REPORT_CAUSES: &str = "\
 log=$(dmesg -r)
 case $log in *'trap invalid opcode'*) echo illegal > /dev/ttyS3 ;; esac
 case $log in *__vm_enough_memory:*) echo refused > /dev/ttyS3 ;; esac
 ";
-const REPORT: &str = "echo \"exit $code\" > /dev/ttyS3\n";
+pub(super) const REPORT: &str = "echo \"exit $code\" > /dev/ttyS3\n";
 /// Signals all leftover processes of the commands, and sets `left` if there are any.
-const SIGNAL_LEFTOVERS: &str = "\
+pub(super) const SIGNAL_LEFTOVERS: &str = "\
 end_left() {
     left=
     for process in /proc/[1-9]*; do
@@ -264,10 +281,10 @@ end_left() {
     done 2> /dev/null
 }
 ";
+const END_HELPERS: &str = "[ -z \"$input$readers\" ] || kill $input $readers 2> /dev/null\n";
 /// Leftover processes hold the pipes open. They get SIGTERM, then SIGKILL, so that the pipes drain
 /// and reach EOF.
-const END: &str = "\
-[ -z \"$input$readers\" ] || kill $input $readers 2> /dev/null
+pub(super) const END: &str = "\
 for signal in TERM 0 0 0 0 0 0 0 0 0 KILL KILL KILL KILL KILL KILL KILL KILL KILL KILL; do
     end_left $signal
     [ -n \"$left\" ] || break

@@ -9,7 +9,7 @@ use super::Apt;
 use crate::debian::commands::run;
 use crate::debian::record::Record;
 use crate::error::ErrorContext;
-use crate::output::say;
+use crate::output::{complain, say};
 use crate::{Error, Result, new_file, programs};
 
 /// The file with the checksums of a directory's packages. It is written last.
@@ -19,11 +19,13 @@ impl Apt {
     /// Returns one directory for each group of packages, named after the group's first package.
     pub(super) fn unpack_groups(&self, groups: &[Vec<Record<'_>>]) -> Result<Vec<PathBuf>> {
         let (mut directories, mut missing) = (Vec::new(), Vec::new());
+        // A package may have a hundred dependencies.
+        let lists_checksums = groups.len() == 1;
         for group in groups {
             let directory = self.directory_of(group)?;
             let cached = fs::read_to_string(directory.join(CHECKSUMS));
             if cached.is_ok_and(|cached| cached == checksums(group)) {
-                for record in group {
+                for record in group.iter().filter(|_| lists_checksums) {
                     let sum = record.sha256;
                     say(format_args!(
                         "package: {record}, kept from before, sha256 {sum}"
@@ -44,6 +46,12 @@ impl Apt {
             let _ = fs::remove_dir_all(&directory);
             for record in group {
                 unpack(record, archive_of(record.name, &archives)?, &directory)?;
+                if lists_checksums {
+                    let Record { name, sha256, .. } = record;
+                    say(format_args!(
+                        "package: {name}, sha256 {sha256} as in the index"
+                    ));
+                }
             }
             new_file::sync_below(&directory).at(&directory)?;
             let path = directory.join(CHECKSUMS);
@@ -70,8 +78,17 @@ impl Apt {
         fs::create_dir_all(&directory).at(&directory)?;
         let mut command = self.command("apt-get")?;
         command.args(["download", "-q"]).current_dir(&directory);
+        let records: Vec<_> = records.collect();
+        // Even a quiet run says why it waits.
+        match records[..] {
+            [] => {}
+            [only] => complain(format_args!("package: downloading {only}")),
+            [first, ref rest @ ..] => complain(format_args!(
+                "package: downloading {first} and {} more",
+                rest.len()
+            )),
+        }
         for record in records {
-            say(format_args!("package: {record}, downloading"));
             command.arg(format!("{}={}", record.name, record.version));
         }
         run(&mut command)?;
@@ -102,9 +119,6 @@ fn unpack(record: &Record<'_>, archive: &Path, directory: &Path) -> Result<()> {
         let reason = format!("sha256 is {sum}, the index says {sha256}");
         return Err(Error::invalid(name, reason));
     }
-    say(format_args!(
-        "package: {name}, sha256 {sum} as in the index"
-    ));
     let mut command = programs::command("dpkg-deb")?;
     run(command.arg("-x").arg(archive).arg(directory)).map(drop)
 }

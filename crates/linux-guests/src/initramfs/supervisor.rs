@@ -1,0 +1,83 @@
+//! The script that starts the commands, passes the host's signals on, and reports their end.
+//!
+//! The supervisor, its helpers and the commands are one process group, so that a single `kill`
+//! reaches all of the commands' processes, as Ctrl-C does. The helpers ignore these signals.
+
+use super::overlay::Overlay;
+use super::scripts::ROOT;
+use super::streams::{
+    CLOSE_PIPES, DRAIN_CONSOLE, END, REPORT, REPORT_CAUSES, SET_TIME, SIGNAL_LEFTOVERS, Streams,
+    VIRTIO_FS_REQUESTS, anonymous_pipes,
+};
+
+/// The last line of the inittab. It ends a guest whose supervisor was killed.
+pub(super) const POWER_OFF: &str = "::wait:/bin/busybox poweroff -f\n";
+
+/// `virtio_fs` has the quoted mount points of the directories that use this protocol.
+pub(super) fn script(streams: Streams, virtio_fs: &[String], has_overlay: bool) -> String {
+    let (pipes, redirections, close) = match streams {
+        Streams::Terminal => (String::new(), String::new(), DRAIN_CONSOLE.to_owned()),
+        Streams::Apart {
+            input,
+            joined,
+            virtio,
+        } => (
+            anonymous_pipes(input, joined, virtio),
+            format!("<&3 >&4 2>&5 {CLOSE_PIPES} 6>&- 7>&-"),
+            format!("exec {CLOSE_PIPES}\n"),
+        ),
+    };
+    [
+        "#!/bin/sh\n",
+        if virtio_fs.is_empty() { "" } else { SET_TIME },
+        PROTECT_HELPERS,
+        SIGNAL_LEFTOVERS,
+        &pipes,
+        &format!("set -- {}\n", virtio_fs.join(" ")),
+        &AGENT.replace("@VIRTIO_FS@", VIRTIO_FS_REQUESTS),
+        &RUN.replace("@REDIRECTIONS@", &redirections),
+        &close,
+        REPORT_CAUSES,
+        &has_overlay.then(Overlay::report).unwrap_or_default(),
+        REPORT,
+        "kill -PIPE $input $readers 2> /dev/null\n",
+        &END.replace("@ROOT@", ROOT),
+    ]
+    .concat()
+}
+
+const PROTECT_HELPERS: &str = "\
+trap '' HUP INT QUIT TERM
+echo -1000 > /proc/self/oom_score_adj
+exec 8> /dev/ttyS3
+";
+/// Handles the host's requests. A command such as `timeout` leads a process group of its own.
+const AGENT: &str = "\
+(
+    stty -echo
+    read -r readers rest < /proc/self/stat
+    while read -r request number id; do
+        case $request in
+            out) kill -PIPE $out ;;
+            err) kill -PIPE $err ;;
+            signal) : > /run/signalled; read -r id < /run/leader; kill -$number 0 -$id ;;
+            kill) rm /run/signalled; end_left KILL ;;
+@VIRTIO_FS@        esac
+    done
+) < /dev/ttyS3 > /dev/ttyS3 2> /dev/null & readers=$!
+";
+/// The subshell has default signal actions, so no signal after `started` is lost. After a signal,
+/// a shell may exit while its children still clean up.
+const RUN: &str = "\
+trap : HUP INT QUIT TERM
+(
+    echo 0 > /proc/self/oom_score_adj
+    read -r leader rest < /proc/self/stat
+    echo $leader > /run/leader
+    echo started >&8
+    exec /etc/run @REDIRECTIONS@ 8>&-
+)
+code=$?
+trap '' HUP INT QUIT TERM
+while [ -e /run/signalled ] && { end_left 0; [ -n \"$left\" ]; }; do sleep 0.1; done
+";
