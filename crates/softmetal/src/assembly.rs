@@ -19,6 +19,7 @@ use crate::console::Console;
 use crate::media::Media;
 use crate::payload::{self, Payload};
 use crate::recording::{self, InputMode};
+use crate::session::stream_names::StreamNames;
 use crate::session::{Session, clock};
 use crate::snapshot::{self, SnapshotWriter};
 use crate::{devices, disks, engines, gdb, native, streams};
@@ -296,6 +297,7 @@ pub(crate) fn prepare(
         debugger: gdb::Server::of(config)?,
         media,
         counter: None,
+        stream_names: StreamNames::new(config),
     };
     recording::save_start(config, &mut session)?;
     Ok(session)

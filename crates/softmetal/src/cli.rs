@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::{env, fs};
 
 use anyhow::Context;
+use clap::error::{ContextKind, ContextValue};
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, ValueHint, arg, value_parser};
 use clap_complete::Shell;
 
@@ -25,6 +26,7 @@ pub(crate) enum Request {
     /// A program and its arguments.
     Kvm(OsString, Vec<OsString>),
     Doctor,
+    Kernels,
     Completions(Shell),
     Man(PathBuf),
 }
@@ -53,8 +55,12 @@ pub(crate) fn boot() -> Result<Request, clap::Error> {
         let parser = docker_command("boot")
             .name("boot docker")
             .bin_name("boot docker");
-        return docker::DockerArgs::from_arg_matches(&parser.try_get_matches_from(arguments)?)
-            .map(Request::Docker);
+        return docker::DockerArgs::from_arg_matches(
+            &parser
+                .try_get_matches_from(arguments)
+                .map_err(|error| with_docker_advice(error, &line))?,
+        )
+        .map(Request::Docker);
     }
     let renamed = with_check_race(arguments.iter().cloned());
     let config = Config::parse_with(Config::command(), renamed.as_deref().unwrap_or(arguments))?;
@@ -79,7 +85,9 @@ fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
     {
         return Ok(Request::Qemu(line[2..].to_vec()));
     }
-    let matches = command().try_get_matches_from(line)?;
+    let matches = command()
+        .try_get_matches_from(line)
+        .map_err(|error| with_docker_advice(error, line))?;
     let guest =
         |mode| guest::parse(mode, &line[2..]).map(|config| Request::Guest(Box::new(config)));
     match matches.subcommand() {
@@ -96,6 +104,7 @@ fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
                 arguments.cloned().collect(),
             ))
         }
+        Some(("kernels", _)) => Ok(Request::Kernels),
         Some(("doctor", _)) => Ok(Request::Doctor),
         Some(("completions", matches)) => Ok(Request::Completions(required(matches, "SHELL"))),
         Some(("man", matches)) => Ok(Request::Man(required(matches, "DIR"))),
@@ -104,6 +113,28 @@ fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
             "name a subcommand",
         )),
     }
+}
+
+/// Answers `softmetal docker ps` with the line that the user means.
+fn with_docker_advice(mut error: clap::Error, line: &[OsString]) -> clap::Error {
+    let word = error
+        .get(ContextKind::InvalidSubcommand)
+        .or_else(|| error.get(ContextKind::InvalidArg));
+    let word = word
+        .map(ToString::to_string)
+        .filter(|word| !word.starts_with('-'));
+    if let Some(word) = word
+        && line.get(1).is_some_and(|subcommand| subcommand == "docker")
+    {
+        let client = if word == "docker" { "" } else { "docker " };
+        let command = invocation::command("docker");
+        let advice = format!("a program follows --, as in '{command} -- {client}{word}'");
+        error.insert(
+            ContextKind::Suggested,
+            ContextValue::StyledStrs(vec![advice.into()]),
+        );
+    }
+    error
 }
 
 fn required<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> T {
@@ -133,6 +164,10 @@ fn command() -> Command {
         .arg(vmm)
         .arg_required_else_help(true)
         .after_help(help::KVM);
+    let kernels = Command::new("kernels")
+        .about("List the kernel versions that -k accepts")
+        .before_help("Example: softmetal kernels")
+        .after_help(help::KERNELS);
     let doctor = Command::new("doctor")
         .about("Report what this host supports, and how to fix each gap")
         .before_help("Example: softmetal doctor")
@@ -157,7 +192,7 @@ fn command() -> Command {
             guest::command(Mode::Count),
             guest::command(Mode::Races),
         ])
-        .subcommands([qemu, kvm, doctor, completions, man])
+        .subcommands([qemu, kvm, kernels, doctor, completions, man])
 }
 
 fn docker_command(program: &str) -> Command {

@@ -6,10 +6,13 @@ mod count;
 mod devices;
 mod dirs;
 mod environment;
+mod exports;
 mod network;
 mod payload;
 mod processor;
+mod profile;
 mod programs;
+mod project;
 mod queries;
 mod resolution;
 mod resolve;
@@ -35,6 +38,7 @@ pub(crate) use devices::DeviceArgs;
 pub(crate) use network::NetworkArgs;
 pub(crate) use payload::{Origin, PayloadArgs};
 pub(crate) use processor::CpuArgs;
+pub(crate) use profile::Profile;
 pub(crate) use programs::ProgramArgs;
 pub(crate) use qemu_compat::{Bus, DiskConfig};
 pub(crate) use resolution::Resolution;
@@ -165,7 +169,9 @@ impl Config {
             ("--test-device", self.devices.test_device),
             ("--svm", self.processor.svm),
             ("--vmx", self.processor.vmx),
-            ("--x86-64-v3", self.processor.v3),
+            ("--x86-64-v3", self.processor.v3 || self.processor.is_epyc),
+            ("--epyc", self.processor.is_epyc),
+            ("--supervisor", self.program.supervisor),
             ("--icount", self.processor.icount),
             ("--rng", self.devices.rng),
             ("--balloon", self.devices.balloon.is_some()),

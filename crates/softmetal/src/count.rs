@@ -6,6 +6,7 @@ mod comparison;
 mod counter;
 mod criterion;
 mod guest;
+mod listing;
 mod random;
 mod results;
 mod warm_up;
@@ -24,9 +25,8 @@ use crate::invocation::warn;
 use crate::{assembly, snapshot, warm};
 use comparison::Comparison;
 pub(crate) use counter::Counter;
-use guest::Program;
+use guest::{Pass, Program};
 use results::Results;
-use warm_up::FirstCalls;
 
 /// The results of a command, or its exit code if it has failed.
 type Counted<T = Results> = std::result::Result<T, ExitCode>;
@@ -102,17 +102,19 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
     matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
 }
 
-/// Counts a program, and in a second run the warm iterations of its criterion benchmarks.
+/// Counts a program, and in another run the warm iterations of its criterion benchmarks.
 fn in_guest(config: &Config) -> Result<Counted> {
-    let (mut results, benchmarks) = match run_once(config, None)? {
-        Ok(first) => first,
-        Err(code) => return Ok(Err(code)),
+    let mut pass = None;
+    let (mut results, benchmarks) = loop {
+        match run_once(config, pass)? {
+            Err(code) => return Ok(Err(code)),
+            Ok((results, None)) => return Ok(Ok(results)),
+            Ok((results, Some(Pass::Warm(benchmarks)))) => break (results, benchmarks),
+            Ok((_, next)) => pass = next,
+        }
     };
-    if benchmarks.is_empty() {
-        return Ok(Ok(results));
-    }
     // The first counts stay valid if this fails, as it may with a profiler that criterion starts.
-    let second = run_once(config, Some(benchmarks.clone()))?;
+    let second = run_once(config, Some(Pass::Warm(benchmarks.clone())))?;
     let warm = second.map(|(warm, _)| warm.sections).unwrap_or_default();
     for (name, _) in benchmarks {
         let expected = warm_up::section_name(&name);
@@ -126,12 +128,9 @@ fn in_guest(config: &Config) -> Result<Counted> {
     Ok(Ok(results))
 }
 
-/// Runs the program in a VM that is restored from a warm snapshot.
-fn run_once(
-    config: &Config,
-    warm_run: Option<FirstCalls>,
-) -> Result<Counted<(Results, FirstCalls)>> {
-    let program = Program::of(config, warm_run)?;
+/// Runs the program in a VM that is restored from a warm snapshot. Also returns the next pass.
+fn run_once(config: &Config, pass: Option<Pass>) -> Result<Counted<(Results, Option<Pass>)>> {
+    let program = Program::of(config, pass)?;
     let (config, setting, preparation) = guest::configure(config, &program)?;
     let config = warm::prepare(&config, &preparation)?;
     let file = config
@@ -150,6 +149,6 @@ fn run_once(
         return Ok(Err(code));
     }
     let counter = session.counter.take().context("the counter is gone")?;
-    let (sections, benchmarks) = counter.finish()?;
-    Ok(Ok((Results::new(setting, sections), benchmarks)))
+    let (sections, next) = counter.finish()?;
+    Ok(Ok((Results::new(setting, sections), next)))
 }

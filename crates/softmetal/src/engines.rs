@@ -87,7 +87,7 @@ pub(crate) fn choose(
                 true => KvmEngine::portable_with_split_irqchip(ram, start, model)?,
                 false => KvmEngine::portable(ram, start, chipset, model)?,
             };
-            if config.processor.v3 {
+            if config.processor.v3 || config.processor.is_epyc {
                 engine.with_x86_64_v3()?
             } else {
                 engine

@@ -1,16 +1,42 @@
-//! `-k 6.1 -k 6.12 -k ./bzImage`: repeats the run on each kernel, and prints a summary.
+//! `softmetal kernels`, and runs on several kernels, as with `-k 6.1 -k latest -k ./bzImage`.
 
-use std::env;
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
-use std::process::{Command, ExitCode, ExitStatus};
-use std::time::Instant;
+use std::process::{Child, Command, ExitCode, ExitStatus};
+use std::time::{Duration, Instant};
+use std::{env, io, thread};
 
 use comfy_table::{Table, presets};
+use linux_guests::debian;
 use linux_guests::output::say;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::config::Config;
 use crate::invocation::{self, warn};
+use crate::session::shutdown;
+use crate::signals;
+
+/// Prints the versions in each package source. Fails if no source can be read.
+pub(crate) fn list() -> anyhow::Result<ExitCode> {
+    let mut code = ExitCode::FAILURE;
+    for source in debian::kernel_sources()? {
+        let name = source.suite.map_or_else(
+            || "apt's sources".to_owned(),
+            |suite| format!("Debian {suite}"),
+        );
+        match source.versions {
+            Ok(mut versions) => {
+                if source.suite == Some("unstable") {
+                    versions.push(debian::LATEST.to_owned());
+                }
+                cli_output::println!("{name:24} {}", versions.join(" "));
+                code = ExitCode::SUCCESS;
+            }
+            Err(error) => warn(format_args!("{name}: {error}")),
+        }
+    }
+    Ok(code)
+}
 
 /// Runs this program once for each kernel; the exit code is the worst.
 pub(crate) fn run_on_each(config: &Config) -> ExitCode {
@@ -19,7 +45,13 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header(["kernel", "exit code", "seconds"]);
     let mut worst = 0;
-    for kernel in &config.payload.kernel {
+    signals::extend_deadline(shutdown::duration_max(config));
+    for kernel in config
+        .payload
+        .kernel
+        .iter()
+        .take_while(|_| signals::pending().is_none())
+    {
         say(format_args!("== {}", kernel.display()));
         let started = Instant::now();
         let program =
@@ -31,7 +63,8 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
             .args(&rest)
             .arg("--")
             .args(&config.program.command)
-            .status();
+            .spawn()
+            .and_then(wait);
         let code = match ended {
             Ok(status) => code(status),
             Err(error) => {
@@ -45,6 +78,18 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
     }
     say(table);
     ExitCode::from(worst)
+}
+
+/// Waits for a run, and passes a termination signal on to it.
+fn wait(mut child: Child) -> io::Result<ExitStatus> {
+    while child.try_wait()?.is_none() {
+        if let Some(signal) = signals::pending().and_then(Signal::from_named_raw) {
+            kill_process(Pid::from_child(&child), signal)?;
+            break;
+        }
+        thread::sleep(Duration::from_millis(10));
+    }
+    child.wait()
 }
 
 /// The exit code as a shell reports it.

@@ -15,6 +15,7 @@ mod embedded;
 mod engines;
 mod format_version;
 mod gdb;
+mod guest_calls;
 mod invocation;
 mod kernels;
 mod keyboard;
@@ -74,6 +75,7 @@ fn execute(request: Result<Request, clap::Error>, kvm_library: Option<&[u8]>) ->
             &arguments,
             kvm_library,
         )),
+        Ok(Request::Kernels) => kernels::list(),
         Ok(Request::Doctor) => Ok(doctor::run(kvm_library)),
         Ok(Request::Completions(shell)) => Ok(cli::print_completions(shell)),
         Ok(Request::Man(dir)) => cli::write_man_pages(&dir),

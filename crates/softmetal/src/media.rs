@@ -13,6 +13,8 @@ use crate::streams::GuestStatus;
 #[derive(Debug)]
 pub(crate) struct Media {
     picture: Option<Screenshot>,
+    /// The result, once the screenshot is taken.
+    screenshot: Option<Result<()>>,
     sound: Option<Sound>,
 }
 
@@ -26,6 +28,7 @@ impl Media {
     ) -> Result<Self> {
         Ok(Self {
             picture: Screenshot::new(config, ram, board, status)?,
+            screenshot: None,
             sound: Sound::new(&config.devices, board)?,
         })
     }
@@ -42,9 +45,17 @@ impl Media {
         }
     }
 
+    /// Writes the screenshot now, unless that is done.
+    pub(crate) fn take_screenshot(&mut self, board: &Board) {
+        if let Some(picture) = self.picture.take() {
+            self.screenshot = Some(picture.write(board));
+        }
+    }
+
     /// Finishes both files. Returns a message for each failure.
     pub(crate) fn write(&mut self, board: &mut Board) -> Vec<String> {
-        let picture = self.picture.as_ref().map(|picture| picture.write(board));
+        self.take_screenshot(board);
+        let picture = self.screenshot.take();
         let sound = self.sound.as_mut().map(|sound| sound.write(board));
         let results = [("screenshot", picture), ("sound", sound)].into_iter();
         let missing = results.filter_map(|(what, written)| {

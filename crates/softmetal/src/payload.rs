@@ -125,7 +125,7 @@ impl Payload {
                     None => loader,
                 };
                 machine::prepare_memory(&ram, &loader.places(&ram));
-                let start = loader.load(&ram)?;
+                let start = loader.load(&ram).map_err(with_memory_advice)?;
                 Ok((ram, start))
             }
         }
@@ -150,6 +150,22 @@ pub(crate) fn random<const N: usize>() -> anyhow::Result<[u8; N]> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).context("cannot read the host's RNG")?;
     Ok(bytes)
+}
+
+/// A user who writes `--memory 2` means gigabytes.
+fn with_memory_advice(error: GuestError) -> anyhow::Error {
+    match error {
+        GuestError::Load(LoadError::TooLittleMemory { needed, given })
+            if given < needed && needed < 2 << 30 =>
+        {
+            let (needed, given) = (needed.div_ceil(1 << 20), given >> 20);
+            let example = if given <= 64 { given } else { 2 };
+            anyhow::anyhow!(
+                "{given} MiB of memory are too little: kernel and initramfs alone need {needed} MiB; raise it, as in --memory {example}G"
+            )
+        }
+        error => error.into(),
+    }
 }
 
 /// Improves a "not firmware" error with the file's actual format.

@@ -3,13 +3,15 @@
 pub(crate) mod clock;
 mod hints;
 mod shares;
+pub(crate) mod shutdown;
+pub(crate) mod stream_names;
 mod verdict;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use machine::{Board, Engine, Stop};
+use machine::{Board, Engine, Outcome, Stop};
 use qemu_compat::HostResources;
 
 use crate::config::{Config, ConsoleArg, CpuArgs, StreamsArg};
@@ -28,6 +30,8 @@ use crate::{engines, native, qemu, report, signals};
 use clock::ClockSync;
 use linux_guests::initramfs::{READY, Streams};
 use linux_guests::output::{self, complain, say};
+use shutdown::Shutdown;
+use stream_names::StreamNames;
 use verdict::{ExitReason, FAILURE, FALLBACK};
 
 /// A loaded VM.
@@ -53,6 +57,7 @@ pub(crate) struct Session {
     pub(crate) media: Media,
     /// For `--count`.
     pub(crate) counter: Option<Counter>,
+    pub(crate) stream_names: Option<StreamNames>,
 }
 
 impl Session {
@@ -74,9 +79,6 @@ impl Session {
         let mut ready = None;
         let end = self.until_end(config, started, before, &mut ready);
         let end = end.and_then(|end| {
-            if !matches!(end, ExitReason::Machine(_)) {
-                self.sync_shares()?;
-            }
             if let (InputMode::Recorded(log), Engine::Dbt(engine)) =
                 (&mut self.input_mode, &mut self.engine)
             {
@@ -120,11 +122,13 @@ impl Session {
             self.console.write_pending();
         }
         let (mut verdict, mut code) = self.verdict(end, config);
+        let plain_length = verdict.len();
         if let Some(lost) = lost {
             verdict = format!("{verdict}, but lost data: {lost}");
             code = code.max(FAILURE);
         }
-        if let Some(lost) = self.console.lost() {
+        let misdirected = self.stream_names.as_ref().and_then(StreamNames::lost);
+        for lost in self.console.lost().into_iter().chain(misdirected) {
             verdict = format!("{verdict}, but {lost}");
             code = code.max(FAILURE);
         }
@@ -137,17 +141,43 @@ impl Session {
             code = if code == 0 { FALLBACK } else { code };
         }
         let (engine, seconds) = (engines::name(&self.engine), report::seconds(elapsed));
-        inform(format_args!("{verdict} ({seconds}, {engine} engine)"));
-        // The command's own exit, or Ctrl-C, needs no diagnostics.
-        let is_expected = self.status.code() == Some(code) || end == ExitReason::Interrupted;
-        if !is_verbose && !is_expected {
-            complain(self.console.last_lines());
-            output::let_out();
+        let has_losses = verdict.len() > plain_length;
+        let verdict = format!("{verdict} ({seconds}, {engine} engine)");
+        match is_verbose {
+            true => inform(verdict),
+            false => self.explain_quiet_end(end, code, has_losses, &verdict),
         }
         self.print_hints(config);
         ExitCode::from(code)
     }
 
+    /// Prints only as much as the user needs to find the cause of this end.
+    fn explain_quiet_end(&self, end: ExitReason, code: u8, has_losses: bool, verdict: &str) {
+        let (is_expected, blames_guest) = match end {
+            ExitReason::Signal | ExitReason::Interrupted | ExitReason::Expected => (true, false),
+            ExitReason::Machine(stop) => {
+                let has_ended =
+                    self.status.code().is_some() && stop == Stop::Outcome(Outcome::PowerOff);
+                (self.status.code() == Some(code), !has_ended)
+            }
+            _ => (false, self.status.code().is_none()),
+        };
+        if is_expected && !has_losses && !self.save_failed {
+            return inform(verdict);
+        }
+        if blames_guest {
+            complain(self.console.last_lines());
+        }
+        // The held lines name the packages and the engine, which matter if the boot has failed.
+        let is_boot_failure =
+            blames_guest && !self.status.has_started() && end != ExitReason::TimedOut;
+        if is_boot_failure || self.save_failed {
+            output::let_out();
+        }
+        warn(verdict);
+    }
+
+    /// Runs the guest until it stops by itself, or has been shut down.
     fn until_end(
         &mut self,
         config: &Config,
@@ -160,17 +190,30 @@ impl Session {
         let limit = config.program.timeout.map(Duration::from_secs);
         let mut share_checks = shares::Checks::default();
         let mut clock = ClockSync::AwaitsRequest;
-        loop {
+        let (mut request, mut shutdown) = (None, None::<Shutdown>);
+        if config.program.supervisor {
+            signals::extend_deadline(shutdown::duration_max(config));
+        }
+        let reason = loop {
             match gdb::serve_client(self)? {
                 Left::Running => {}
                 Left::Ended(stop) => return Ok(ExitReason::Machine(stop)),
-                Left::Killed => return Ok(ExitReason::Killed),
+                Left::Killed => break ExitReason::Killed,
             }
             if signals::pending().is_some() {
-                return Ok(ExitReason::Signal);
+                request.get_or_insert(ExitReason::Signal);
+            } else if self.resources.monitors.has_quit() {
+                request.get_or_insert(ExitReason::Quit);
             }
-            if self.resources.monitors.has_quit() {
-                return Ok(ExitReason::Quit);
+            if let Some(shutdown) = &mut shutdown {
+                if self.continue_shutdown(shutdown, config) {
+                    break shutdown.reason;
+                }
+            } else if let Some(reason) = request {
+                shutdown = self.begin_shutdown(reason, config);
+                if shutdown.is_none() {
+                    break reason;
+                }
             }
             let sent = self.resources.serial.take();
             if !sent.is_empty() {
@@ -207,14 +250,15 @@ impl Session {
             if ready.is_none() && self.console.has_printed(READY) {
                 *ready = Some(started.elapsed());
             }
-            if config
-                .program
-                .expect
-                .as_ref()
-                .is_some_and(|text| self.console.has_printed(text))
+            if request.is_none()
+                && config
+                    .program
+                    .expect
+                    .as_ref()
+                    .is_some_and(|text| self.console.has_printed(text))
             {
                 self.save();
-                return Ok(ExitReason::Expected);
+                request = Some(ExitReason::Expected);
             }
             if self
                 .snapshot
@@ -224,46 +268,58 @@ impl Session {
                 self.save();
             }
             if stop != Stop::TimeLimit {
-                return Ok(ExitReason::Machine(stop));
+                return Ok(request.unwrap_or(ExitReason::Machine(stop)));
             }
             if limit.is_some_and(|limit| started.elapsed() >= limit) {
-                return Ok(ExitReason::TimedOut);
+                request.get_or_insert(ExitReason::TimedOut);
             }
-            if let Some(start) = &mut self.start {
-                if self.status.wants_input() {
-                    let length = start.len().min(Streams::PIECE);
-                    let chunk: Vec<u8> = start.drain(..length).collect();
-                    if chunk.is_empty() {
-                        self.start = None;
-                    }
-                    self.send_chunk(&chunk);
+            if request.is_none() || shutdown.is_some() {
+                let typed = self.forward_input(keyboard.as_mut(), ready.is_some(), config);
+                request = request.or(typed);
+            }
+        };
+        self.sync_shares()?;
+        Ok(reason)
+    }
+
+    /// Sends the start script or standard input to the guest. Returns a reason to stop, if any.
+    fn forward_input(
+        &mut self,
+        keyboard: Option<&mut Keyboard>,
+        is_up: bool,
+        config: &Config,
+    ) -> Option<ExitReason> {
+        if let Some(start) = &mut self.start {
+            if self.status.wants_input() {
+                let length = start.len().min(Streams::PIECE);
+                let chunk: Vec<u8> = start.drain(..length).collect();
+                if chunk.is_empty() {
+                    self.start = None;
                 }
-                continue;
+                self.send_chunk(&chunk);
             }
-            if self.notify_closed_pipes(config) {
-                return Ok(ExitReason::ConsoleClosed);
-            }
-            let Some(keyboard) = &mut keyboard else {
-                continue;
-            };
-            if config.program.streams.is_some_and(StreamsArg::has_input) {
-                self.forward_stdin(keyboard);
-                continue;
-            }
-            match keyboard.take() {
-                Some(ConsoleInput::ForGuest(bytes))
-                    if bytes.contains(&CTRL_C) && self.is_booting(config, ready.is_some()) =>
-                {
-                    return Ok(ExitReason::Interrupted);
-                }
-                Some(ConsoleInput::ForGuest(bytes)) => {
-                    self.type_in(&escape_sysrq(bytes, config.devices.console));
-                }
-                Some(ConsoleInput::Save) => self.save(),
-                Some(ConsoleInput::Quit) => return Ok(ExitReason::Quit),
-                None => {}
-            }
+            return None;
         }
+        if self.notify_closed_pipes(config) {
+            return Some(ExitReason::ConsoleClosed);
+        }
+        if config.program.streams.is_some_and(StreamsArg::has_input) {
+            self.forward_stdin(keyboard?);
+            return None;
+        }
+        match keyboard?.take()? {
+            ConsoleInput::ForGuest(bytes)
+                if bytes.contains(&CTRL_C) && self.is_booting(config, is_up) =>
+            {
+                return Some(ExitReason::Interrupted);
+            }
+            ConsoleInput::ForGuest(bytes) => {
+                self.type_in(&escape_sysrq(bytes, config.devices.console))
+            }
+            ConsoleInput::Save => self.save(),
+            ConsoleInput::Quit => return Some(ExitReason::Quit),
+        }
+        None
     }
 
     /// Applies a monitor's balloon request. Statistics are not polled while recording, because the
@@ -336,7 +392,7 @@ impl Session {
         let Some(snapshot) = &self.snapshot else {
             return;
         };
-        if let Err(error) = snapshot.save(&mut self.engine, &mut self.board) {
+        if let Err(error) = snapshot.save(&mut self.engine, &mut self.board, self.status.code()) {
             inform_on_new_line(format_args!("{error:#}"));
             self.save_failed = true;
         }
@@ -346,12 +402,27 @@ impl Session {
     fn advance(&mut self, is_deterministic: bool, slice: Duration) -> anyhow::Result<Stop> {
         if let (true, Engine::Dbt(engine)) = (is_deterministic, &mut self.engine) {
             // A guest that waits for its commands must get them at the same instruction each time.
-            let stop = match (&mut self.counter, &self.start) {
-                (_, Some(_)) => Some(engine.run_for(&mut self.board, STEP)),
-                (Some(counter), None) => Some(counter.run(engine, &mut self.board, 100 * STEP)),
-                (None, None) => None,
-            };
-            if let Some(stop) = stop {
+            if self.start.is_some() {
+                return Ok(engine
+                    .run_for(&mut self.board, STEP)
+                    .unwrap_or(Stop::TimeLimit));
+            }
+            if self.counter.is_some() || self.stream_names.is_some() {
+                for cpu in engine.all_processors() {
+                    cpu.set_system_call_stops(true);
+                }
+                let stop = engine.run_with_stops(
+                    &mut self.board,
+                    100 * STEP,
+                    &mut |engine, number, reason| {
+                        if let Some(names) = &mut self.stream_names {
+                            names.handle(engine, number, reason);
+                        }
+                        if let Some(counter) = &mut self.counter {
+                            counter.handle(engine, number, reason);
+                        }
+                    },
+                );
                 return Ok(stop.unwrap_or(Stop::TimeLimit));
             }
         }

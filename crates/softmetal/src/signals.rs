@@ -1,12 +1,12 @@
-//! Termination signals. The main loop gets time to close its files; then the terminal is restored,
-//! and the signal's default action ends the process.
+//! Termination signals. The main loop gets time to end the command and close its files; then the
+//! terminal is restored, and the signal's default action ends the process.
 
 use std::fs;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossterm::terminal;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1};
@@ -17,6 +17,10 @@ use signal_hook::low_level;
 static TERMINAL_LOCK: Mutex<()> = Mutex::new(());
 /// The received signal, or 0.
 static RECEIVED: AtomicI32 = AtomicI32::new(0);
+/// The user has asked to stop again.
+static IS_REPEATED: AtomicBool = AtomicBool::new(false);
+/// Seconds in addition to [`CLEANUP_TIMEOUT`].
+static EXTENSION: AtomicU64 = AtomicU64::new(0);
 /// Whether a loop polls for signals, and will shut down cleanly.
 static IS_POLLED: AtomicBool = AtomicBool::new(false);
 
@@ -32,13 +36,23 @@ pub(crate) fn take(flag: &AtomicBool) -> bool {
     flag.swap(false, Ordering::Relaxed)
 }
 
-/// Returns a received termination signal. The caller then has [`GRACE_PERIOD`] from its arrival to
+/// Returns a received termination signal. The caller then has [`CLEANUP_TIMEOUT`] from its arrival to
 /// clean up and call [`reraise`].
 pub(crate) fn pending() -> Option<i32> {
     IS_POLLED.store(true, Ordering::Relaxed);
     watch();
     let signal = RECEIVED.load(Ordering::Relaxed);
     (signal != 0).then_some(signal)
+}
+
+/// Whether a second request to stop has arrived.
+pub(crate) fn is_repeated() -> bool {
+    IS_REPEATED.load(Ordering::Relaxed)
+}
+
+/// Allows more time between a signal and [`reraise`], and one more request to stop.
+pub(crate) fn extend_deadline(time: Duration) {
+    EXTENSION.store(time.as_secs(), Ordering::Relaxed);
 }
 
 /// Makes signals fatal immediately, until the next call of [`pending`].
@@ -74,18 +88,30 @@ fn watch() {
         let Ok(mut signals) = Signals::new(watched) else {
             return;
         };
-        thread::spawn(move || signals.forever().for_each(handle));
+        thread::spawn(move || {
+            let mut previous: Option<Instant> = None;
+            for signal in signals.forever() {
+                if previous.is_none_or(|previous| previous.elapsed() > DUPLICATE_INTERVAL) {
+                    previous = Some(Instant::now());
+                    handle(signal);
+                }
+            }
+        });
     });
 }
 
-/// A second signal, or SIGQUIT, is fatal immediately.
 fn handle(signal: i32) {
     let is_first = RECEIVED.swap(signal, Ordering::Relaxed) == 0;
-    if !is_first || signal == SIGQUIT || !IS_POLLED.load(Ordering::Relaxed) {
+    let extension = Duration::from_secs(EXTENSION.load(Ordering::Relaxed));
+    let is_fatal = match extension.is_zero() {
+        true => !is_first || signal == SIGQUIT,
+        false => !is_first && IS_REPEATED.swap(true, Ordering::Relaxed),
+    };
+    if is_fatal || !IS_POLLED.load(Ordering::Relaxed) {
         terminate_by(signal);
     }
     thread::spawn(move || {
-        thread::sleep(GRACE_PERIOD);
+        thread::sleep(CLEANUP_TIMEOUT.saturating_add(extension));
         terminate_by(signal);
     });
 }
@@ -106,5 +132,7 @@ fn ignored() -> u64 {
     mask.unwrap_or(0)
 }
 
-/// The time for a clean shutdown. It is shorter than supervisors usually wait before SIGKILL.
-const GRACE_PERIOD: Duration = Duration::from_secs(8);
+/// Signals this close together are one request: `timeout(1)` signals its child, then its group.
+const DUPLICATE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for closing files.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(8);

@@ -49,9 +49,17 @@ impl SnapshotWriter {
         signals::take(&self.requested)
     }
 
-    /// Writes the snapshot, and replaces an older file atomically.
-    pub(crate) fn save(&self, engine: &mut Engine, board: &mut Board) -> Result<()> {
-        save_to(&self.path, &self.options, engine, board)
+    /// Writes the snapshot, and replaces an older file atomically. `code` is the command's, if it has
+    /// ended: a restored guest does not report it again.
+    pub(crate) fn save(
+        &self,
+        engine: &mut Engine,
+        board: &mut Board,
+        code: Option<u8>,
+    ) -> Result<()> {
+        let mut options = self.options.clone();
+        options.extend(code.map(|code| format!("--reported-code={code}")));
+        save_to(&self.path, &options, engine, board)
     }
 }
 

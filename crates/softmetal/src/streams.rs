@@ -34,6 +34,7 @@ struct StatusState {
     wants_time: bool,
     has_set_time: bool,
     signalled: Vec<LockWaiter>,
+    discarded: Vec<String>,
     /// Notified when the command exits.
     console: Option<Console>,
 }
@@ -79,6 +80,7 @@ pub(crate) fn guest_status(config: &Config, console: &Console) -> GuestStatus {
     }
     let status = GuestStatus::default();
     status.state().console = Some(console.clone());
+    status.state().code = config.program.reported_code;
     // The guest may have requested input before the snapshot. If not, the input waits for it.
     status.state().wants_input = config.state.restore.is_some();
     // Unless the snapshot is a warm one, its command has already started.
@@ -159,6 +161,11 @@ impl GuestStatus {
         self.state().refused_allocation
     }
 
+    /// The first names in the home directory below which the command has changed something.
+    pub(crate) fn discarded(&self) -> Vec<String> {
+        self.state().discarded.clone()
+    }
+
     /// Clears the exit code after a rollback.
     pub(crate) fn forget(&self) {
         let mut state = self.state();
@@ -203,8 +210,13 @@ impl Write for GuestStatus {
                 continue;
             }
             let line = std::mem::take(&mut state.line);
-            // The guest's tty may echo host input in the middle of a line.
-            if let Some((_, code)) = line.split_once(Streams::EXIT) {
+            if let Some(name) = line.strip_prefix(Streams::DISCARDED) {
+                state
+                    .discarded
+                    .push(name.trim_end().escape_debug().to_string());
+                state.discarded.truncate(DISCARDED_MAX);
+            } else if let Some((_, code)) = line.split_once(Streams::EXIT) {
+                // The guest's tty may echo host input in the middle of a line.
                 let digits = code.bytes().take_while(u8::is_ascii_digit).count();
                 state.code = code[..digits].parse().ok();
                 if let Some(console) = &state.console {
@@ -237,6 +249,7 @@ impl Write for GuestStatus {
 }
 
 const LINE_MAX: usize = 64;
+pub(crate) const DISCARDED_MAX: usize = 8;
 const SIGNALLED_MAX: usize = 1024;
 
 fn parse_signalled(line: &str) -> Option<LockWaiter> {

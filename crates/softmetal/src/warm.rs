@@ -86,7 +86,7 @@ fn create_snapshot(config: &Config) -> Result<()> {
     let snapshot = session
         .snapshot
         .context("the warm VM has no snapshot path")?;
-    snapshot.save(&mut session.engine, &mut session.board)
+    snapshot.save(&mut session.engine, &mut session.board, None)
 }
 
 /// The snapshot's file name: a hash of everything that the VM depends on.
@@ -111,6 +111,8 @@ fn snapshot_name(config: &Config, files: &debian::Files) -> Result<String> {
     sum.update(initramfs);
     // A counting guest sees other inode numbers.
     sum.update([u8::from(config.count.count)]);
+    // A guest with 9p has cached parts of the host's root.
+    sum.update([u8::from(config.program.isolate)]);
     // Native execution changes the kernel's arguments.
     sum.update([u8::from(config.processor.direct.is_some())]);
     for package in payload::packages(&config.payload)? {

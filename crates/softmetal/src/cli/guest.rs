@@ -33,8 +33,9 @@ const RUN: Spec = Spec {
     about: "Boot Linux, and run a host program or a shell in it",
     description: help::RUN,
     example: "-k 6.1 -- make test",
-    common: "command run warm timeout kernel install share net_outside memory cpus threads",
-    rare: "user expect timeout_code verbose counters initrd module firmware option_rom \
+    common: "command run user isolate warm timeout kernel share net_outside memory cpus threads",
+    rare: "install env grace no_sandbox \
+        expect timeout_code verbose counters initrd module firmware option_rom \
         write_initrd no_unpack disk root host_tools forward net_tap plant_dma console balloon \
         screen sound qmp test_device engine svm vmx direct clusters machine icount turns check \
         save restore record replay until gdb perf_map share_protocol",
@@ -112,7 +113,7 @@ fn definition(mode: Mode) -> Command {
         // This frees the name `--check`.
         (Mode::Races, "check") => option.long("check-engine"),
         (Mode::Races, "check_race") => option.long("check").requires(Reset),
-        (Mode::Count, "results" | "baseline" | "threshold" | "env" | "sample" | "count_into")
+        (Mode::Count, "results" | "baseline" | "threshold" | "sample" | "count_into")
         | (Mode::Races, "max_races" | "pairs" | "data_races" | "report" | "source") => {
             option.requires(Reset)
         }
@@ -126,7 +127,7 @@ fn program(option: Arg, mode: Mode) -> Arg {
         .trailing_var_arg(true)
         .value_hint(ValueHint::CommandWithArguments);
     match mode {
-        Mode::Run => option,
+        Mode::Run => option.help("A host program; only its writes to this project are kept"),
         Mode::Count => option.long_help(None).required(true),
         Mode::Races => option.long_help(None),
     }

@@ -17,6 +17,13 @@ Environment:
   SOFT_KVM_LIBRARY=FILE    Use this libsoft_kvm.so
   RUST_LOG=soft_kvm=debug  Log each rejected ioctl";
 
+pub(super) const KERNELS: &str = "\
+The indexes of Debian's suites are kept in the cache, and their signatures are
+checked. apt's configuration is not changed.
+
+Environment:
+  SOFTMETAL_DEBIAN_MIRROR=URL  Use this mirror (default: that of apt's sources)";
+
 pub(super) const DOCKER: &str = "\
 Run a host command with a Docker daemon, without root, namespaces or KVM.
 

@@ -46,6 +46,7 @@ fn subcommands_reject_options_that_they_ignore() {
         ("run --threads --icount", "cannot be used with"),
         ("run --until 5", "--replay"),
         ("count", "required"),
+        ("docker ps", "softmetal docker -- docker ps"),
     ] {
         let error = request(line).unwrap_err().to_string();
         assert!(

@@ -3,14 +3,17 @@
 use std::env;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use linux_guests::initramfs::quoted;
+use linux_guests::initramfs::{Overlay, quoted};
+use linux_guests::share;
 
 use super::dirs::SharedDir;
 use super::environment::{exec_with, is_shell_name, words};
-use super::{Config, ConsoleArg};
+use super::exports::{self, GUEST_DIRECTORIES};
+use super::{Config, ConsoleArg, project};
 
 impl Config {
     /// Adds the settings that a host program implies: the host's root, the current directory, and a
@@ -21,11 +24,17 @@ impl Config {
             let is_recorded = self.state.is_recorded();
             if self.storage.host_tools
                 && !is_recorded
+                && !self.program.isolate
                 && let Some(run) = &mut self.program.run
             {
                 run.insert_str(0, &export_user_paths(|name| env::var(name).ok()));
             }
             return Ok(self);
+        }
+        if !self.payload.install.is_empty() {
+            bail!(
+                "--install adds packages to busybox, and a program after -- is the host's: use --run 'COMMAND', or install the package on the host"
+            );
         }
         self.program.quiet = !self.program.verbose;
         // virtio-console needs one exit per buffer, not per byte. A custom kernel may lack its
@@ -37,49 +46,118 @@ impl Config {
         let here = env::current_dir().context("cannot read the current directory")?;
         let exec = format!("exec{}", words(&self.program.command));
         if self.storage.root.is_some() {
-            self.program.run = Some(exec);
+            let named = self.named_variables()?.into_iter();
+            let exports = named
+                .map(|(name, value)| format!("export {}\n", quoted(&format!("{name}={value}"))));
+            self.program.run = Some(exports.collect::<String>() + &exec);
             return Ok(self);
         }
         self.storage.host_tools = true;
-        self.add_share(&here, "")?;
-        let program = Path::new(&self.program.command[0]);
-        let in_var_tmp =
-            || hidden_in(&["/var/tmp"], &here, program).filter(|_| self.has_full_setup());
-        if let Some(dir) = hidden(&here, program).or_else(in_var_tmp) {
-            self.add_share(&dir, ":ro")?;
+        if !self.program.isolate {
+            self.add_implied_shares(&here)?;
+        } else if self.storage.share.is_empty() {
+            bail!(
+                "--isolate shares only the directories that you name: add --share . or --share .:ro"
+            );
         }
-        let enter = format!("cd {} || exit\n", quoted(text(&here)?));
+        // Otherwise the program starts in the first shared directory.
+        let mut script = String::new();
+        if self.is_shared(&here)? {
+            script = format!("cd {} || exit\n", quoted(text(&here)?));
+        }
+        let variables = self.variables()?;
         self.program.run = Some(match self.has_full_setup() {
             true => {
-                enter + git_discovery(&here) + &exec_with(env::vars_os(), &self.program.command)
+                script + self.git_discovery(&here)? + &exec_with(variables, &self.program.command)
             }
             // The guest sets LANG, which the caller may not have.
-            false => format!("unset LANG\n{}{enter}{exec}", environment(env::vars_os())),
+            false => format!("unset LANG\n{}{script}{exec}", environment(variables)),
         });
         Ok(self)
+    }
+
+    fn add_implied_shares(&mut self, here: &Path) -> Result<()> {
+        let home = exports::home();
+        // A share that contains the current directory replaces the project's directories.
+        if self.mirrors_host() && !self.is_shared(here)? {
+            for dir in project::writable_dirs(here, home.as_deref(), &self.program.command) {
+                self.add_share(&dir, "")?;
+            }
+        }
+        self.add_share(here, "")?;
+        let program = Path::new(&self.program.command[0]);
+        let in_var_tmp =
+            || hidden_in(&["/var/tmp"], here, program).filter(|_| self.has_full_setup());
+        if let Some(dir) = hidden(here, program).or_else(in_var_tmp) {
+            self.add_share(&dir, ":ro")?;
+        }
+        if let Some(home) = home
+            && self.mirrors_host()
+            && !self.is_shared(&home)?
+        {
+            self.storage.home = self.overlay(&home);
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the overlay would hide one of the guest's own file systems.
+    fn overlay(&self, dir: &Path) -> Option<Overlay> {
+        if GUEST_DIRECTORIES
+            .iter()
+            .any(|own| Path::new(own).starts_with(dir))
+        {
+            return None;
+        }
+        let metadata = dir.metadata().ok()?;
+        let shown = self
+            .storage
+            .shown_owner
+            .filter(|_| metadata.uid() == share::host_user().uid);
+        let owner = shown.map_or_else(
+            || (metadata.uid(), metadata.gid()),
+            |owner| (owner.uid, owner.gid),
+        );
+        Some(Overlay::new(
+            dir.to_str()?.to_owned(),
+            metadata.mode(),
+            owner,
+        ))
+    }
+
+    /// Lets git find a repository above a mount point that exists only in the guest.
+    fn git_discovery(&self, here: &Path) -> Result<&'static str> {
+        let repository = here.ancestors().find(|path| path.join(".git").exists());
+        let Some(repository) = repository.filter(|dir| *dir != here && !self.program.isolate)
+        else {
+            return Ok("");
+        };
+        let is_between =
+            |dir: &SharedDir| here.starts_with(&dir.at) && !repository.starts_with(&dir.at);
+        Ok(
+            match !self.mirrors_host() || self.shared_dirs()?.iter().any(is_between) {
+                true => "export GIT_DISCOVERY_ACROSS_FILESYSTEM=1\n",
+                false => "",
+            },
+        )
+    }
+
+    /// Whether a share makes `dir` available at its host path.
+    fn is_shared(&self, dir: &Path) -> Result<bool> {
+        let contains_dir = |other: &SharedDir| {
+            other.at == other.path.to_string_lossy() && dir.starts_with(&other.path)
+        };
+        Ok(self.shared_dirs()?.iter().any(contains_dir))
     }
 
     /// Shares a directory, unless an existing share contains it. Appending keeps the first share as
     /// the working directory.
     fn add_share(&mut self, dir: &Path, how: &str) -> Result<()> {
-        let shared = self.shared_dirs()?;
-        let contains_dir = |other: &SharedDir| {
-            other.at == other.path.to_string_lossy() && dir.starts_with(&other.path)
-        };
-        if !shared.iter().any(contains_dir) {
+        if !self.is_shared(dir)? {
             self.storage
                 .share
                 .push(format!("{}{how}", text(dir)?).into());
         }
         Ok(())
-    }
-}
-
-/// Lets git find a repository above `here`, which is a mount point only in the guest.
-fn git_discovery(here: &Path) -> &'static str {
-    match here.ancestors().position(|path| path.join(".git").exists()) {
-        Some(1..) => "export GIT_DISCOVERY_ACROSS_FILESYSTEM=1\n",
-        _ => "",
     }
 }
 

@@ -25,11 +25,6 @@ pub(crate) struct CountArgs {
     /// This applies to each instruction count. The exit code is then 1.
     #[arg(long, value_name = "PERCENT", default_value = "1", value_parser = percent, requires = "count")]
     pub(crate) threshold: f64,
-    /// Set an environment variable; repeatable.
-    ///
-    /// The program's environment is otherwise fixed. NAME alone passes the current value.
-    #[arg(long, value_name = "NAME[=VALUE]", requires = "count")]
-    pub(crate) env: Vec<String>,
     /// Let criterion take its samples and print its report, instead of counting iterations.
     #[arg(long, requires = "count", conflicts_with_all = ["results", "baseline"])]
     pub(crate) sample: bool,

@@ -1,14 +1,63 @@
 //! The caller's environment and arguments as a shell script, byte for byte.
 
+use std::collections::BTreeMap;
+use std::env;
 use std::ffi::{OsStr, OsString};
 use std::fmt::Write;
 
+use anyhow::{Result, bail};
 use linux_guests::initramfs::quoted;
+
+use super::Config;
 
 /// Variables that the guest's init and shells set.
 const SET_BY_GUEST: &str = "HOME LANG LOGNAME OLDPWD SHELL SHLVL TERM USER";
 /// Variables that name a directory for temporary files, which the guest may lack.
 const DIRECTORIES: [&str; 2] = ["TMPDIR", "XDG_RUNTIME_DIR"];
+
+/// The environment under `--isolate`.
+const ISOLATED: [(&str, &str); 3] = [
+    ("HOME", "/tmp"),
+    ("LANG", "C.UTF-8"),
+    (
+        "PATH",
+        "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+    ),
+];
+
+impl Config {
+    /// The variables of `--env`.
+    pub(crate) fn named_variables(&self) -> Result<BTreeMap<String, String>> {
+        let variables = self.program.env.iter().map(|variable| {
+            let (name, value) = match variable.split_once('=') {
+                Some((name, value)) => (name, Some(value.to_owned())),
+                None => (&variable[..], env::var(variable).ok()),
+            };
+            if name.is_empty() || name.starts_with('-') {
+                bail!("--env {variable:?} names no variable: write --env NAME=VALUE");
+            }
+            let Some(value) = value else {
+                bail!("--env {name}: it is not set here; set it, or write --env {name}=VALUE");
+            };
+            Ok((name.to_owned(), value))
+        });
+        variables.collect()
+    }
+
+    /// The environment of a host program. Of two variables with one name, the later applies.
+    pub(super) fn variables(&self) -> Result<impl Iterator<Item = (OsString, OsString)> + use<>> {
+        let inherited: Vec<_> = match self.program.isolate {
+            true => ISOLATED
+                .map(|(name, value)| (name.into(), value.into()))
+                .into(),
+            false => env::vars_os().collect(),
+        };
+        let named = self.named_variables()?.into_iter();
+        Ok(inherited
+            .into_iter()
+            .chain(named.map(|(name, value)| (name.into(), value.into()))))
+    }
+}
 
 /// Returns a script that executes `command` with the environment `variables`.
 pub(super) fn exec_with(

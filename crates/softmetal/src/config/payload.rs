@@ -13,11 +13,11 @@ pub(crate) struct PayloadArgs {
     /// The system to boot without --kernel.
     #[arg(long, value_enum, default_value_t = GuestArg::Cloud)]
     pub(crate) guest: GuestArg,
-    /// A kernel image, or a version such as 6.1.
+    /// A kernel image, a version such as 6.1, or latest.
     ///
     /// An image is a Linux bzImage, a 64-bit ELF kernel or a Multiboot image, and may be
-    /// compressed. A version selects Debian's newest such kernel. Repeat the option to run on each
-    /// of several kernels.
+    /// compressed. A version selects Debian's newest such kernel; "softmetal kernels" lists them.
+    /// Repeat the option to run on each of several kernels.
     #[arg(short, long, value_name = "FILE", action = clap::ArgAction::Append)]
     pub(crate) kernel: Vec<PathBuf>,
     /// The initramfs for --kernel.
@@ -112,7 +112,8 @@ impl PayloadArgs {
     pub(crate) fn kernel_version(&self) -> Option<&str> {
         let name = self.kernel()?.to_str()?;
         let is_number = |part: &str| part.starts_with(|first: char| first.is_ascii_digit());
-        let is_version = name.contains('.') && name.split(['.', '-']).all(is_number);
-        (is_version && !Path::new(name).exists()).then_some(name)
+        let is_version = name == linux_guests::debian::LATEST
+            || name.contains('.') && name.split(['.', '-']).all(is_number);
+        (is_version && !Path::new(name).is_file()).then_some(name)
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct CpuArgs {
     #[arg(long, conflicts_with = "svm")]
     pub(crate) vmx: bool,
     /// Enable x86-64-v3 (AVX2, BMI, FMA) in the emulator. The host must support it. It is the
-    /// default for host programs, except in snapshots and in runs that repeat.
+    /// default for Linux guests, except in deterministic runs.
     #[arg(long = "x86-64-v3")]
     pub(crate) v3: bool,
     /// Run compute-bound guest programs natively on the host CPU, in a sandbox. This is fast but
@@ -83,7 +83,7 @@ pub(crate) struct CpuArgs {
     #[arg(long, value_name = "SYMBOLS", num_args = 0..=1, require_equals = true)]
     pub(crate) perf_map: Option<Vec<std::path::PathBuf>>,
     /// Whether emulated vCPUs have x86-64-v3, and a model that libraries recognize.
-    #[arg(skip)]
+    #[arg(long = "epyc", hide = true)]
     pub(crate) is_epyc: bool,
     /// The milliseconds after which programs run natively, if they do.
     #[arg(skip)]

@@ -17,10 +17,30 @@ pub(crate) struct ProgramArgs {
     /// this program's.
     #[arg(long, value_name = "COMMANDS")]
     pub(crate) run: Option<String>,
-    /// The user who runs the commands, by a name that the guest knows or by number; by default
-    /// root.
-    #[arg(long, value_name = "NAME|UID[:GID]")]
+    /// Run as this user instead of root.
+    ///
+    /// The user is a name that the guest knows, or `UID[:GID]`.
+    #[arg(long, value_name = "USER")]
     pub(crate) user: Option<String>,
+    /// Set an environment variable; repeatable.
+    ///
+    /// NAME alone passes the current value. A program that is counted or isolated inherits no others.
+    #[arg(
+        long,
+        value_name = "NAME[=VALUE]",
+        requires = "command",
+        conflicts_with = "races"
+    )]
+    pub(crate) env: Vec<String>,
+    /// Withhold your files, variables and local servers.
+    ///
+    /// The guest gets only system directories, --share and --env. The run fails if the host cannot
+    /// confine the VMM.
+    #[arg(long, conflicts_with_all = ["count", "races", "net_tap", "write_initrd"])]
+    pub(crate) isolate: bool,
+    /// Do not confine the VMM with Landlock and seccomp, as a profiler or preloaded library may need.
+    #[arg(long, conflicts_with = "isolate")]
+    pub(crate) no_sandbox: bool,
     /// How the guest is set up: by default full, but minimal with --icount, --count, --races and
     /// --write-initrd.
     #[arg(long, value_enum)]
@@ -42,6 +62,9 @@ pub(crate) struct ProgramArgs {
     /// The exit code after --timeout, to distinguish it from commands that fail with 1.
     #[arg(long, value_name = "CODE", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     pub(crate) timeout_code: u8,
+    /// The time that the command has to clean up after a signal or --timeout, before it is killed.
+    #[arg(long, value_name = "TIME", default_value = "5", value_parser = duration, conflicts_with_all = ["icount", "count", "races"])]
+    pub(crate) grace: u64,
     /// Show the kernel's own messages.
     #[arg(long)]
     pub(crate) verbose: bool,
@@ -51,13 +74,20 @@ pub(crate) struct ProgramArgs {
     pub(crate) counters: bool,
     /// A host program and its arguments.
     ///
-    /// It runs in the guest with the current directory, environment and standard streams. Nothing
-    /// else is printed.
+    /// It runs in the guest with the current directory, environment and standard streams, as root.
+    /// It can write to its project and to the directories of cargo and go. Changes elsewhere in your
+    /// home directory are discarded, unless you add --share.
     #[arg(last = true, value_name = "PROGRAM", conflicts_with_all = ["run", "firmware", "restore", "replay", "write_initrd", "initrd"])]
     pub(crate) command: Vec<OsString>,
     /// How the command's streams are connected, if the VM has ports for them.
     #[arg(long, hide = true, value_enum)]
     pub(crate) streams: Option<StreamsArg>,
+    /// The guest passes signals on to its command.
+    #[arg(long, hide = true)]
+    pub(crate) supervisor: bool,
+    /// The exit code that the command had reported before the snapshot.
+    #[arg(long, hide = true)]
+    pub(crate) reported_code: Option<u8>,
     /// The process attributes that the program inherits.
     #[arg(skip)]
     pub(crate) caller: Option<Caller>,

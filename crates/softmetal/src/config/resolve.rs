@@ -2,9 +2,8 @@
 
 use anyhow::Result;
 use linux_guests::{Net, limits};
-use machine::x86_dbt::{Cpuid, Features, Vendor};
 
-use super::{Config, CpuArg};
+use super::Config;
 use crate::invocation::warn;
 use crate::{native, shares, streams};
 
@@ -35,7 +34,7 @@ impl Config {
             Mode::Run => config
                 .with_native_execution()?
                 .with_command()?
-                .with_cpu_model()
+                .with_profile()
                 .with_implied_devices(),
         };
         shares::check(&config)?;
@@ -49,28 +48,6 @@ impl Config {
         Ok(self)
     }
 
-    /// Host programs may be built for the host's CPU. The model does not depend on `--direct`, so
-    /// that native execution changes no result.
-    fn with_cpu_model(mut self) -> Self {
-        let processor = &self.processor;
-        // These runs keep the model of earlier releases.
-        let repeats = processor.icount || self.state.is_recorded() || self.state.gdb.is_some();
-        let uses_snapshot = self.state.saves_or_restores() || self.program.warm;
-        let has_other_model = processor.svm
-            || processor.vmx
-            || processor.check.is_some()
-            || processor.cpu != CpuArg::Default
-            || self.qemu.is_some();
-        let prefers_v3 = self.storage.host_tools
-            && self.has_full_setup()
-            && self.payload.boots_any_debian_kernel();
-        self.processor.is_epyc = !repeats
-            && !uses_snapshot
-            && !has_other_model
-            && (processor.v3 || prefers_v3 && host_has_v3());
-        self
-    }
-
     fn with_implied_devices(mut self) -> Self {
         if self.network.uses_host_sockets() {
             self.network.net.get_or_insert(Net::Virtio);
@@ -81,11 +58,6 @@ impl Config {
         }
         self
     }
-}
-
-fn host_has_v3() -> bool {
-    let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 0);
-    cpuid.with_x86_64_v3().is_ok()
 }
 
 /// The OOM killer ends a container's process without any message.

@@ -8,7 +8,7 @@ use linux_guests::initramfs::{Caller, numeric_user};
 use linux_guests::{limits, share};
 use machine::virtio_9p::Owner;
 
-use super::Config;
+use super::{Config, Profile};
 
 /// Bounds of the default memory size, in MiB.
 const MEMORY_MIN: u64 = 256;
@@ -16,9 +16,9 @@ const MEMORY_MAX: u64 = 2048;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SetupArg {
-    /// As in a distribution: /dev/stdout, the usual mounts, user namespaces, modules on demand.
+    /// As in a distribution: the usual mounts, user namespaces, modules on demand.
     Full,
-    /// Only /proc, /sys and /dev, without /dev/stdout. Digests and counts stay comparable.
+    /// Only /proc, /sys and /dev. Digests and counts stay comparable.
     Minimal,
 }
 
@@ -36,10 +36,8 @@ impl Config {
             }
             return Ok(self);
         }
-        let is_deterministic = self.processor.icount
-            || self.count.count
-            || self.search.races.is_some()
-            || self.payload.write_initrd.is_some();
+        let is_deterministic =
+            self.profile() == Profile::Deterministic || self.payload.write_initrd.is_some();
         let default = if is_deterministic {
             SetupArg::Minimal
         } else {

@@ -1,9 +1,11 @@
 //! Disks and shared directories.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
+use linux_guests::initramfs::Overlay;
 use machine::virtio_9p::Owner;
 
 use super::DiskConfig;
@@ -38,6 +40,12 @@ pub(crate) struct StorageArgs {
     /// The owner that the guest sees for the caller's files. Without it, owners are not mapped.
     #[arg(long, hide = true, value_parser = |text: &str| Owner::parse(text).ok_or("expected UID:GID"))]
     pub(crate) shown_owner: Option<Owner>,
+    /// The overlay on the user's home directory.
+    #[arg(skip)]
+    pub(crate) home: Option<Overlay>,
+    /// Other directories of the host's root on which the guest mounts overlays.
+    #[arg(skip)]
+    pub(crate) lower_dirs: Vec<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

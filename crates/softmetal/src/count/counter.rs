@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
 use count_all::marker;
-use machine::x86_dbt::{Cpu, InstructionCounts, Registers, StopReason, Vector};
-use machine::{Board, DbtEngine, Stop};
+use machine::DbtEngine;
+use machine::x86_dbt::{InstructionCounts, Registers, StopReason, Vector};
 use syscalls::Sysno;
 
 use super::allocations::{Allocator, FUNCTIONS};
-use super::criterion::{self, Benchmark};
-use super::guest::Program;
+use super::criterion::Benchmark;
+use super::guest::{Pass, Program};
+use super::listing;
 use super::random::Random;
 use super::results::{Counts, Section};
 use super::warm_up::{self, FirstCalls, WarmUp};
+use crate::guest_calls::{R9, R10, RAX, RBX, RDI, RDX, RSI, RSP, path, string, vcpu};
 
 /// When the program has ended, the guest's shell signals this process, which cannot exist.
 pub(super) const END_PROCESS: u64 = 2_147_483_646;
@@ -51,6 +53,8 @@ pub(crate) struct Counter {
     benchmark: Option<Benchmark<Totals>>,
     warm_up: Option<WarmUp<Totals>>,
     first_calls: FirstCalls,
+    /// The end of the unfinished line on standard output.
+    line: String,
     /// Sections that have begun, the latest last.
     open: Vec<(String, Totals)>,
     /// In the order in which they first ended.
@@ -83,6 +87,7 @@ impl Counter {
             benchmark: None,
             warm_up: None,
             first_calls: Vec::new(),
+            line: String::new(),
             open: Vec::new(),
             sections: Vec::new(),
             is_empty_harness: false,
@@ -90,30 +95,24 @@ impl Counter {
         }
     }
 
-    /// Runs the guest for `instructions`. Returns the reason if it has stopped.
-    pub(crate) fn run(
-        &mut self,
-        engine: &mut DbtEngine,
-        board: &mut Board,
-        instructions: u64,
-    ) -> Option<Stop> {
-        engine.run_with_stops(board, instructions, &mut |engine, number, reason| {
-            self.handle(engine, number, reason);
-        })
-    }
-
     /// Whether the program has ended, so that its output follows.
     pub(crate) fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Ended(_))
     }
 
-    /// The program's sections, or the whole program if it has none, and the benchmarks that need a
-    /// warm count.
-    pub(super) fn finish(mut self) -> Result<(Vec<Section>, FirstCalls)> {
+    /// The program's sections, or the whole program if it has none, and the pass that must follow.
+    pub(super) fn finish(mut self) -> Result<(Vec<Section>, Option<Pass>)> {
+        self.end_benchmark();
+        if matches!(&self.program.pass, Pass::Test(listing) if !listing.is_finished()) {
+            self.record_marker_error(AMBIGUOUS_OUTPUT.to_owned());
+        }
         let name = self.program.name;
         let Phase::Ended(counts) = self.phase else {
             bail!("{name} was not seen to run to its end");
         };
+        if let Pass::List(listing) = self.program.pass {
+            return Ok((Vec::new(), Some(Pass::Test(listing))));
+        }
         if let Some(marker_error) = self.marker_error {
             bail!("{name} {marker_error}");
         }
@@ -130,10 +129,12 @@ impl Counter {
         if self.sections.is_empty() && !self.program.is_criterion && !self.is_empty_harness {
             self.sections.push(Section { name, counts });
         }
-        Ok((self.sections, self.first_calls))
+        let calls = Some(self.first_calls).filter(|calls| !calls.is_empty());
+        Ok((self.sections, calls.map(Pass::Warm)))
     }
 
-    fn handle(&mut self, engine: &mut DbtEngine, number: usize, reason: StopReason) {
+    /// Handles a stop of the vCPU `number`.
+    pub(crate) fn handle(&mut self, engine: &mut DbtEngine, number: usize, reason: StopReason) {
         match reason {
             StopReason::Address(address) => {
                 let cpu = vcpu(engine, number);
@@ -186,10 +187,11 @@ impl Counter {
             }
             (_, Some(Sysno::getrandom)) => add_stops(engine, &[self.random.calls(&registers)]),
             (_, Some(Sysno::write)) if self.reads_output(gpr[RDI]) => {
-                let line = string(cpu, gpr[RSI], gpr[RDX].min(LINE_MAX));
-                match self.program.warm_run {
-                    Some(_) => self.on_warm_output(&line),
-                    None => self.on_output(engine, &line),
+                let length = gpr[RDX].min(LINE_MAX as u64);
+                let text = string(cpu, gpr[RSI].wrapping_add(gpr[RDX] - length), length);
+                match self.program.pass {
+                    Pass::Warm(_) => self.on_warm_output(&text),
+                    _ => self.on_output(engine, &text),
                 }
                 for cpu in engine.all_processors() {
                     cpu.set_clock_stops(self.benchmark.is_some() || self.warm_up.is_some());
@@ -201,36 +203,66 @@ impl Counter {
     }
 
     fn reads_output(&self, descriptor: u64) -> bool {
-        descriptor == 1 && (self.program.is_criterion || self.program.is_run_by_cargo)
-            || descriptor == 2 && self.program.warm_run.is_some()
+        match self.program.pass {
+            Pass::Only => descriptor == 1 && self.program.is_test_harness,
+            Pass::List(_) | Pass::Test(_) => descriptor == 1,
+            Pass::Warm(_) => descriptor == 1 || descriptor == 2,
+        }
     }
 
-    fn on_output(&mut self, engine: &mut DbtEngine, line: &str) {
+    /// Handles the end of a write. The lines of a harness are flushed, so each ends a write.
+    fn on_output(&mut self, engine: &mut DbtEngine, text: &str) {
         // `cargo bench` also starts the harness of a library's tests.
         self.is_empty_harness |=
-            line.contains(" 0 passed; 0 failed;") && line.contains(" 0 measured;");
-        if !self.program.is_criterion {
-            return;
+            text.contains(" 0 passed; 0 failed;") && text.contains(" 0 measured;");
+        let text = std::mem::take(&mut self.line) + text;
+        let text = &text[text.ceil_char_boundary(text.len().saturating_sub(LINE_MAX))..];
+        let Some(line) = text
+            .strip_suffix('\n')
+            .and_then(|text| text.rsplit('\n').next())
+        else {
+            return text.clone_into(&mut self.line);
+        };
+        let start = match &mut self.program.pass {
+            Pass::List(listing) => return listing.add(line),
+            Pass::Test(listing) => listing.start(line),
+            Pass::Only | Pass::Warm(_) => return,
+        };
+        let now = self.now(engine);
+        if let Some((name, false_ends)) = start {
+            self.end_benchmark();
+            self.benchmark = Some(Benchmark::new(name, false_ends, now));
+        } else if let Some(benchmark) = self.benchmark.as_mut().filter(|_| listing::is_end(line)) {
+            benchmark.on_possible_end(&now, |from, to| to.since(from));
         }
-        if let (None, Some(name)) = (&self.benchmark, criterion::announced(line)) {
-            self.benchmark = Some(Benchmark::new(name, self.now(engine)));
-        } else if let Some(benchmark) = self.benchmark.take_if(|_| criterion::is_end(line)) {
-            if !benchmark.is_marked {
-                let end = self.now(engine);
-                let (from, to) = benchmark.measured(&end);
-                self.add(&benchmark.name, to.since(from));
-            }
-            if self.program.needs_warm_run && self.first_calls.len() < SECTIONS_MAX {
-                self.first_calls.push((benchmark.name, benchmark.call));
-            }
+    }
+
+    /// Adds the previous benchmark, whose end is known only when the next one begins.
+    fn end_benchmark(&mut self) {
+        let Some(benchmark) = self.benchmark.take() else {
+            return;
+        };
+        let Some((name, counts, call)) = benchmark.finish() else {
+            return self.record_marker_error(AMBIGUOUS_OUTPUT.to_owned());
+        };
+        self.add(&name, counts);
+        if self.program.needs_warm_run {
+            self.first_calls.push((name, call));
         }
     }
 
     fn on_warm_output(&mut self, line: &str) {
-        if let (Some(name), Some(calls)) = (warm_up::announced(line), &mut self.program.warm_run) {
+        if let (Some(name), Pass::Warm(calls), None) = (
+            warm_up::announced(line),
+            &mut self.program.pass,
+            &self.warm_up,
+        ) {
             let first = calls.extract_if(.., |(known, _)| known == name).next();
             self.warm_up = first.map(|(name, call)| WarmUp::new(name, call));
-        } else if let Some(benchmark) = self.warm_up.take_if(|_| warm_up::is_end(line)) {
+        } else if let Some(benchmark) = self
+            .warm_up
+            .take_if(|benchmark| warm_up::is_end(line, &benchmark.name))
+        {
             let name = warm_up::section_name(&benchmark.name);
             if let Some(counts) = benchmark.finish(|from, to| to.since(from)) {
                 self.add(&name, counts);
@@ -287,15 +319,13 @@ impl Counter {
         let counts = now.since(&self.open.remove(index).1);
         let instructions = counts.instructions();
         match &mut self.benchmark {
-            _ if self.program.warm_run.is_some() => {
+            _ if matches!(self.program.pass, Pass::Warm(_)) => {
                 if let (Some(benchmark), "") = (&mut self.warm_up, name) {
                     benchmark.add_marked(counts);
                 }
             }
             Some(benchmark) if name.is_empty() => {
-                benchmark.is_marked = true;
-                let name = benchmark.name.clone();
-                self.add(&name, counts);
+                benchmark.marked.get_or_insert_default().add(counts);
             }
             // A sample, which criterion reports itself.
             None if name.is_empty() && self.program.is_criterion => {}
@@ -353,11 +383,6 @@ fn by_name(now: &[u64], start: &[u64], name: fn(usize) -> &'static str) -> BTree
     counts
 }
 
-fn vcpu(engine: &mut DbtEngine, number: usize) -> &mut Cpu {
-    let cpu = engine.all_processors().nth(number);
-    cpu.expect("the engine has named it")
-}
-
 fn add_stops(engine: &mut DbtEngine, addresses: &[u64]) {
     for cpu in engine.all_processors() {
         for &address in addresses {
@@ -366,32 +391,11 @@ fn add_stops(engine: &mut DbtEngine, addresses: &[u64]) {
     }
 }
 
-/// Text in the guest's memory, as far as it is mapped.
-fn string(cpu: &Cpu, address: u64, length: u64) -> String {
-    let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
-    let length = cpu.read_linear(address, &mut bytes);
-    String::from_utf8_lossy(&bytes[..length]).into_owned()
-}
-
-fn path(cpu: &Cpu, address: u64) -> String {
-    let mut bytes = [0; PATH_MAX];
-    cpu.read_linear(address, &mut bytes[..PATH_MAX - 1]);
-    let path = std::ffi::CStr::from_bytes_until_nul(&bytes).unwrap_or_default();
-    path.to_string_lossy().into_owned()
-}
-
-pub(super) const RAX: usize = 0;
-const RDX: usize = 2;
-const RBX: usize = 3;
-pub(super) const RSP: usize = 4;
-const RSI: usize = 6;
-pub(super) const RDI: usize = 7;
-const R9: usize = 9;
-const R10: usize = 10;
 const PROT_EXEC: u64 = 4;
 const MAP_FIXED: u64 = 0x10;
-const PATH_MAX: usize = 4096;
-const LINE_MAX: u64 = 1024;
+const LINE_MAX: usize = 1024;
+const AMBIGUOUS_OUTPUT: &str = "has run other benchmarks than it lists, or prints lines that \
+    cannot be told from criterion's: print to standard error instead";
 /// Linux numbers its system calls below this.
 const CALLS: usize = 512;
 const SECTIONS_MAX: usize = 10_000;

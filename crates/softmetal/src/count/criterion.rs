@@ -4,40 +4,21 @@
 //! `Success`. It reads the clock four times there: before the setup, before and after the measured
 //! code, and at the end. The second and the last but one stand in for markers.
 
-use std::fs;
-use std::path::Path;
+use std::collections::VecDeque;
 
+use super::results::Counts;
 use super::warm_up::FirstCall;
-
-/// Whether `cargo bench` would start criterion with this command.
-pub(super) fn is_benchmark(program: &Path, arguments: &[String]) -> bool {
-    let has_criterion = |bytes: Vec<u8>| memchr::memmem::find(&bytes, b"CRITERION_HOME").is_some();
-    arguments.iter().any(|word| word == "--bench") && fs::read(program).is_ok_and(has_criterion)
-}
-
-/// Whether the user has chosen a mode in which criterion takes no samples.
-pub(super) fn has_mode(arguments: &[String]) -> bool {
-    arguments
-        .iter()
-        .any(|word| word == "--test" || word == "--list")
-}
-
-/// The benchmark that a line of output announces.
-pub(super) fn announced(line: &str) -> Option<&str> {
-    line.strip_prefix("Testing ")?.strip_suffix('\n')
-}
-
-/// Whether a line of output ends a benchmark.
-pub(super) fn is_end(line: &str) -> bool {
-    line.ends_with("Success\n")
-}
 
 /// A benchmark that runs, with the totals `T` at some of its readings of the clock.
 #[derive(Debug)]
 pub(super) struct Benchmark<T> {
-    pub(super) name: String,
-    /// It has markers, which are more exact.
-    pub(super) is_marked: bool,
+    name: String,
+    /// The sum of its markers, which are more exact than the clock.
+    pub(super) marked: Option<Counts>,
+    /// The number of lines like its last that the program prints after it.
+    false_ends: usize,
+    /// The results at the latest such lines, one more than `false_ends`.
+    ends: VecDeque<(Counts, FirstCall)>,
     pub(super) call: FirstCall,
     start: T,
     /// The totals at the first two and the latest two clock readings.
@@ -45,10 +26,12 @@ pub(super) struct Benchmark<T> {
 }
 
 impl<T> Benchmark<T> {
-    pub(super) fn new(name: &str, start: T) -> Self {
+    pub(super) fn new(name: &str, false_ends: usize, start: T) -> Self {
         Self {
             name: name.to_owned(),
-            is_marked: false,
+            marked: None,
+            false_ends,
+            ends: VecDeque::new(),
             call: FirstCall::default(),
             start,
             readings: Vec::new(),
@@ -62,8 +45,23 @@ impl<T> Benchmark<T> {
         self.readings.push(totals);
     }
 
+    pub(super) fn on_possible_end(&mut self, end: &T, between: impl Fn(&T, &T) -> Counts) {
+        if self.ends.len() > self.false_ends {
+            self.ends.pop_front();
+        }
+        let (from, to) = self.measured(end);
+        let counts = self.marked.clone().unwrap_or_else(|| between(from, to));
+        self.ends.push_back((counts, self.call));
+    }
+
+    /// Returns the name and the results, unless the benchmark's end was not seen.
+    pub(super) fn finish(mut self) -> Option<(String, Counts, FirstCall)> {
+        let (counts, call) = self.ends.pop_front()?;
+        (self.ends.len() == self.false_ends).then_some((self.name, counts, call))
+    }
+
     /// The beginning and the end of the measured code, in a benchmark that has ended at `end`.
-    pub(super) fn measured<'a>(&'a self, end: &'a T) -> (&'a T, &'a T) {
+    fn measured<'a>(&'a self, end: &'a T) -> (&'a T, &'a T) {
         match &self.readings[..] {
             [_, from, to, _] => (from, to),
             // `iter_custom` with a measurement that is not time.
@@ -80,7 +78,7 @@ mod tests {
     #[test]
     fn inner_clock_readings_bound_measurement() {
         for (readings, expected) in [(0, (0, 99)), (2, (1, 2)), (4, (2, 3)), (9, (2, 8))] {
-            let mut benchmark = Benchmark::new("", 0);
+            let mut benchmark = Benchmark::new("", 0, 0);
             for reading in 1..=readings {
                 benchmark.on_clock_read(reading);
             }

@@ -11,12 +11,25 @@ use linux_guests::debian;
 use linux_guests::initramfs::quoted;
 use sha2::{Digest, Sha256};
 
+use super::cargo;
 use super::counter::END_PROCESS;
+use super::listing::Listing;
 use super::results::Setting;
 use super::warm_up::{self, FirstCalls};
-use super::{cargo, criterion};
 use crate::config::{Config, ConsoleArg, EngineArg, StreamsArg, hidden, text};
 use crate::payload;
+
+/// One run of the program. Criterion's benchmarks need up to three.
+#[derive(Debug)]
+pub(super) enum Pass {
+    Only,
+    /// Finds the benchmarks.
+    List(Listing),
+    /// Counts their first iterations.
+    Test(Listing),
+    /// Counts the next two iterations of the benchmarks that have not begun yet.
+    Warm(FirstCalls),
+}
 
 /// The program that is counted.
 #[derive(Debug)]
@@ -28,16 +41,18 @@ pub(super) struct Program {
     pub(super) is_criterion: bool,
     /// The program is one of several that cargo runs.
     pub(super) is_run_by_cargo: bool,
-    /// A second run follows, for criterion's warm counts.
+    /// It is the harness of Rust's tests, and cargo runs it.
+    pub(super) is_test_harness: bool,
+    /// [`Pass::Warm`] follows [`Pass::Test`].
     pub(super) needs_warm_run: bool,
-    /// In that second run: the benchmarks of the first that have not begun yet.
-    pub(super) warm_run: Option<FirstCalls>,
+    pub(super) pass: Pass,
     arguments: Vec<String>,
     dir: PathBuf,
 }
 
 impl Program {
-    pub(super) fn of(config: &Config, warm_run: Option<FirstCalls>) -> Result<Self> {
+    /// Without `pass`, selects the first one.
+    pub(super) fn of(config: &Config, pass: Option<Pass>) -> Result<Self> {
         let mut arguments = words(config)?;
         let dir = match &config.count.count_in {
             Some(dir) => dir.clone(),
@@ -50,15 +65,30 @@ impl Program {
             true => cargo::target(name),
             false => name.to_owned(),
         };
-        let is_criterion = criterion::is_benchmark(&path, &arguments);
-        let sets_mode = is_criterion && !config.count.sample && !criterion::has_mode(&arguments);
-        if sets_mode {
-            let mode = warm_run.as_ref().map_or("--test", |_| warm_up::ARGUMENT);
-            arguments.insert(0, mode.to_owned());
+        let has = |option: &str| arguments.iter().any(|word| word == option);
+        let contains = |text: &[u8]| {
+            fs::read(&path).is_ok_and(|bytes| memchr::memmem::find(&bytes, text).is_some())
+        };
+        let is_criterion = has("--bench") && contains(b"CRITERION_HOME");
+        let needs_warm_run = !has("--test");
+        let tests = is_criterion && !has("--list") && (!config.count.sample || has("--test"));
+        let pass = pass.unwrap_or_else(|| match tests {
+            true => Pass::List(Listing::default()),
+            false => Pass::Only,
+        });
+        match pass {
+            Pass::List(_) => {
+                arguments.retain(|word| word != "--test");
+                arguments.insert(0, "--list".to_owned());
+            }
+            Pass::Test(_) if needs_warm_run => arguments.insert(0, "--test".to_owned()),
+            Pass::Warm(_) => arguments.insert(0, warm_up::ARGUMENT.to_owned()),
+            Pass::Only | Pass::Test(_) => {}
         }
         Ok(Self {
-            needs_warm_run: sets_mode && warm_run.is_none(),
-            warm_run,
+            is_test_harness: is_run_by_cargo && !is_criterion && contains(b"RUST_TEST_THREADS"),
+            needs_warm_run,
+            pass,
             name,
             path: text(&path)?.to_owned(),
             is_criterion,
@@ -114,6 +144,7 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     for dir in dirs.iter().filter(|dir| dir.parent().is_some()) {
         preparation += &format!("overlay {}\n", quoted(text(dir)?));
     }
+    config.storage.lower_dirs = dirs;
     if config.storage.share.is_empty() {
         // The host's root is mounted only if there is a shared directory.
         let share = format!("{}:/run/count/folder:ro", text(&here)?);
@@ -129,7 +160,7 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     }
     config.program.quiet = !config.program.verbose;
     config.program.streams = Some(StreamsArg::Apart);
-    let environment = environment(&config.count.env)?;
+    let environment = environment(&config)?;
     config.program.run = Some(commands(program, &environment)?);
     let files = payload::files(&config)?;
     if files.modules(&["overlay"]).is_ok() {
@@ -171,22 +202,10 @@ fn kernel(config: &Config, files: &debian::Files) -> Result<String> {
     Ok(format!("{} (SHA-256 {digest}){given}", name.display()))
 }
 
-fn environment(added: &[String]) -> Result<BTreeMap<String, String>> {
+fn environment(config: &Config) -> Result<BTreeMap<String, String>> {
     let fixed = ENVIRONMENT.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let mut variables = BTreeMap::from(fixed);
-    for variable in added {
-        let (name, value) = match variable.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_owned())),
-            None => (&variable[..], env::var(variable).ok()),
-        };
-        if name.is_empty() || name.starts_with('-') {
-            bail!("--env {variable:?} names no variable: write --env NAME=VALUE");
-        }
-        let Some(value) = value else {
-            bail!("--env {name}: it is not set here; set it, or write --env {name}=VALUE");
-        };
-        variables.insert(name.to_owned(), value);
-    }
+    variables.extend(config.named_variables()?);
     Ok(variables)
 }
 
@@ -205,11 +224,10 @@ fn commands(program: &Program, environment: &BTreeMap<String, String>) -> Result
     let words = words.chain(program.arguments.iter().cloned());
     let words: Vec<_> = words.map(|word| quoted(&word)).collect();
     let (dir, path) = (quoted(text(&program.dir)?), quoted(&program.path));
-    // The first run has shown the program's output already.
-    let skip_output = program
-        .warm_run
-        .as_ref()
-        .map_or("", |_| "[ $code != 0 ] || exit 0\n");
+    let skip_output = match program.pass {
+        Pass::Only | Pass::Test(_) => "",
+        Pass::List(_) | Pass::Warm(_) => "[ $code != 0 ] || exit 0\n",
+    };
     Ok(format!(
         "cd {dir} || exit\n\
          {BUSYBOX} cat {path} {LIBRARIES} > /dev/null 2>&1\n\

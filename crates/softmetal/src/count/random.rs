@@ -3,7 +3,7 @@
 
 use machine::x86_dbt::{Cpu, Registers};
 
-use super::counter::{RAX, RDI, RSP};
+use crate::guest_calls::{RAX, RDI, RSP};
 
 #[derive(Debug, Default)]
 pub(super) struct Random {

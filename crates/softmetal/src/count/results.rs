@@ -27,7 +27,7 @@ pub(super) struct Section {
     pub(super) counts: Counts,
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Counts {
     /// Instructions in user mode.
     pub(super) program: u64,

@@ -115,9 +115,11 @@ pub(super) fn announced(line: &str) -> Option<&str> {
     Some(rest.rsplit_once(": Profiling for ")?.0)
 }
 
-/// Whether a line of output ends a benchmark.
-pub(super) fn is_end(line: &str) -> bool {
-    line.contains(": Complete (Analysis Disabled)")
+/// Whether a line of output ends this benchmark.
+pub(super) fn is_end(line: &str, benchmark: &str) -> bool {
+    line.contains(&format!(
+        "Benchmarking {benchmark}: Complete (Analysis Disabled)"
+    ))
 }
 
 /// The name in the results.

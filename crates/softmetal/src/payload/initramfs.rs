@@ -6,7 +6,7 @@ use anyhow::Context;
 use linux_guests::debian;
 use linux_guests::initramfs::{self, HostFiles, RamDisk};
 
-use crate::config::{Bus, Config, ConsoleArg, PayloadArgs};
+use crate::config::{Bus, Config, ConsoleArg, PayloadArgs, Profile};
 use crate::{shares, volumes};
 
 /// Builds the initramfs.
@@ -58,6 +58,8 @@ pub(crate) fn with_initramfs<T>(
     };
     let disk = RamDisk::new(&busybox, config.network.addressing())
         .with_full_setup(config.has_full_setup())
+        .with_supervisor(config.profile() == Profile::Ordinary)
+        .with_overlay(config.storage.home.as_ref())
         .with_module_index(module_index.as_ref())
         .with_caller(config.program.caller.as_ref())
         .with_commands(config.program.run.as_deref())
@@ -116,6 +118,10 @@ fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<PathBuf
     }
     if config.devices.console == ConsoleArg::Virtio {
         names.extend(["virtio_pci", "virtio_console"]);
+    }
+    // Also without an overlay, so that one warm snapshot serves all directories.
+    if config.mirrors_host() && config.storage.host_tools && files.has_module("overlay") {
+        names.push("overlay");
     }
     if config.devices.rng {
         names.extend(["virtio_pci", "virtio_rng"]);

@@ -5,6 +5,7 @@ use machine::Engine;
 use super::Session;
 use crate::config::Config;
 use crate::invocation::warn;
+use crate::streams::DISCARDED_MAX;
 
 /// Linux prints this even with `quiet`. A cgroup's limit has another message.
 const OUT_OF_MEMORY: [&str; 2] = ["] Out of memory: Kill", "System is deadlocked on memory"];
@@ -12,7 +13,23 @@ const OUT_OF_MEMORY: [&str; 2] = ["] Out of memory: Kill", "System is deadlocked
 const ILLEGAL_INSTRUCTION: u8 = 128 + 4;
 
 impl Session {
+    fn report_discarded(&self) {
+        let names = self.status.discarded();
+        if !names.is_empty() {
+            let more = if names.len() == DISCARDED_MAX {
+                ", ..."
+            } else {
+                ""
+            };
+            warn(format_args!(
+                "changes to ~/{}{more} were discarded: to keep them, add --share DIR",
+                names.join(", ~/")
+            ));
+        }
+    }
+
     pub(super) fn print_hints(&self, config: &Config) {
+        self.report_discarded();
         let code = self.status.code();
         // A program may probe for memory and do with less.
         let was_refused = self.status.saw_refused_allocation() && code != Some(0);

@@ -36,18 +36,34 @@ impl Session {
         }
     }
 
+    /// Whether the guest has a command that has not reported an exit code.
+    pub(super) fn is_unfinished(&self, config: &Config) -> bool {
+        config.program.streams.is_some() && self.status.code().is_none()
+    }
+
     fn classify(&self, end: ExitReason, config: &Config) -> (String, u8) {
         let printed = |words: &[&str]| words.iter().any(|words| self.console.kernel_printed(words));
+        let failed_if = |wrong| if wrong { FAILURE } else { 0 };
+        let has_command = config.program.streams.is_some();
+        let is_unfinished = self.is_unfinished(config);
         let stop = match end {
             _ if self.save_failed => return ("the snapshot was not saved".to_owned(), FAILURE),
             ExitReason::Expected => return ("the expected text was printed".to_owned(), 0),
-            ExitReason::Quit => return ("quit by Ctrl-A x".to_owned(), 0),
-            ExitReason::Killed => return ("gdb killed the guest".to_owned(), 0),
+            ExitReason::Quit => return ("quit by Ctrl-A x".to_owned(), failed_if(has_command)),
+            ExitReason::Killed => {
+                let code = self.status.code().unwrap_or_else(|| failed_if(has_command));
+                return ("gdb killed the guest".to_owned(), code);
+            }
             ExitReason::Signal => return ("ended by a signal".to_owned(), FAILURE),
             ExitReason::Interrupted => {
                 return ("ended by Ctrl-C while booting".to_owned(), INTERRUPTED);
             }
-            ExitReason::ConsoleClosed => return ("the output pipe was closed".to_owned(), 0),
+            ExitReason::ConsoleClosed => {
+                return (
+                    "the output pipe was closed".to_owned(),
+                    failed_if(has_command),
+                );
+            }
             ExitReason::TimedOut => {
                 let limit = config.program.timeout.unwrap_or(0);
                 return (
@@ -57,13 +73,14 @@ impl Session {
             }
             ExitReason::Machine(stop) => stop,
         };
-        if printed(&ABORTED) {
+        // At a terminal, a command's own output is on the console, too.
+        if !has_command && printed(&ABORTED) {
             return ("the guest aborted".to_owned(), FAILURE);
         }
         if stop == Stop::Outcome(Outcome::Reset) && printed(&PANICKED) {
             return ("the kernel panicked".to_owned(), FAILURE);
         }
-        if printed(&[CANNOT]) {
+        if self.status.code().is_none() && printed(&[CANNOT]) {
             let text = "the guest's setup failed: see its last line";
             return (text.to_owned(), FAILURE);
         }
@@ -74,22 +91,14 @@ impl Session {
             );
         }
         // Older snapshots have no control port, and report a failure on the console.
-        if !config.storage.share.is_empty() && printed(&[FAILED]) {
+        if !has_command && !config.storage.share.is_empty() && printed(&[FAILED]) {
             return ("the guest's commands failed".to_owned(), FAILURE);
         }
-        let failed_if = |wrong| if wrong { FAILURE } else { 0 };
-        match stop {
-            // A command such as `poweroff` ends the guest before an exit code is reported.
-            Stop::Outcome(Outcome::PowerOff)
-                if (config.program.quiet
-                    || config.program.run.is_some() && config.payload.kernel().is_some())
-                    && self.status.code().is_none() =>
-            {
-                let text = "the guest powered off before its commands had ended";
-                (text.to_owned(), FAILURE)
-            }
+        let (text, code) = match stop {
             Stop::Outcome(Outcome::PowerOff) => {
-                let wrong = config.payload.kernel().is_none() && printed(&[embedded::WRONG]);
+                let wrong = !has_command
+                    && config.payload.kernel().is_none()
+                    && printed(&[embedded::WRONG]);
                 ("the guest powered off".to_owned(), failed_if(wrong))
             }
             Stop::Outcome(Outcome::Reset) => ("the guest reset the machine".to_owned(), 0),
@@ -106,6 +115,17 @@ impl Session {
             }
             Stop::Shutdown => ("the vCPU shut down: a triple fault".to_owned(), FAILURE),
             Stop::TimeLimit => unreachable!("a slice's end does not end the session"),
+        };
+        let is_orderly = matches!(stop, Stop::Outcome(Outcome::PowerOff) | Stop::Halted);
+        if is_unfinished {
+            (format!("{text} before its commands had ended"), FAILURE)
+        } else if has_command && !is_orderly {
+            (
+                format!("{text} before its output and files were written"),
+                FAILURE,
+            )
+        } else {
+            (text, code)
         }
     }
 

@@ -21,6 +21,9 @@ const HARDWARE_OPTIONS: &[&str] = &[
     "--svm",
     "--vmx",
     "--x86-64-v3",
+    "--epyc",
+    "--supervisor",
+    "--reported-code",
     "--ns-per-instruction",
     "--console",
     "--icount",
@@ -79,6 +82,7 @@ pub(super) fn merge(given: Config, built: &Config) -> Config {
             svm: processor.svm,
             vmx: processor.vmx,
             v3: processor.v3,
+            is_epyc: processor.is_epyc,
             ns_per_instruction: processor.ns_per_instruction,
             icount: processor.icount,
             turns: processor.turns.clone(),
@@ -119,6 +123,8 @@ pub(super) fn merge(given: Config, built: &Config) -> Config {
                 Some(_) => given.program.streams,
                 None => built.program.streams,
             },
+            supervisor: built.program.supervisor,
+            reported_code: built.program.reported_code,
             ..given.program
         },
         ..given
@@ -142,7 +148,7 @@ mod tests {
     fn hardware_options_round_trip() {
         let config = parsed(
             "boot --net virtio --net-delay 7 --net-intx --net-queues --iommu --test-device --svm --x86-64-v3 --icount --rng --balloon --gpu=800x600 --ac97 \
-             --memory 77 --cpus 3 --cpu max --ns-per-instruction 3 --console virtio --streams apart --shown-owner 5:6",
+             --memory 77 --cpus 3 --cpu max --ns-per-instruction 3 --console virtio --streams apart --shown-owner 5:6 --epyc --supervisor",
         );
         let saved = config.hardware_options();
         check(&saved).unwrap();

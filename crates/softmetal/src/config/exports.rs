@@ -1,0 +1,149 @@
+//! The parts of the host's root that a guest with host programs can read. The file server and the
+//! sandbox both enforce this one list.
+
+use std::collections::BTreeMap;
+use std::env;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use linux_guests::debian;
+
+use super::Config;
+
+/// The guest mounts its own file systems here; with the minimal setup, not on the last.
+pub(super) const GUEST_DIRECTORIES: [&str; 6] =
+    ["/dev", "/proc", "/run", "/sys", "/tmp", "/var/tmp"];
+/// What `--isolate` shows.
+const SYSTEM_DIRECTORIES: [&str; 8] = [
+    "/bin",
+    "/etc",
+    "/lib",
+    "/lib32",
+    "/lib64",
+    "/nix/store",
+    "/sbin",
+    "/usr",
+];
+
+/// Whether each path is shown. The longest path decides; `/` is always present.
+#[derive(Debug)]
+pub(crate) struct Exports(pub(crate) BTreeMap<PathBuf, bool>);
+
+impl Config {
+    pub(crate) fn exports(&self) -> Result<Exports> {
+        let isolate = self.program.isolate;
+        let mut exports = Exports([("/".into(), !isolate)].into());
+        for dir in GUEST_DIRECTORIES {
+            if dir != "/var/tmp" || isolate || self.storage.shown_owner.is_some() {
+                exports.set(dir.as_ref(), false);
+            }
+        }
+        if isolate {
+            for dir in SYSTEM_DIRECTORIES {
+                exports.set(dir.as_ref(), true);
+            }
+            exports.hide_private("/etc".as_ref());
+            // A hidden directory is empty, and serves as a mount point.
+            let mount_points = self
+                .shared_dirs()?
+                .into_iter()
+                .map(|dir| PathBuf::from(dir.at));
+            let home = home().filter(|home| !exports.0.contains_key(home));
+            for dir in mount_points.chain(home) {
+                exports.set(&dir, false);
+            }
+        }
+        let modules = debian::module_directories(self.payload.custom_kernel());
+        let home = self.storage.home.as_ref().map(|home| home.path().into());
+        for dir in modules.iter().chain(&home).chain(&self.storage.lower_dirs) {
+            exports.set(dir, true);
+        }
+        Ok(exports)
+    }
+}
+
+/// The user's home directory, as a canonical path.
+pub(super) fn home() -> Option<PathBuf> {
+    let home = PathBuf::from(env::var_os("HOME")?);
+    home.canonicalize()
+        .ok()
+        .filter(|path| home.is_absolute() && path.is_dir())
+}
+
+impl Exports {
+    /// If `path` is a symbolic link, the rule is for its target, and the link is shown.
+    fn set(&mut self, path: &Path, is_shown: bool) {
+        if let Ok(target) = path.canonicalize() {
+            if path.is_absolute() && path.is_symlink() {
+                self.0.insert(path.to_owned(), true);
+            }
+            self.0.insert(target, is_shown);
+        }
+    }
+
+    /// Hides what other users cannot read, such as `/etc/shadow` if the caller is root.
+    fn hide_private(&mut self, dir: &Path) {
+        for entry in dir.read_dir().into_iter().flatten().flatten() {
+            let metadata = entry.metadata().ok();
+            match metadata.map(|metadata| (metadata.is_dir(), metadata.mode() & 0o5)) {
+                Some((true, 0o5)) => self.hide_private(&entry.path()),
+                Some((false, 0o4 | 0o5)) => {}
+                _ => drop(self.0.insert(entry.path(), false)),
+            }
+        }
+    }
+
+    /// The files and directories that are shown completely. Landlock has no rules that deny.
+    pub(crate) fn shown_trees(&self) -> Vec<PathBuf> {
+        let with = |wanted| {
+            self.0
+                .iter()
+                .filter(move |rule| *rule.1 == wanted)
+                .map(|rule| rule.0)
+        };
+        let (mut trees, mut pending) = (Vec::new(), Vec::from_iter(with(true).cloned()));
+        while let Some(path) = pending.pop() {
+            if with(false).any(|hidden| hidden.starts_with(&path)) {
+                let entries = path.read_dir().into_iter().flatten().flatten();
+                pending.extend(
+                    entries
+                        .map(|entry| entry.path())
+                        .filter(|path| !self.0.contains_key(path)),
+                );
+            } else if !path.is_symlink() {
+                trees.push(path);
+            }
+        }
+        trees
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn private_files_and_links_to_them_are_not_shown() {
+        let top = tempfile::tempdir().unwrap();
+        let path = |name| top.path().canonicalize().unwrap().join(name);
+        for (name, mode) in [
+            ("a", 0o755),
+            ("a/open", 0o755),
+            ("a/keys", 0o750),
+            ("b", 0o755),
+        ] {
+            fs::create_dir(path(name)).unwrap();
+            fs::set_permissions(path(name), Permissions::from_mode(mode)).unwrap();
+        }
+        symlink("a/keys", path("link")).unwrap();
+        let mut exports = Exports([(path(""), true)].into());
+        exports.hide_private(&path(""));
+        let mut trees = exports.shown_trees();
+        trees.sort();
+        assert_eq!(trees, [path("a/open"), path("b")]);
+    }
+}

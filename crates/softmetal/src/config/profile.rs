@@ -1,0 +1,80 @@
+//! The two kinds of guest.
+
+use machine::x86_dbt::{Cpuid, Features, Vendor};
+
+use super::{Config, CpuArg, Mode};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Profile {
+    /// As close to the host as possible.
+    Ordinary,
+    /// The same on each host and in each release, because users store digests and counts.
+    Deterministic,
+}
+
+impl Config {
+    pub(crate) fn profile(&self) -> Profile {
+        match self.processor.icount || self.mode() != Mode::Run {
+            true => Profile::Deterministic,
+            false => Profile::Ordinary,
+        }
+    }
+
+    /// Whether this is the ordinary profile, without `--setup minimal`.
+    pub(crate) fn mirrors_host(&self) -> bool {
+        self.profile() == Profile::Ordinary && self.has_full_setup()
+    }
+
+    /// Selects the CPU model and the supervisor. A snapshot has its own.
+    pub(super) fn with_profile(mut self) -> Self {
+        if self.profile() == Profile::Deterministic || self.state.is_resumed() {
+            return self;
+        }
+        let processor = &self.processor;
+        let names_model = processor.svm
+            || processor.vmx
+            || processor.cpu != CpuArg::Default
+            || self.qemu.is_some();
+        // Programs may be built for the host's CPU.
+        let has_v3 = processor.v3 || self.has_full_setup() && host_has_v3();
+        self.processor.is_epyc = has_v3 && !names_model;
+        self.program.supervisor = self.program.run.is_some();
+        self
+    }
+}
+
+fn host_has_v3() -> bool {
+    let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 0);
+    cpuid.with_x86_64_v3().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guest_depends_only_on_the_profile() {
+        let guest = |options: &str| {
+            let config = Config::from_line(&format!("boot --run x {options}"));
+            let config = config.with_setup().unwrap().with_profile();
+            (
+                config.processor.is_epyc,
+                config.has_full_setup(),
+                config.program.supervisor,
+            )
+        };
+        for options in [
+            "--warm",
+            "--save s",
+            "--record r",
+            "--gdb 1",
+            "--check lockstep",
+            "-k ./k",
+        ] {
+            assert_eq!(guest(options), (host_has_v3(), true, true), "{options}");
+        }
+        for options in ["--icount", "--icount --warm", "--races"] {
+            assert_eq!(guest(options), (false, false, false), "{options}");
+        }
+    }
+}

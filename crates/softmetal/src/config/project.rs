@@ -1,0 +1,148 @@
+//! Finds the directories that a test or build expects to write: its project's, and those of its
+//! build tool.
+
+use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use super::exports::GUEST_DIRECTORIES;
+
+const REPOSITORIES: [&str; 3] = [".git", ".hg", ".jj"];
+const MANIFESTS: [&str; 6] = [
+    "Cargo.toml",
+    "go.mod",
+    "package.json",
+    "pyproject.toml",
+    "pytest.ini",
+    "setup.py",
+];
+const OUTPUT_VARIABLES: [&str; 3] = ["CARGO_TARGET_DIR", "CARGO_BUILD_TARGET_DIR", "GOCOVERDIR"];
+/// The options with which `go test` names directories to a test.
+const GO_OPTIONS: [&str; 3] = [
+    "-test.outputdir=",
+    "-test.gocoverdir=",
+    "-test.fuzzcachedir=",
+];
+
+/// Returns canonical paths, with the project's root first.
+pub(super) fn writable_dirs(
+    here: &Path,
+    home: Option<&Path>,
+    command: &[OsString],
+) -> Vec<PathBuf> {
+    let owner = |path: &Path| path.metadata().map(|metadata| metadata.uid()).ok();
+    // A repository of dotfiles must not make the home directory writable.
+    let is_private = |dir: &Path| {
+        let mut general = GUEST_DIRECTORIES.iter().map(Path::new).chain(home);
+        !general.any(|path| path.starts_with(dir)) && dir.to_str().is_some()
+    };
+    let ancestors = here
+        .ancestors()
+        .take_while(|dir| is_private(dir) && owner(dir) == owner(here));
+    let root = root(&ancestors.collect::<Vec<_>>()).unwrap_or(here);
+
+    let program = here.join(&command[0]);
+    let build = program.ancestors().filter(|dir| is_build_dir(dir)).last();
+    let variables = OUTPUT_VARIABLES.into_iter().filter_map(env::var_os);
+    let options = command.iter().filter_map(|word| {
+        GO_OPTIONS
+            .iter()
+            .find_map(|option| word.to_str()?.strip_prefix(option))
+    });
+    let mut others: Vec<_> = (build.map(Path::to_owned).into_iter())
+        .chain(git_dir(root))
+        .chain(variables.map(PathBuf::from))
+        .chain(options.map(PathBuf::from))
+        .filter_map(|dir| here.join(dir).canonicalize().ok())
+        .filter(|dir| dir.is_dir() && is_private(dir))
+        .collect();
+    others.sort();
+    others.insert(0, root.to_owned());
+    others
+}
+
+/// The outermost of the nearest repository, the nearest workspace and the nearest package.
+fn root<'a>(ancestors: &[&'a Path]) -> Option<&'a Path> {
+    let with_any = |names: &[&str]| {
+        ancestors
+            .iter()
+            .position(|dir| names.iter().any(|name| dir.join(name).exists()))
+    };
+    let workspace = ancestors.iter().position(|dir| {
+        dir.join("go.work").exists() || read(&dir.join("Cargo.toml")).contains("[workspace")
+    });
+    Some(
+        ancestors[with_any(&REPOSITORIES)
+            .max(with_any(&MANIFESTS))
+            .max(workspace)?],
+    )
+}
+
+/// Whether this is cargo's target directory, or the work directory of `go test`.
+fn is_build_dir(dir: &Path) -> bool {
+    let name = dir.file_name().unwrap_or_default().to_string_lossy();
+    name.strip_prefix("go-build")
+        .is_some_and(|rest| rest.parse::<u64>().is_ok())
+        || dir.join(".rustc_info.json").exists()
+        || read(&dir.join("CACHEDIR.TAG")).contains("created by cargo")
+}
+
+/// The repository of a linked worktree or a submodule, which is outside of it.
+fn git_dir(root: &Path) -> Option<PathBuf> {
+    let own = root.join(read(&root.join(".git")).strip_prefix("gitdir:")?.trim());
+    let common = own.join(read(&own.join("commondir")).trim());
+    (common.join("HEAD").is_file() && common.join("objects").is_dir()).then_some(common)
+}
+
+/// The content of a small regular file, or else nothing.
+fn read(path: &Path) -> String {
+    let is_small = path
+        .metadata()
+        .is_ok_and(|file| file.is_file() && file.len() < 1 << 20);
+    is_small
+        .then(|| fs::read_to_string(path).ok())
+        .flatten()
+        .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_project_and_build_directories() {
+        for (files, expected) in [
+            (&[".git/HEAD", "Cargo.toml=[workspace]"][..], &["a/b/c"][..]),
+            (&["a/b/go.mod", "a/go.mod"], &["a/b"]),
+            (&["a/b/go.mod", "a/.git/HEAD"], &["a"]),
+            (&["a/b/.git/HEAD", "a/.git/HEAD"], &["a/b"]),
+            (&["a/b/.git/HEAD", "a/Cargo.toml=[workspace]"], &["a"]),
+            (&["out/.rustc_info.json"], &["a/b/c", "out"]),
+            (
+                &[
+                    "a/.git=gitdir: ../g/w\r\n",
+                    "g/w/commondir=..\n",
+                    "g/HEAD",
+                    "g/objects/x",
+                ],
+                &["a", "g"],
+            ),
+            (&["a/.git=gitdir: ../g", "g/other"], &["a"]),
+        ] {
+            let home = tempfile::tempdir().unwrap();
+            let home = home.path().canonicalize().unwrap();
+            for file in files.iter().chain(&["a/b/c/file"]) {
+                let (path, content) = file.split_once('=').unwrap_or((file, ""));
+                fs::create_dir_all(home.join(path).parent().unwrap()).unwrap();
+                fs::write(home.join(path), content).unwrap();
+            }
+            let command = [home.join("out/debug/test").into()];
+            let found = writable_dirs(&home.join("a/b/c"), Some(&home), &command);
+            let found = found
+                .iter()
+                .filter_map(|dir| dir.strip_prefix(&home).ok()?.to_str());
+            assert_eq!(found.collect::<Vec<_>>(), expected, "{files:?}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Tells criterion's lines from those that the program prints itself, which may be the same.
+//!
+//! A run with `--list` prints `NAME: benchmark` instead of running each benchmark, and is otherwise
+//! like the run with `--test`. It gives the names in order, and the program's own lines between
+//! the benchmarks. So a benchmark begins at the first `Testing NAME` and ends at the last `Success`
+//! that those lines do not account for.
+
+use std::collections::VecDeque;
+
+/// The most benchmarks, and the most lines between two of them that resemble criterion's.
+const LINES_MAX: usize = 10_000;
+
+/// The benchmarks that have not begun yet.
+#[derive(Debug, Default)]
+pub(super) struct Listing {
+    entries: VecDeque<Entry>,
+    /// The program's lines since the last entry that might announce the next.
+    announcements: Vec<String>,
+    is_too_long: bool,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// The name, after any unfinished line of the program.
+    text: String,
+    /// How often the program itself prints this benchmark's first line before it.
+    false_starts: usize,
+    /// How often it prints the last line after it.
+    false_ends: usize,
+}
+
+impl Listing {
+    /// Adds a line of the run with `--list`.
+    pub(super) fn add(&mut self, line: &str) {
+        let listed = line
+            .strip_suffix(": benchmark")
+            .or_else(|| line.strip_suffix(": bench"));
+        if self.entries.len().max(self.announcements.len()) > LINES_MAX {
+            self.is_too_long = true;
+        } else if let Some(text) = listed {
+            let earlier = self.announcements.drain(..);
+            let false_starts = earlier
+                .filter(|line| announced(line, text).is_some())
+                .count();
+            self.entries.push_back(Entry {
+                text: text.to_owned(),
+                false_starts,
+                false_ends: 0,
+            });
+        } else {
+            if line.contains(START) {
+                self.announcements.push(line.to_owned());
+            }
+            if let Some(last) = self.entries.back_mut().filter(|_| is_end(line)) {
+                last.false_ends += 1;
+                self.is_too_long |= last.false_ends > LINES_MAX;
+            }
+        }
+    }
+
+    /// If this line of the run with `--test` begins the next benchmark, returns its name, and the
+    /// number of lines like its last that the program prints after it.
+    pub(super) fn start<'a>(&mut self, line: &'a str) -> Option<(&'a str, usize)> {
+        let next = self.entries.front_mut().filter(|_| !self.is_too_long)?;
+        let name = announced(line, &next.text)?;
+        if next.false_starts > 0 {
+            next.false_starts -= 1;
+            return None;
+        }
+        Some((name, self.entries.pop_front()?.false_ends))
+    }
+
+    /// Whether all benchmarks have begun.
+    pub(super) fn is_finished(&self) -> bool {
+        self.entries.is_empty() && !self.is_too_long
+    }
+}
+
+const START: &str = "Testing ";
+
+/// An unfinished line before the announcement may differ between the runs, as a time does.
+fn announced<'a>(line: &'a str, listed: &str) -> Option<&'a str> {
+    line.match_indices(START).find_map(|(at, _)| {
+        let name = &line[at + START.len()..];
+        let before = listed.strip_suffix(name)?;
+        (!name.is_empty() && before.is_empty() == (at == 0)).then_some(name)
+    })
+}
+
+/// Whether a line looks like a benchmark's last.
+pub(super) fn is_end(line: &str) -> bool {
+    line.ends_with("Success")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_lines_begin_no_benchmark() {
+        let mut listing = Listing::default();
+        for line in [
+            "Testing a",
+            "a: benchmark",
+            "Testing db",
+            "Success",
+            "Testing 3 ms... b/1: bench",
+        ] {
+            listing.add(line);
+        }
+        for (line, expected) in [
+            ("Testing a", None),
+            ("Testing a", Some(("a", 1))),
+            ("Testing 1", None),
+            ("Testing db", None),
+            ("Testing 4 ms... Testing b/1", Some(("b/1", 0))),
+        ] {
+            assert!(!listing.is_finished());
+            assert_eq!(listing.start(line), expected, "{line}");
+        }
+        assert!(listing.is_finished());
+    }
+}

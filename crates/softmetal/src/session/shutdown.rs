@@ -1,0 +1,84 @@
+//! Ends a running command as `timeout(1)` does: a signal, a grace period, then SIGKILL. The guest
+//! then flushes its output and files, and powers off.
+
+use std::time::{Duration, Instant};
+
+use linux_guests::initramfs::Streams;
+use signal_hook::consts::SIGTERM;
+
+use super::Session;
+use super::verdict::ExitReason;
+use crate::config::Config;
+use crate::invocation::warn;
+use crate::signals;
+
+/// The time for a guest to power off after SIGKILL.
+const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A request to stop that the command has received.
+#[derive(Debug)]
+pub(super) struct Shutdown {
+    pub(super) reason: ExitReason,
+    signalled_at: Instant,
+    killed_at: Option<Instant>,
+}
+
+/// The longest time that a shutdown takes.
+pub(crate) fn duration_max(config: &Config) -> Duration {
+    Duration::from_secs(config.program.grace).saturating_add(POWER_OFF_TIMEOUT)
+}
+
+impl Session {
+    /// Signals the command. Returns `None` if the VM must stop at once instead.
+    pub(super) fn begin_shutdown(
+        &mut self,
+        reason: ExitReason,
+        config: &Config,
+    ) -> Option<Shutdown> {
+        let has_shares = !config.storage.share.is_empty();
+        // Cleaning up would change the files that a snapshot refers to.
+        if reason == ExitReason::Expected && (!has_shares || self.snapshot.is_some()) {
+            return None;
+        }
+        if !config.program.supervisor {
+            if has_shares && self.is_unfinished(config) && self.counter.is_none() {
+                warn("this guest takes no signals, so its command may leave unfinished files");
+            }
+            return None;
+        }
+        if !self.status.has_started() {
+            return None;
+        }
+        self.media.take_screenshot(&self.board);
+        let signal = signals::pending().unwrap_or(SIGTERM);
+        if self.status.code().is_none() {
+            self.send_request(&format!("{}{signal}", Streams::SIGNAL));
+        }
+        Some(Shutdown {
+            reason,
+            signalled_at: Instant::now(),
+            killed_at: None,
+        })
+    }
+
+    /// Kills the command after the grace period. Returns whether the guest's time is up.
+    pub(super) fn continue_shutdown(&mut self, shutdown: &mut Shutdown, config: &Config) -> bool {
+        if let Some(killed_at) = shutdown.killed_at {
+            return killed_at.elapsed() >= POWER_OFF_TIMEOUT;
+        }
+        let grace = config.program.grace;
+        let is_late = shutdown.signalled_at.elapsed().as_secs() >= grace;
+        if is_late || signals::is_repeated() {
+            shutdown.killed_at = Some(Instant::now());
+            if self.status.code().is_none() {
+                self.send_request(Streams::KILL);
+                if is_late && grace > 0 {
+                    warn(format_args!(
+                        "killing the command after {grace} s: raise --grace if it needs longer to clean up"
+                    ));
+                }
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,70 @@
+//! Detects output to `/dev/stdout` and `/dev/stderr` in a deterministic guest that lacks them, where
+//! it would go to a new file. Adding the names would change all digests and counts, so the emulator
+//! watches the system calls instead.
+
+use machine::DbtEngine;
+use machine::x86_dbt::{Cpu, StopReason};
+use syscalls::Sysno;
+
+use crate::config::Config;
+use crate::guest_calls::{RAX, RDI, RDX, RSI, path, vcpu};
+
+#[derive(Debug, Default)]
+pub(crate) struct StreamNames {
+    created: Option<&'static str>,
+    /// The page table and address of a path whose page the kernel had yet to map.
+    unread: Option<(u64, u64)>,
+}
+
+impl StreamNames {
+    /// Returns `None` if the guest has these names, or runs no command.
+    pub(crate) fn new(config: &Config) -> Option<Self> {
+        // Only the full setup maps owners; a snapshot stores that, and not the setup.
+        let is_minimal = config.storage.shown_owner.is_none();
+        let has_command = config.program.streams.is_some() && config.state.gdb.is_none();
+        (config.processor.icount && is_minimal && has_command).then(Self::default)
+    }
+
+    /// Handles a stop of the vCPU `number`.
+    pub(super) fn handle(&mut self, engine: &mut DbtEngine, number: usize, reason: StopReason) {
+        if matches!(reason, StopReason::SystemCall { vector: None }) {
+            self.on_system_call(vcpu(engine, number));
+        }
+    }
+
+    fn on_system_call(&mut self, cpu: &Cpu) {
+        let table = || cpu.state().cr3;
+        if let Some((_, address)) = self.unread.take_if(|unread| unread.0 == table()) {
+            self.check(&path(cpu, address));
+        }
+        let gpr = cpu.registers().gpr;
+        let creates = |flags: u64| flags & u64::from(libc::O_CREAT.cast_unsigned()) != 0;
+        let address = match usize::try_from(gpr[RAX]).ok().and_then(Sysno::new) {
+            Some(Sysno::creat) => gpr[RDI],
+            Some(Sysno::open) if creates(gpr[RSI]) => gpr[RDI],
+            Some(Sysno::openat) if creates(gpr[RDX]) => gpr[RSI],
+            _ => return,
+        };
+        let path = path(cpu, address);
+        if NAMES.iter().any(|name| name.starts_with(&path)) {
+            self.unread = Some((table(), address));
+            self.check(&path);
+        }
+    }
+
+    fn check(&mut self, path: &str) {
+        self.created = self
+            .created
+            .or_else(|| NAMES.into_iter().find(|name| *name == path));
+    }
+
+    /// Describes the output that has gone to a file in the guest, if any.
+    pub(super) fn lost(&self) -> Option<String> {
+        Some(format!(
+            "its output to {} is lost, because the minimal setup lacks that name: add --setup full, or write to /dev/fd/1 and /dev/fd/2",
+            self.created?
+        ))
+    }
+}
+
+const NAMES: [&str; 2] = ["/dev/stdout", "/dev/stderr"];
