@@ -4,7 +4,6 @@
     reason = "system calls pass all arguments in 64-bit registers"
 )]
 
-mod bpf;
 mod broker;
 mod error;
 mod protocol;

@@ -2,7 +2,6 @@
 
 mod confine;
 mod memory;
-mod syscalls;
 #[cfg(test)]
 mod tests;
 
@@ -42,7 +41,7 @@ fn serve() -> Result<()> {
     };
     let [replies, signals] = sockets(files)?;
     confine::drop_privileges(uid, gid)?;
-    confine::restrict(confine::landlock_version(), signals.into())?;
+    confine::restrict(vmm_sandbox::Landlock::of_host(), signals.into())?;
     send_reply(&replies, &Ok(0), &[]);
     let vm = Vm::new();
     let mut server = Server {

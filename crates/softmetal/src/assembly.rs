@@ -22,7 +22,7 @@ use crate::recording::{self, InputMode};
 use crate::session::stream_names::StreamNames;
 use crate::session::{Session, clock};
 use crate::snapshot::{self, SnapshotWriter};
-use crate::{devices, disks, engines, gdb, native, streams};
+use crate::{devices, disks, engines, gdb, native, perf_map, sandbox, streams};
 
 /// The default MAC address, which is locally administered.
 const MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x12, 0x34, 0x56];
@@ -67,6 +67,9 @@ fn user_network(config: &Config) -> anyhow::Result<linux_guests::outside::Outsid
     }
     if config.network.net_outside {
         network = network.allow_outbound();
+    }
+    if config.program.isolate {
+        network = network.deny_host();
     }
     for &Forward { from, to } in &config.network.forward {
         let port = network.forward(from, to);
@@ -238,6 +241,11 @@ pub(crate) fn prepare(
     let mut extra = devices::Devices::open(config, &ram, &console, payload.uses_virtio_fs())?;
     let input_mode = InputMode::new(config)?;
     let network = network(config, &ram, &input_mode)?;
+    let debugger = gdb::Server::of(config)?;
+    if let Some(symbols) = &config.processor.perf_map {
+        perf_map::start(symbols)?;
+    }
+    sandbox::enter(config)?;
     // The second board of a lockstep run has no console.
     let mut attach = |board: &mut Board, console: Option<&Console>| -> anyhow::Result<()> {
         extra.attach(board)?;
@@ -294,7 +302,7 @@ pub(crate) fn prepare(
         resources,
         is_fallback: payload.is_fallback(),
         failures: disks::Failures::default(),
-        debugger: gdb::Server::of(config)?,
+        debugger,
         media,
         counter: None,
         stream_names: StreamNames::new(config),

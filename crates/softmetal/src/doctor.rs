@@ -5,10 +5,11 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use cli_output::println;
-use linux_guests::{cache, debian};
+use linux_guests::{cache, debian, limits};
 use machine::Probe;
+use vmm_sandbox::{Landlock, Sandbox};
 
-use crate::native;
+use crate::{native, sandbox};
 
 /// A missing feature of the host.
 struct Gap {
@@ -28,6 +29,8 @@ pub(crate) fn run(kvm_library: Option<&[u8]>) -> ExitCode {
     for (name, result) in [
         ("KVM", kvm()),
         ("native execution", native_execution()),
+        ("sandbox", default_sandbox()),
+        ("--isolate", isolation()),
         ("package source", package_source()),
         (
             "cache",
@@ -78,6 +81,47 @@ fn native_execution() -> Result<String, Gap> {
     match native::host_obstacle() {
         None => Ok("compute-bound guest programs can run on the host CPU".to_owned()),
         Some(problem) => Err(gap(problem, remedy)),
+    }
+}
+
+const SANDBOX_REMEDY: &str = "Use Linux 6.2 or later with landlock in its lsm= list, and allow the seccomp\n\
+    and landlock_* calls in the container's profile.";
+
+/// Confines a thread, which then ends.
+fn try_sandbox() -> Result<(), Gap> {
+    let thread = limits::spawn(|| Sandbox::new().enter_thread());
+    let entered = thread.and_then(|thread| thread.join().expect("entering does not panic"));
+    entered.map_err(|error| {
+        gap(
+            format_args!("the VMM cannot be confined: {error}"),
+            SANDBOX_REMEDY,
+        )
+    })
+}
+
+fn default_sandbox() -> Result<String, Gap> {
+    try_sandbox()?;
+    match Landlock::of_host() {
+        old if old < Landlock::RENAMES => Err(gap(
+            "only seccomp confines the VMM, which can write all your files",
+            SANDBOX_REMEDY,
+        )),
+        landlock => Ok(format!(
+            "seccomp and Landlock {} confine the VMM of \"softmetal run\";\n     \
+             a host program reads your files and variables, and writes its project",
+            landlock.get()
+        )),
+    }
+}
+
+fn isolation() -> Result<String, Gap> {
+    try_sandbox()?;
+    match sandbox::isolation_obstacle() {
+        None => Ok("a guest gets only system directories, --share and --env".to_owned()),
+        Some(obstacle) => Err(gap(
+            format_args!("refused, since {obstacle}"),
+            SANDBOX_REMEDY,
+        )),
     }
 }
 

@@ -15,13 +15,8 @@ use crate::config::{Config, CpuArg, CpuArgs, DirectArg, EngineArg};
 use crate::invocation::warn;
 use crate::native;
 
-/// Creates the requested engine, or the best one for this host and configuration.
-pub(crate) fn choose(
-    config: &Config,
-    ram: &GuestMemoryMmap,
-    start: &StartState,
-    chipset: Chipset,
-) -> anyhow::Result<Engine> {
+/// Decides between KVM and the emulator, and rejects options that the engine lacks.
+pub(crate) fn decision(config: &Config) -> anyhow::Result<Decision> {
     if (config.processor.svm || config.processor.vmx) && config.processor.engine == EngineArg::Kvm {
         let option = if config.processor.svm {
             "--svm"
@@ -61,14 +56,26 @@ pub(crate) fn choose(
         || config.state.gdb.is_some()
         || config.processor.icount
         || has_iommu;
-    let decision = match (config.processor.icount, config.processor.engine) {
+    Ok(match (config.processor.icount, config.processor.engine) {
         (true, EngineArg::Kvm) => {
             bail!("--icount needs the dbt engine: KVM counts no instructions")
         }
         (_, EngineArg::Kvm) if config.state.gdb.is_none() => EngineChoice::Kvm.decide(),
         _ if only_dbt => EngineChoice::Dbt.decide(),
         (_, engine) => decide(engine),
-    };
+    })
+}
+
+/// Creates the requested engine, or the best one for this host and configuration.
+pub(crate) fn choose(
+    config: &Config,
+    ram: &GuestMemoryMmap,
+    start: &StartState,
+    chipset: Chipset,
+) -> anyhow::Result<Engine> {
+    let decision = decision(config)?;
+    let uses_snapshot = config.state.saves_or_restores();
+    let has_iommu = config.devices.iommu.is_some();
     if decision.kvm && config.processor.engine == EngineArg::Kvm && config.qemu.is_none() {
         warn_of_slow_kvm();
     }
@@ -158,9 +165,6 @@ pub(crate) fn processors(
     start: &StartState,
     chipset: Chipset,
 ) -> anyhow::Result<DbtEngine> {
-    if let Some(symbols) = &processor.perf_map {
-        crate::perf_map::start(symbols)?;
-    }
     let engine = DbtEngine::with_processors(processor.cpus, ram, start, chipset, model(processor))?;
     if processor.svm && processor.cpu == CpuArg::MaxIntel {
         bail!("--svm needs an AMD CPU: use --vmx with --cpu max-intel");

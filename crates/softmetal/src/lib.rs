@@ -29,6 +29,7 @@ mod races;
 mod recording;
 mod report;
 mod run;
+mod sandbox;
 mod screen;
 mod session;
 mod shares;

@@ -7,6 +7,7 @@ use linux_guests::output::say;
 use machine::kernel::{self, LoadError, Ram};
 use machine::{DbtEngine, Engine, user_stubs};
 use rustix::process::{Resource, getrlimit};
+use vmm_sandbox::Landlock;
 
 use crate::config::{Config, CpuArg, CpuArgs, DirectArg, EngineArg};
 use crate::engines::decide;
@@ -70,6 +71,8 @@ fn obstacle(config: &Config) -> Option<String> {
         "--direct needs the dbt engine: on KVM all code runs on the host's processor"
     } else if config.processor.cpus > 1 && !config.processor.threads {
         "--direct with several vCPUs needs --threads"
+    } else if config.program.isolate && Landlock::of_host() < Landlock::SIGNALS {
+        "--direct with --isolate needs Linux 6.12, whose Landlock confines signals"
     } else {
         return None;
     };

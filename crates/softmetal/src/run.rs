@@ -8,10 +8,13 @@ use linux_guests::{new_file, output};
 
 use crate::assembly::prepare;
 use crate::config::Config;
-use crate::{payload, recording, snapshot, warm};
+use crate::{payload, recording, sandbox, snapshot, warm};
 
 /// Returns an error only if the VM cannot start.
 pub(crate) fn run(config: &Config) -> Result<ExitCode> {
+    if config.program.isolate {
+        sandbox::prepare_isolation(config)?;
+    }
     if config.program.quiet && !config.program.counters || config.qemu.is_some() {
         output::hold_back();
     }

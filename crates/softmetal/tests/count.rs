@@ -112,7 +112,8 @@ fn counts_are_deterministic_and_show_regressions() {
     assert!(!dir.join("c.json").exists());
 }
 
-/// Prints and reads the clock as criterion does with `--test` and `--profile-time`.
+/// Prints and reads the clock as criterion does with `--list`, `--test` and `--profile-time`.
+/// The benchmarks print lines like criterion's.
 const BENCH: &str = r#"
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -124,6 +125,9 @@ fn call(iterations: u32, measured: &mut dyn FnMut(u32)) -> Duration {
     black_box(all.elapsed())
 }
 fn bench(name: &str, measured: &mut dyn FnMut(u32)) {
+    if std::env::args().any(|word| word == "--list") {
+        return println!("{name}: benchmark");
+    }
     if std::env::args().any(|word| word == "--test") {
         println!("Testing {name}");
         call(1, measured);
@@ -150,12 +154,26 @@ fn main() {
         }
         black_box(start.elapsed());
     });
+    println!("Testing prints");
+    black_box(Instant::now().elapsed());
+    println!("Success");
+    print!("preparing... ");
+    bench("prints", &mut |iterations| {
+        let start = Instant::now();
+        for _ in 0..iterations {
+            println!("Success");
+            println!("Testing something");
+            black_box(std::os::unix::process::parent_id());
+        }
+        black_box(start.elapsed());
+        print!("unfinished");
+    });
     let mut counted = None;
     bench("marked", &mut |iterations| {
         let work = || (0..iterations).for_each(|_| drop(black_box(Box::new(1))));
         counted = count_all::measure("", work).1;
     });
-    println!("{}", counted.unwrap());
+    println!("{}", counted.unwrap_or(0));
 }
 "#;
 
@@ -174,7 +192,15 @@ fn counts_cargo_benchmarks() {
     let cargo = [env!("CARGO"), "bench", "--offline", "--target-dir=target"];
     let ended = count(given.dir(), &[&["--results=a", "--"], &cargo[..]].concat());
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    let counts = sections(&given.dir().join("a"));
+    let mut counts = sections(&given.dir().join("a"));
+    for (index, name, calls) in [(4, "prints (warm x2)", 2), (1, "prints", 1)] {
+        let section = counts.as_array_mut().unwrap().remove(index);
+        assert_eq!(section["name"], format!("mine/timed: {name}"));
+        assert_eq!(
+            section["system_calls"],
+            json!({ "getppid": calls, "write": 2 * calls })
+        );
+    }
     assert_eq!(counts[0]["name"], "mine/timed: parent");
     assert_eq!(
         counts[0]["system_calls"],

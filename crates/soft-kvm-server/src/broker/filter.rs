@@ -9,7 +9,8 @@ use libc::{SECCOMP_RET_ALLOW, SECCOMP_RET_TRACE, SECCOMP_RET_USER_NOTIF};
 
 use super::thread::Thread;
 use super::{mapping_calls, paths, tracer};
-use crate::bpf::{Filter, equal, equal64, masked};
+use vmm_sandbox::bpf::{Filter, equal, equal64, masked};
+
 use crate::error::Result;
 
 /// Distinguishes this filter's stops from those of a program's own filter.

@@ -12,8 +12,9 @@ use std::process::Command;
 
 use native_programs::user_stubs::Stub;
 use rustix::process::{self, Pid, Signal};
+use vmm_sandbox::Landlock;
 
-use super::confine::{self, SCOPED_SIGNALS};
+use super::confine;
 use crate::broker::vm_process::relay_signals;
 use crate::error::checked;
 
@@ -29,8 +30,8 @@ fn sandbox_denies_files_sockets_and_parent() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("file"), "content").unwrap();
     let _listener = UnixListener::bind(directory.path().join("socket")).unwrap();
-    for version in [0, 1, SCOPED_SIGNALS] {
-        test_support::require!("landlock", confine::landlock_version() >= version);
+    for version in [0, 1, Landlock::SIGNALS.get()] {
+        test_support::require!("landlock", Landlock::of_host().get() >= version);
         let (signals, other) = UnixStream::pair().unwrap();
         let mut child = Command::new(env::current_exe().unwrap())
             .args(["sandbox_denies_files_sockets_and_parent", "--nocapture"])
@@ -63,7 +64,11 @@ fn try_access(landlock: u64) -> ! {
     let has_stubs = Stub::new(&[]).is_ok();
     assert!(Path::new("file").exists() && UnixStream::connect("socket").is_ok());
     confine::drop_privileges(process::getuid().as_raw(), process::getgid().as_raw()).unwrap();
-    confine::restrict(landlock, io::stdin().as_fd().try_clone_to_owned().unwrap()).unwrap();
+    confine::restrict(
+        Landlock::new(landlock),
+        io::stdin().as_fd().try_clone_to_owned().unwrap(),
+    )
+    .unwrap();
 
     assert_denied(File::open("file"));
     assert_denied(File::create("new"));

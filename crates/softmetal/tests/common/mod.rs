@@ -45,10 +45,15 @@ pub(crate) fn run(arguments: &[&str]) -> RunOutput {
 
 impl From<Output> for RunOutput {
     fn from(output: Output) -> Self {
+        // Any test may be the first that needs a package.
+        let errors = String::from_utf8_lossy(&output.stderr);
+        let lines = errors.split_inclusive('\n');
         Self {
             code: output.status.code(),
             out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            errors: String::from_utf8_lossy(&output.stderr).into_owned(),
+            errors: lines
+                .filter(|line| !line.starts_with("package: downloading"))
+                .collect(),
         }
     }
 }

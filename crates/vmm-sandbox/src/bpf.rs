@@ -1,21 +1,22 @@
 //! Builds seccomp filters. `seccompiler` has only one action per filter, and no listeners.
 
 use std::ffi::{c_long, c_ulong};
+use std::io;
 
 use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, sock_filter};
 
-use crate::error::{Result, checked};
+use crate::checked;
 
 /// Compares the masked bits of one word of `seccomp_data`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Condition {
+pub struct Condition {
     offset: u32,
     mask: u32,
     value: u32,
 }
 
 /// Tests bits in the lower half of an argument.
-pub(crate) fn masked(argument: u32, mask: i32, value: i32) -> Condition {
+pub fn masked(argument: u32, mask: i32, value: i32) -> Condition {
     Condition {
         offset: 16 + 8 * argument,
         mask: mask.cast_unsigned(),
@@ -24,11 +25,12 @@ pub(crate) fn masked(argument: u32, mask: i32, value: i32) -> Condition {
 }
 
 /// Tests an argument of which the kernel uses 32 bits.
-pub(crate) fn equal(argument: u32, value: i32) -> Condition {
+pub fn equal(argument: u32, value: i32) -> Condition {
     masked(argument, -1, value)
 }
 
-pub(crate) fn equal64(argument: u32, value: u64) -> [Condition; 2] {
+/// Tests all 64 bits of an argument.
+pub fn equal64(argument: u32, value: u64) -> [Condition; 2] {
     [0, 1].map(|half| Condition {
         offset: 16 + 8 * argument + 4 * half,
         mask: u32::MAX,
@@ -37,14 +39,15 @@ pub(crate) fn equal64(argument: u32, value: u64) -> [Condition; 2] {
 }
 
 /// A list of rules, of which the first match applies.
-pub(crate) struct Filter {
+#[derive(Debug)]
+pub struct Filter {
     program: Vec<sock_filter>,
     default: u32,
 }
 
 impl Filter {
     /// `default` applies without a match, and to the system calls of other architectures.
-    pub(crate) fn new(default: u32) -> Self {
+    pub fn new(default: u32) -> Self {
         const ARCHITECTURE: u32 = 4;
         const X86_64: u32 = 0xc000_003e;
         let program = vec![
@@ -58,7 +61,8 @@ impl Filter {
         Self { program, default }
     }
 
-    pub(crate) fn add(&mut self, number: c_long, conditions: &[Condition], action: u32) {
+    /// Adds a rule for the system call `number` that applies if all conditions hold.
+    pub fn add(&mut self, number: c_long, conditions: &[Condition], action: u32) {
         let number = Condition {
             offset: 0,
             mask: u32::MAX,
@@ -79,7 +83,11 @@ impl Filter {
     }
 
     /// Applies the filter to this thread. Sets `no_new_privs` only if the kernel demands it.
-    pub(crate) fn install(mut self, flags: c_ulong) -> Result<u64> {
+    ///
+    /// # Errors
+    ///
+    /// If the host refuses the filter or its flags.
+    pub fn install(mut self, flags: c_ulong) -> io::Result<u64> {
         self.program.push(instruction(BPF_RET, self.default));
         let program = libc::sock_fprog {
             len: self.program.len() as u16,
@@ -91,7 +99,7 @@ impl Filter {
             checked(unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) })
         };
         match install() {
-            Err(error) if error.errno() == libc::EACCES => {
+            Err(error) if error.raw_os_error() == Some(libc::EACCES) => {
                 rustix::thread::set_no_new_privs(true)?;
                 install()
             }

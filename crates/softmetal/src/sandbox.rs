@@ -1,0 +1,234 @@
+//! Confines `softmetal run` to what its options need, before the guest's first instruction.
+
+use std::env;
+use std::ffi::OsStr;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, bail};
+use linux_guests::output::{self, say};
+use vmm_sandbox::{Access, Calls, Landlock, Sandbox};
+
+use crate::config::{Config, Mode};
+use crate::{engines, payload, recording};
+
+/// The variables that locate the cache and its packages, or configure this program.
+const OWN_VARIABLES: [&str; 9] = [
+    "APT_CONFIG",
+    "HOME",
+    "LD_PRELOAD",
+    "PATH",
+    "RUST_BACKTRACE",
+    "RUST_LOG",
+    "SOFTMETAL_DEBIAN_MIRROR",
+    "TMPDIR",
+    "XDG_CACHE_HOME",
+];
+
+/// Why `--isolate` is refused on this host, if it is.
+pub(crate) fn isolation_obstacle() -> Option<&'static str> {
+    match Landlock::of_host() {
+        Landlock::NONE => Some("Landlock is disabled, or blocked by a seccomp profile"),
+        old if old < Landlock::TRUNCATION => Some("Landlock is older than that of Linux 6.2"),
+        _ => None,
+    }
+}
+
+/// Checks the host for `--isolate`, and executes this program again without the variables that
+/// were not named: removing them would leave their values in memory.
+pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
+    if let Some(obstacle) = isolation_obstacle() {
+        bail!("--isolate cannot confine the VMM, since {obstacle}: see \"softmetal doctor\"");
+    }
+    if config.program.warm && config.payload.custom_kernel().is_some() {
+        bail!(
+            "--isolate cannot confine the first boot of your kernel for --warm: leave --warm out"
+        );
+    }
+    let is_kept = |name: &OsStr| {
+        let named = config.program.env.iter().map(String::as_str);
+        named.chain(OWN_VARIABLES).any(|kept| name == kept)
+            || name.as_encoded_bytes().starts_with(b"SOFT_KVM")
+    };
+    if env::vars_os().all(|(name, _)| is_kept(&name)) {
+        return Ok(());
+    }
+    // Downloads may need the variables of a proxy. The new process repeats these messages.
+    if config.has_generated_initramfs() {
+        output::hold_back();
+        payload::files(config)?;
+        payload::packages(&config.payload)?;
+    }
+    let mut line = env::args_os();
+    let error = Command::new(env::current_exe()?)
+        .arg0(line.next().unwrap_or_default())
+        .args(line)
+        .env_clear()
+        .envs(env::vars_os().filter(|(name, _)| is_kept(name)))
+        .exec();
+    Err(error).context("--isolate cannot restart this program")
+}
+
+/// Confines this process. Disks, shares and listening sockets must be open, and the engine must
+/// not exist yet: only later threads can signal the stubs of native execution.
+pub(crate) fn enter(config: &Config) -> Result<()> {
+    // After the boot for a warm snapshot, this process builds another VM.
+    let is_last_vm =
+        config.mode() == Mode::Run && config.qemu.is_none() && !config.program.awaits_commands;
+    if config.program.no_sandbox || !is_last_vm {
+        return Ok(());
+    }
+    match policy(config)?.enter() {
+        Err(error) if config.program.isolate => {
+            Err(error).context("--isolate cannot confine the VMM")
+        }
+        Err(error) => {
+            say(format_args!("sandbox: the VMM is not confined: {error}"));
+            Ok(())
+        }
+        Ok(()) => Ok(()),
+    }
+}
+
+fn policy(config: &Config) -> Result<Sandbox> {
+    let shares = config.shared_dirs()?;
+    let has_writable_share = shares.iter().any(|share| !share.read_only);
+    let mut sandbox = match Landlock::of_host() {
+        old if old < Landlock::RENAMES && has_writable_share => {
+            Sandbox::with_landlock(Landlock::NONE)
+        }
+        _ => Sandbox::new(),
+    };
+    sandbox.allow(Calls::Files).allow(Calls::Streams);
+    for path in [
+        "/proc/self",
+        "/proc/cpuinfo",
+        "/proc/locks",
+        "/sys/fs/cgroup",
+    ] {
+        sandbox.allow_path(path, Access::Read);
+    }
+    if config.storage.host_tools {
+        // The server lists the directories that lead to the exported ones.
+        sandbox.allow_path("/", Access::List);
+        for path in config.exports()?.shown_trees() {
+            sandbox.allow_path(path, Access::Read);
+        }
+    }
+    for share in shares {
+        sandbox.allow_path(
+            share.path,
+            if share.read_only {
+                Access::Read
+            } else {
+                Access::Full
+            },
+        );
+    }
+    if has_writable_share {
+        sandbox
+            .allow(Calls::ChangeNames)
+            .allow(Calls::ChangeMetadata);
+    }
+    if config.processor.direct.is_some() {
+        sandbox.allow(Calls::NativeExecution);
+    }
+    if engines::decision(config)?.kvm {
+        sandbox
+            .allow(Calls::Kvm)
+            .allow_path("/dev/kvm", Access::Full);
+    }
+    if config.network.net_outside {
+        sandbox.allow(Calls::Connect);
+    }
+    allow_outputs(&mut sandbox, config)?;
+    Ok(sandbox)
+}
+
+fn allow_outputs(sandbox: &mut Sandbox, config: &Config) -> Result<()> {
+    let (devices, state) = (&config.devices, &config.state);
+    for path in devices.screen.iter().chain(&devices.sound) {
+        output::can_write(Some(path))?;
+        sandbox.allow_path(path, Access::Write);
+    }
+    // A regular file is replaced by renaming a new one in its directory.
+    let log = state.record.as_deref().map(recording::log_path);
+    for path in state.save.iter().chain(&state.record).chain(&log) {
+        match path.metadata().is_ok_and(|file| !file.is_file()) {
+            true => sandbox.allow_path(path, Access::Write),
+            false => sandbox
+                .allow(Calls::ChangeNames)
+                .allow_path(directory_of(path), Access::Full),
+        };
+    }
+    if let Some(socket) = &devices.qmp {
+        sandbox
+            .allow(Calls::ChangeNames)
+            .allow_path(directory_of(socket), Access::Remove);
+        // A client may name any file for `screendump`.
+        if (devices.gpu.is_some() || devices.screen.is_some()) && !config.program.isolate {
+            sandbox.allow_path("/", Access::Write);
+        }
+    }
+    Ok(())
+}
+
+fn directory_of(file: &Path) -> PathBuf {
+    let mut path = file
+        .canonicalize()
+        .unwrap_or_else(|_| Path::new(".").join(file));
+    path.pop();
+    path
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    /// Tries what the VMM could do for a guest, on a thread in the VMM's sandbox.
+    fn rights(options: &str) -> [bool; 5] {
+        let [share, temporary] = [(); 2].map(|()| tempfile::tempdir_in("/tmp").unwrap());
+        fs::write(temporary.path().join("file"), "").unwrap();
+        let server = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = server.local_addr().unwrap();
+        let line = format!(
+            "boot --host-tools --share {} {options}",
+            share.path().display()
+        );
+        let mut config = Config::from_line(&line);
+        if !config.program.isolate {
+            config.storage.lower_dirs.push(temporary.path().to_owned());
+        }
+        let sandbox = policy(&config).unwrap();
+        let confined = || {
+            sandbox.enter_thread().unwrap();
+            [
+                fs::write(share.path().join("file"), "").is_ok() && fs::read("/bin/sh").is_ok(),
+                fs::read(temporary.path().join("file")).is_ok(),
+                fs::write(temporary.path().join("file"), "").is_ok(),
+                config.program.isolate && fs::read("Cargo.toml").is_ok(),
+                TcpStream::connect(address).is_ok(),
+            ]
+        };
+        std::thread::scope(|scope| scope.spawn(confined).join().unwrap())
+    }
+
+    #[test]
+    fn vmm_has_only_the_rights_of_its_options() {
+        test_support::require!("landlock", isolation_obstacle().is_none());
+        assert_eq!(rights("--engine dbt"), [true, true, false, false, false]);
+        assert_eq!(
+            rights("--engine dbt --net-outside"),
+            [true, true, false, false, true]
+        );
+        let is_system = env::current_dir().unwrap().starts_with("/usr");
+        assert_eq!(
+            rights("--engine dbt --isolate"),
+            [true, false, false, is_system, false]
+        );
+    }
+}
