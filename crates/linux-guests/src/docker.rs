@@ -17,6 +17,7 @@
 //! # Ok::<(), linux_guests::Error>(())
 //! ```
 
+mod agent;
 mod api;
 mod guest;
 mod mounts;
@@ -37,7 +38,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, io};
 
 use machine::disk_image::{Access, DiskImage, Format, Options};
-use machine::{MovableImage, VirtioDisk, VirtioShare, VirtioSlot};
+use machine::{MovableImage, VirtioDirectory, VirtioDisk, VirtioShare, VirtioSlot};
 
 use crate::error::ErrorContext;
 use crate::initramfs::quoted;
@@ -249,13 +250,23 @@ impl Daemon {
         let found = identity(&folder.path).at(&folder.path)?;
         let action = format!("share {}", folder.at);
         let tag = format!("share{}", self.shares);
-        self.shares += 1;
         // As with Docker on the host, the user's files keep their owner, for `-u "$(id -u)"`.
-        let opened = share::open_mapped(&folder.path, folder.read_only, share::host_user())?;
-        let device = VirtioShare::new(&tag, opened.with_caching_guest());
-        let device = device.doing(|| action.clone())?;
-        self.guest
-            .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
+        let (path, read_only, owner) = (&folder.path, folder.read_only, share::host_user());
+        // A VM that an earlier release has saved has only the driver for 9p.
+        let drivers = guest::output(self.guest.ports(), &action, "cat /proc/filesystems")?;
+        if drivers.contains("virtiofs") {
+            let opened = share::open_virtio_fs(path, read_only, Some(owner))?.with_refresh_agent();
+            let device = VirtioDirectory::new(&tag, opened).doing(|| action.clone())?;
+            self.guest
+                .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
+        } else {
+            let opened = share::open_mapped(path, read_only, owner)?.with_caching_guest();
+            let device = VirtioShare::new(&tag, opened).doing(|| action.clone())?;
+            self.guest
+                .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
+        }
+        // The agent derives each tag from the order of the devices.
+        self.shares += 1;
         let script = format!("mount_folder {tag} {}", quoted(&folder.at));
         self.guest.run(&action, &script)?;
         self.folders.push((folder.clone(), found));

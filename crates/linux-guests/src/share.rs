@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use machine::virtio_9p::{Folder, Owner};
+use machine::virtio_fs::Directory;
 use rustix::process::{Resource, getegid, geteuid, getrlimit, setrlimit};
 
 use crate::Result;
@@ -35,6 +36,22 @@ pub fn open(path: &Path, read_only: bool) -> Result<Folder> {
 /// As [`open`].
 pub fn open_mapped(path: &Path, read_only: bool, shown_as: Owner) -> Result<Folder> {
     Ok(open(path, read_only)?.with_mapped_owners(host_user(), shown_as))
+}
+
+/// Like [`open`] or, with `shown_as`, like [`open_mapped`], but for virtio-fs.
+///
+/// # Errors
+///
+/// As [`open`].
+pub fn open_virtio_fs(path: &Path, read_only: bool, shown_as: Option<Owner>) -> Result<Directory> {
+    raise_file_limit();
+    let directory =
+        Directory::open(path, read_only).doing(|| format!("share {}", path.display()))?;
+    let host = host_user();
+    Ok(match shown_as {
+        Some(guest) => directory.with_mapped_owners((host.uid, host.gid), (guest.uid, guest.gid)),
+        None => directory,
+    })
 }
 
 /// Returns this process's effective user and group.

@@ -90,6 +90,8 @@ pub(crate) fn load(ram: &Ram, shape: &GuestConfig, task: Task<'_>) -> Result<Sta
         .with_network(&files.modules)
         .with_disk(&modules)
         .with_host_files(host_files.as_ref())
+        .with_virtio_fs(share.is_some() && !shape.storage.uses_9p)
+        .with_uncached_9p(true)
         .build();
     let initrd = initrd.context("cannot make the initial RAM disk")?;
     let image = linux_guests::kernel::read(&files.kernel)?;

@@ -67,12 +67,15 @@ impl GuestConfig {
         };
         let disks: Vec<_> = drives.kinds().collect();
         let kinds = disks.iter().map(|&(kind, _)| kind).collect::<Vec<_>>();
+        // Earlier releases have only 9p, and fewer than 32 disks.
+        let uses_virtio_fs = share != 0 && !self.storage.uses_9p;
         let sizes = disks.iter().flat_map(|&(_, sectors)| sectors.to_le_bytes());
         let sizes = sizes.collect::<Vec<_>>();
         let parts = [
             u64::from(self.cpus),
             has_tap.into(),
             disks.len() as u64,
+            uses_virtio_fs.into(),
             share,
             sum(&kinds),
             sum(&sizes),
@@ -107,10 +110,15 @@ impl Part {
     }
 }
 
-const PARTS: [Part; 6] = [
+const PARTS: [Part; 7] = [
     part(0, 7, "both ends need the same --cpus"),
     part(7, 1, "both ends need a --tap, or neither"),
-    part(8, 6, "both ends need as many --disk"),
+    part(8, 5, "both ends need as many --disk"),
+    part(
+        13,
+        1,
+        "both ends need --share, with --share-9p if one is an earlier release",
+    ),
     part(14, 2, "both ends need --share, with :ro or without"),
     part(
         16,

@@ -8,7 +8,7 @@ use linux_guests::initramfs::SHARE;
 use live_migration::disks::Disks;
 use machine::disk_image::{Access, DiskImage, SECTOR};
 use machine::kernel::Ram;
-use machine::{AtaDisk, Board, MovableImage, VirtioDisk, VirtioShare, VirtioSlot};
+use machine::{AtaDisk, Board, MovableImage, VirtioDirectory, VirtioDisk, VirtioShare, VirtioSlot};
 
 /// Storage options, the same at source and destination. File names may differ.
 #[derive(Clone, Debug, Default, Args)]
@@ -22,8 +22,11 @@ pub(crate) struct Storage {
     pub(crate) disks: Vec<DiskArg>,
     /// A directory that source and destination can both access, mounted at /mnt; with :ro the guest
     /// cannot change it.
-    #[arg(long, value_name = "FOLDER[:ro]")]
+    #[arg(long, value_name = "DIR[:ro]")]
     share: Option<String>,
+    /// Share the directory over 9p instead of virtio-fs, as a guest from an earlier release needs.
+    #[arg(long = "share-9p", requires = "share")]
+    pub(crate) uses_9p: bool,
 }
 
 /// A disk option from the command line.
@@ -59,6 +62,7 @@ impl Storage {
         let disks = self.disks.iter().map(|disk| ("--disk", &disk.text));
         let all = disks.chain(self.share.iter().map(|share| ("--share", share)));
         all.flat_map(|(name, value)| [name.to_owned(), value.clone()])
+            .chain(self.uses_9p.then(|| "--share-9p".to_owned()))
     }
 
     /// The drivers that the guest needs, in the order in which they must be loaded.
@@ -74,8 +78,10 @@ impl Storage {
         if has(true) {
             names.extend(["virtio_pci", "virtio_blk", "ext4"]);
         }
-        if self.share.is_some() {
+        if self.uses_9p {
             names.extend(["virtio_pci", "9pnet_virtio", "9p"]);
+        } else if self.share.is_some() {
+            names.extend(["virtio_pci", "virtiofs"]);
         }
         names
     }
@@ -178,9 +184,16 @@ pub(crate) fn share(storage: &Storage, board: &mut Board, ram: &Ram) -> Result<(
     let Some((path, read_only)) = storage.shared_folder() else {
         return Ok(());
     };
-    let folder = linux_guests::share::open(path, read_only)?;
-    let share = VirtioShare::new(SHARE, folder)?;
-    board.plug(|socket| VirtioSlot::new(share, ram, socket))?;
+    if storage.uses_9p {
+        let directory = linux_guests::share::open(path, read_only)?;
+        // The state of an incoming guest says which of the two it is.
+        let share = VirtioShare::new(SHARE, directory.with_caching_guest().with_uncached_guest())?;
+        board.plug(|socket| VirtioSlot::new(share, ram, socket))?;
+    } else {
+        let directory = linux_guests::share::open_virtio_fs(path, read_only, None)?;
+        let share = VirtioDirectory::new(SHARE, directory)?;
+        board.plug(|socket| VirtioSlot::new(share, ram, socket))?;
+    }
     Ok(())
 }
 

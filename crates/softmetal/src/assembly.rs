@@ -21,6 +21,7 @@ use crate::payload::{self, Payload};
 use crate::recording::{self, InputMode};
 use crate::session::stream_names::StreamNames;
 use crate::session::{Session, clock};
+use crate::shares::Shares;
 use crate::snapshot::{self, SnapshotWriter};
 use crate::{devices, disks, engines, gdb, native, perf_map, sandbox, streams};
 
@@ -238,7 +239,8 @@ pub(crate) fn prepare(
         resources.monitors.listen(path)?;
     }
     let status = streams::guest_status(config, &console);
-    let mut extra = devices::Devices::open(config, &ram, &console, payload.uses_virtio_fs())?;
+    let shares = Shares::open(config, payload.uses_virtio_fs(), &status.end_flag())?;
+    let mut extra = devices::Devices::open(config, &ram, &console, shares)?;
     let input_mode = InputMode::new(config)?;
     let network = network(config, &ram, &input_mode)?;
     let debugger = gdb::Server::of(config)?;

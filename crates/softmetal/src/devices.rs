@@ -68,7 +68,7 @@ impl Devices {
         config: &Config,
         ram: &Ram,
         console: &Console,
-        use_virtio_fs: bool,
+        shares: Shares,
     ) -> anyhow::Result<Self> {
         if config.processor.check == Some(Check::Lockstep) && need_virtio(config) {
             bail!(
@@ -113,7 +113,6 @@ impl Devices {
                 ),
             }
         }
-        let shares = Shares::open(config, use_virtio_fs)?;
         let lines = qemu.iter().flat_map(|qemu| &qemu.serials);
         let lines: Result<_, _> = lines.map(Chardev::open).collect();
         let terminal = (config.devices.console == ConsoleArg::Virtio)

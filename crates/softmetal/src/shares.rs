@@ -1,14 +1,22 @@
 //! Chooses the protocol of shared directories, and creates their devices.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
 use anyhow::{Context, Result, bail};
 use linux_guests::initramfs::{SHARE, TOOLS};
 use linux_guests::{debian, share};
 use machine::kernel::Ram;
 use machine::virtio_9p::{Folder, Owner};
-use machine::virtio_fs::{Directory, ReadOnlyFolder};
+use machine::virtio_fs::{ReadOnlyFolder, View};
 use machine::{Board, VirtioDirectory, VirtioFiles, VirtioShare, VirtioSlot};
 
 use crate::config::{Config, Mode, ShareProtocol};
+
+/// The host's directories that only its package manager changes, and that the guest caches.
+const SYSTEM_TREES: [&str; 9] = [
+    "bin", "etc", "lib", "lib32", "lib64", "libx32", "nix", "sbin", "usr",
+];
 
 /// The tags of shared directories, in order.
 pub(crate) fn tags() -> impl Iterator<Item = String> {
@@ -26,7 +34,7 @@ pub(crate) fn check(config: &Config) -> Result<()> {
     }
 }
 
-/// Whether all directories are shared over virtio-fs, which needs far fewer requests than 9p.
+/// Whether all directories are shared over virtio-fs.
 pub(crate) fn use_virtio_fs(config: &Config, kernel: &debian::Files) -> bool {
     match config.storage.share_protocol {
         Some(protocol) => protocol == ShareProtocol::VirtioFs,
@@ -35,7 +43,7 @@ pub(crate) fn use_virtio_fs(config: &Config, kernel: &debian::Files) -> bool {
 }
 
 fn virtio_fs_obstacle(config: &Config) -> Option<&'static str> {
-    let (state, program) = (&config.state, &config.program);
+    let state = &config.state;
     let obstacles = [
         // Stored digests and counts depend on the guest's drivers.
         (
@@ -43,22 +51,33 @@ fn virtio_fs_obstacle(config: &Config) -> Option<&'static str> {
             "in a deterministic run",
         ),
         (config.payload.write_initrd.is_some(), "with --write-initrd"),
-        // A warm snapshot is taken before the directories are mounted.
-        (!program.warm && state.saves_or_restores(), "with snapshots"),
         (
             state.is_recorded() || state.gdb.is_some(),
             "with recordings or gdb",
         ),
         (config.storage.share.is_empty(), "without --share"),
-        // The agent in the guest needs the control port.
-        (
-            program.run.is_none() && !program.awaits_commands,
-            "without a command",
-        ),
     ];
     obstacles
         .into_iter()
         .find_map(|(applies, text)| applies.then_some(text))
+}
+
+/// Whether 9p directories are mounted without a cache. Where none is writable, a cache loses nothing
+/// and stays, because stored digests and counts depend on it.
+pub(crate) fn use_uncached_9p(config: &Config) -> bool {
+    config.storage.share_protocol != Some(ShareProtocol::P9Mmap)
+        && config
+            .shared_dirs()
+            .is_ok_and(|dirs| dirs.iter().any(|dir| !dir.read_only))
+}
+
+/// The part of the host's root that the guest can read.
+fn root_view(config: &Config) -> Result<View> {
+    let add = |view: View, (path, is_shown)| match is_shown {
+        true => view.show(path),
+        false => view.hide(path),
+    };
+    Ok(config.exports()?.0.into_iter().fold(View::none(), add))
 }
 
 /// Whether the host's root is shared over virtio-fs even if the other directories are not.
@@ -81,7 +100,12 @@ pub(crate) struct Shares {
 }
 
 impl Shares {
-    pub(crate) fn open(config: &Config, use_virtio_fs: bool) -> Result<Self> {
+    /// `has_ended` is set when the command exits.
+    pub(crate) fn open(
+        config: &Config,
+        use_virtio_fs: bool,
+        has_ended: &Arc<AtomicBool>,
+    ) -> Result<Self> {
         let mut shares = Self::default();
         let ids = |owner: Owner| (owner.uid, owner.gid);
         let mapping = config
@@ -90,16 +114,19 @@ impl Shares {
             .map(|guest| (ids(share::host_user()), ids(guest)));
         for (tag, dir) in tags().zip(config.shared_dirs()?) {
             if !use_virtio_fs {
-                let directory = share::open(&dir.path, dir.read_only)?.with_caching_guest();
+                let mut directory = share::open(&dir.path, dir.read_only)?.with_caching_guest();
+                if use_uncached_9p(config) {
+                    directory = directory.with_uncached_guest();
+                }
                 shares.add_9p(config, &tag, directory)?;
                 continue;
             }
-            share::raise_file_limit();
-            let mut directory = Directory::open(&dir.path, dir.read_only)
-                .with_context(|| format!("cannot share {}", dir.path.display()))?
-                .with_refresh_agent();
-            if let Some((host, guest)) = mapping {
-                directory = directory.with_mapped_owners(host, guest);
+            let mut directory =
+                share::open_virtio_fs(&dir.path, dir.read_only, config.storage.shown_owner)?
+                    .with_end_flag(Arc::clone(has_ended));
+            // The agent runs beside a command, and needs the control port.
+            if config.program.run.is_some() || config.program.awaits_commands {
+                directory = directory.with_refresh_agent();
             }
             shares
                 .over_virtio_fs
@@ -109,7 +136,10 @@ impl Shares {
             shares.add_9p(config, &dir.tag, share::open(&dir.path, dir.read_only)?)?;
         }
         if config.storage.host_tools && use_virtio_fs || has_virtio_fs_root(config) {
-            let mut root = ReadOnlyFolder::open("/").context("cannot share /")?;
+            let mut root = ReadOnlyFolder::open("/")
+                .context("cannot share /")?
+                .with_view(root_view(config)?)
+                .with_static_trees(&SYSTEM_TREES);
             if let Some((host, guest)) = mapping {
                 root = root.with_mapped_owner(host, guest);
             }
@@ -118,7 +148,9 @@ impl Shares {
             shares.add_9p(
                 config,
                 TOOLS,
-                Folder::open("/", true).context("cannot share /")?,
+                Folder::open("/", true)
+                    .context("cannot share /")?
+                    .with_view(root_view(config)?),
             )?;
         }
         Ok(shares)
@@ -159,14 +191,14 @@ mod tests {
             let line = format!("boot --share . --share-protocol virtio-fs {options}");
             check(&Config::from_line(&line)).map_err(|error| error.to_string())
         };
-        assert_eq!(check("--run x --warm"), Ok(()));
+        for options in ["--run x --warm", "--run x --save s", "--verbose"] {
+            assert_eq!(check(options), Ok(()));
+        }
         for (options, reason) in [
             ("--run x --icount", "deterministic"),
             ("--count -- x", "deterministic"),
-            ("--run x --save s", "snapshots"),
             ("--run x --gdb 1", "gdb"),
             ("--run x --write-initrd i", "--write-initrd"),
-            ("--verbose", "without a command"),
         ] {
             assert!(check(options).unwrap_err().contains(reason), "{options}");
         }

@@ -155,7 +155,8 @@ fn reseed_and_advance_clock(
         .and_then(|then| SystemTime::now().duration_since(then).ok());
     // A recorded run takes its time from the log.
     if let (Some(since), None) = (since, &config.state.record) {
-        engine.advance_clock(match clock::sets_clock(board, config) {
+        let is_warm = config.program.start.is_some();
+        engine.advance_clock(match is_warm && clock::sets_clock(board, config) {
             true => since.min(WARM_CATCH_UP_MAX),
             false => since,
         });

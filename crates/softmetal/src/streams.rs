@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Result, bail};
@@ -27,6 +28,7 @@ struct StatusState {
     wants_input: bool,
     /// The command has started, and receives terminal input.
     has_started: bool,
+    has_ended: Arc<AtomicBool>,
     code: Option<u8>,
     illegal_instruction: bool,
     refused_allocation: bool,
@@ -151,6 +153,11 @@ impl GuestStatus {
         self.state().code
     }
 
+    /// A flag that is set as soon as the commands have ended, within the time slice.
+    pub(crate) fn end_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.state().has_ended)
+    }
+
     /// Whether an illegal instruction has killed any process.
     pub(crate) fn saw_illegal_instruction(&self) -> bool {
         self.state().illegal_instruction
@@ -219,6 +226,7 @@ impl Write for GuestStatus {
                 // The guest's tty may echo host input in the middle of a line.
                 let digits = code.bytes().take_while(u8::is_ascii_digit).count();
                 state.code = code[..digits].parse().ok();
+                state.has_ended.store(true, Ordering::Relaxed);
                 if let Some(console) = &state.console {
                     console.end_commands();
                 }

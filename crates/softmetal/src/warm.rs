@@ -113,6 +113,8 @@ fn snapshot_name(config: &Config, files: &debian::Files) -> Result<String> {
     sum.update([u8::from(config.count.count)]);
     // A guest with 9p has cached parts of the host's root.
     sum.update([u8::from(config.program.isolate)]);
+    // The 9p server saves its cache mode.
+    sum.update([u8::from(crate::shares::use_uncached_9p(config))]);
     // Native execution changes the kernel's arguments.
     sum.update([u8::from(config.processor.direct.is_some())]);
     for package in payload::packages(&config.payload)? {

@@ -74,6 +74,15 @@ pub struct VirtioFs {
     reply: Vec<u8>,
 }
 
+/// The saved state of a [`VirtioFs`]. Its queues and its server have their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct VirtioFsState {
+    features: u64,
+    pending: u64,
+    poll_at: [Option<u64>; QUEUES as usize],
+}
+
 virtqueue::feature_set! {
     /// The device has no features of its own.
     pub(crate) struct Features {}
@@ -123,6 +132,27 @@ impl VirtioFs {
     #[must_use]
     pub fn accepted_features(&self) -> u64 {
         self.features.accepted().0
+    }
+
+    /// Returns the device's state. A queue with a postponed request cannot be saved.
+    #[must_use]
+    pub fn state(&self) -> VirtioFsState {
+        VirtioFsState {
+            features: self.accepted_features(),
+            pending: self.pending,
+            poll_at: self.poll_at,
+        }
+    }
+
+    /// Replaces the device's state. Returns false if it does not offer the saved features.
+    #[must_use]
+    pub fn restore(&mut self, state: VirtioFsState) -> bool {
+        self.reset();
+        for (index, poll_at) in state.poll_at.into_iter().enumerate() {
+            self.pending |= state.pending & 1 << index;
+            self.poll_at[index] = poll_at.filter(|_| self.pending & 1 << index != 0);
+        }
+        state.features == 0 || self.negotiate(state.features)
     }
 
     /// Processes one request. Returns the number of bytes written, or `None` if it is postponed.

@@ -3,9 +3,11 @@
 
 mod device;
 #[cfg(feature = "folder")]
-mod folder;
+mod directory;
 
-pub use device::{InvalidTag, RETRY, Request, Server, VirtioFs};
+pub use device::{InvalidTag, RETRY, Request, Server, VirtioFs, VirtioFsState};
 #[cfg(feature = "folder")]
-pub use folder::{Directory, LockWaiter, LockWaiters, ReadOnlyFolder};
+pub use directory::{Directory, DirectoryState, LockWaiter, LockWaiters, ReadOnlyFolder};
+#[cfg(feature = "folder")]
+pub use host_directory::View;
 pub use virtqueue;

@@ -82,6 +82,11 @@ impl Share {
         )
     }
 
+    /// Waits for a write lock on the first byte.
+    fn lock(&mut self, handle: u64) -> Result<(), u16> {
+        self.ask(33, 0, &[handle, 1, 0, 0, 1, 0], "").map(drop)
+    }
+
     fn on_host(&self, name: &str) -> String {
         fs::read_to_string(self.path.join(name)).unwrap()
     }
@@ -118,17 +123,20 @@ fn only_failed_write_back_is_reported_to_the_host() {
 }
 
 #[test]
-fn open_of_changed_file_is_stale_only_once() {
+fn cached_name_of_a_program_is_checked_when_it_is_used() {
     let mut share = Share::new(false);
+    let timeouts = |share: &mut Share| {
+        let entry = share.ask(1, ROOT, &[], "a").unwrap();
+        [16, 24, 32].map(|at| word(&entry, at))
+    };
+    assert_eq!(timeouts(&mut share), [0; 3]);
+    fs::write(share.path.join("a"), [0; 20_000]).unwrap();
+    fs::set_permissions(share.path.join("a"), Permissions::from_mode(0o755)).unwrap();
+    assert_eq!(timeouts(&mut share), [0, 0, 1]);
     let node = share.find("a");
-    fs::write(share.path.join("a"), "longer").unwrap();
-    assert_eq!(share.content(node), Err(ESTALE));
-    assert_eq!(share.find("a"), node);
-    share.replace_on_host("replaced during the retry");
-    assert_eq!(share.content(node).unwrap(), "longer");
-    assert_eq!(share.content(node), Err(ESTALE));
-    let node = share.find("a");
-    assert_eq!(share.content(node).unwrap(), "replaced during the retry");
+    share.replace_on_host("new");
+    let results = [node, ROOT, node].map(|id| share.ask(3, id, &[0, 0], "").map(drop));
+    assert_eq!(results, [Ok(()), Ok(()), Err(ESTALE)], "fstat, then stat");
 }
 
 #[test]
@@ -175,13 +183,13 @@ fn node_survives_links_renames_and_removal() {
 }
 
 #[test]
-fn reused_inode_number_gets_a_new_node() {
+fn node_outlives_its_removal_by_the_host() {
     let mut share = Share::new(false);
     let old = share.find("a");
     fs::remove_file(share.path.join("a")).unwrap();
     fs::write(share.path.join("b"), "new").unwrap();
     assert_ne!(share.find("b"), old);
-    assert_eq!(share.content(old), Err(ESTALE));
+    assert_eq!(share.content(old).unwrap(), "old");
 }
 
 #[test]
@@ -221,11 +229,8 @@ fn changes_cannot_escape_the_directory() {
     }
     assert_eq!(attributes(&share), before);
     assert_eq!(share.on_host("../secret"), "secret");
-    assert_eq!(
-        share.ask(8, ROOT, &[0o020_600, 0], "device"),
-        Err(1),
-        "EPERM"
-    );
+    share.ask(8, ROOT, &[0o020_600, 0], "device").unwrap();
+    assert!(share.path.join("device").is_file());
 }
 
 #[test]
@@ -291,10 +296,9 @@ fn only_the_hosts_writes_outdate_an_open_file() {
     share.ask(16, node, &write, "FROM").unwrap();
     let alias = share.server.outdated_files().remove(0);
     assert_eq!(share.find(&alias), node);
-    let opened = [(); 2].map(|()| share.ask(14, node, &[0], "").unwrap());
     assert_eq!(
-        opened.map(|reply| word(&reply, 8) & 2),
-        [0, 2],
+        word(&share.ask(14, node, &[0], "").unwrap(), 8) & 2,
+        0,
         "KEEP_CACHE"
     );
     assert_eq!(share.ask(1, ROOT, &[], &alias), Err(2), "ENOENT");
@@ -310,4 +314,83 @@ fn missing_names_are_not_cached() {
             "ENOENT"
         );
     }
+}
+
+#[test]
+fn write_back_never_undoes_the_hosts_change() {
+    let mut share = Share::new(false);
+    let node = share.find("a");
+    let handle = share.open(node, O_RDWR).unwrap();
+    share.ask(15, node, &[handle, 0, 4096], "").unwrap();
+    for (is_mapped, text) in [(true, "one"), (false, "t"), (true, "two")] {
+        share.write(handle, is_mapped, 0, text).unwrap();
+    }
+    fs::write(share.path.join("a"), "TWO").unwrap();
+    assert_eq!(share.write(handle, true, 0, "six"), Err(5), "EIO");
+    assert_eq!(share.on_host("a"), "TWO");
+    let error = share.server.take_write_back_error().unwrap().to_string();
+    assert!(error.contains("the same page of \"a\""), "{error}");
+}
+
+#[test]
+fn restored_directory_has_its_open_files_and_locks() {
+    let mut share = Share::new(false);
+    fs::write(share.path.join("b"), "deleted").unwrap();
+    let nodes = ["a", "b"].map(|name| share.find(name));
+    let [named, deleted] = nodes.map(|node| share.open(node, O_RDWR).unwrap());
+    share.ask(10, ROOT, &[], "b").unwrap();
+    share.lock(named).unwrap();
+    let state = share.server.state().unwrap();
+    let path = share.path.clone();
+    let refusal = |read_only| {
+        Directory::open(&path, read_only)
+            .unwrap()
+            .restore(&state)
+            .unwrap_err()
+            .to_string()
+    };
+
+    share.server = Directory::open(&path, false).unwrap();
+    share.server.restore(&state).unwrap();
+    share.write(named, false, O_APPEND, "er").unwrap();
+    assert_eq!(
+        (share.find("a"), share.on_host("a")),
+        (nodes[0], "older".into())
+    );
+    assert_eq!(share.ask(15, 0, &[deleted, 0, 99], "").unwrap(), b"deleted");
+    share.server.state().unwrap();
+
+    assert!(refusal(false).contains("\"a\": another process holds the lock"));
+    assert!(refusal(true).contains("Read-only"));
+    fs::rename(path.join("a"), path.join("moved")).unwrap();
+    assert!(refusal(false).contains("\"a\": it is missing"));
+    assert!(
+        share
+            .server
+            .state()
+            .unwrap_err()
+            .to_string()
+            .contains("has moved")
+    );
+}
+
+#[test]
+fn second_user_of_a_databases_shared_memory_waits() {
+    let (mut first, mut second) = (Share::new(false), Share::new(false));
+    second.server = Directory::open(&first.path, false).unwrap();
+    fs::write(first.path.join("db-shm"), "").unwrap();
+    let [one, other] = [&mut first, &mut second].map(|share| {
+        let node = share.find("db-shm");
+        share.open(node, O_RDWR).unwrap()
+    });
+    first.ask(32, 0, &[one, 1, 128, 128, 0, 0], "").unwrap();
+    for _ in 0..1000 {
+        assert_eq!(second.lock(other), Err(RETRY));
+    }
+    assert!(second.server.warnings()[0].contains("db-shm"));
+    first.ask(18, 0, &[one], "").unwrap();
+    assert_eq!(
+        (second.lock(other), second.server.warnings()),
+        (Ok(()), Vec::new())
+    );
 }

@@ -11,9 +11,10 @@ use std::time::Duration;
 use machine::kernel::{self, Ram};
 use machine::{
     Board, Chipset, CpuModel, DbtEngine, ForkPoint, Machine, PlugError, SavedMachine, StartState,
-    Stop,
+    Stop, VirtioDirectory,
 };
 
+use super::agent::Agent;
 use super::system::{System, is_on_tmpfs};
 use crate::error::ErrorContext;
 use crate::outside::{Outside, Ports};
@@ -40,12 +41,13 @@ impl Guest {
             .with_host_name("host.docker.internal")
             .with_host_name("gateway.docker.internal");
         let ports = network.ports();
+        let agent = Agent::new(ports.clone());
         let (commands, taken) = mpsc::channel();
         let saved = PathBuf::from(saved);
         let thread = limits::spawn(move || {
             let machine = resumed(system, &saved, network);
             let machine = machine.doing(|| format!("resume {}", saved.display()));
-            let result = machine.and_then(|machine| drive(machine, &taken));
+            let result = machine.and_then(|machine| drive(machine, agent, &taken));
             ended();
             result
         })?;
@@ -162,7 +164,7 @@ fn resumed(
     Ok(machine)
 }
 
-fn drive(mut machine: Machine, commands: &Receiver<VmRequest>) -> Result<()> {
+fn drive(mut machine: Machine, mut agent: Agent, commands: &Receiver<VmRequest>) -> Result<()> {
     let mut failures = Vec::new();
     let crash = loop {
         match commands.try_recv() {
@@ -171,6 +173,7 @@ fn drive(mut machine: Machine, commands: &Receiver<VmRequest>) -> Result<()> {
             Err(TryRecvError::Disconnected) => break None,
         }
         let ran = machine.run(SLICE);
+        agent.poll(machine.board_mut());
         failures.extend(machine.board_mut().take_failures());
         failures.truncate(1);
         match ran {
@@ -181,6 +184,13 @@ fn drive(mut machine: Machine, commands: &Receiver<VmRequest>) -> Result<()> {
     };
     failures.extend(machine.board_mut().finish());
     if let Some(failure) = failures.first() {
+        if failure.device == VirtioDirectory::NAME {
+            let reason = format!("data was lost: {}", failure.error);
+            return Err(Error::invalid(
+                "a mapped file in a shared directory",
+                reason,
+            ));
+        }
         let advice = match failure.error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
                 "; the store is full: free space on the host, or run \"docker system prune\""

@@ -21,7 +21,7 @@ is_available() {
             /usr/bin/* | /usr/lib/* | /usr/libexec/* | /usr/sbin/*)
             # A directory without files is one that Docker has created.
             [ -n "$(find -H "$1" ! -type d | head -n 1)" ] ;;
-        *) [ "$(stat -f -c %t "$1")" = "$V9FS_MAGIC" ] ;;
+        *) [ "$(stat -f -c %t "$1")" = "$FUSE_MAGIC" ] ;;
         esac ;;
     esac 2> /dev/null
 }
@@ -44,7 +44,7 @@ refuse() {
     exit 1
 }
 
-V9FS_MAGIC=1021997
+FUSE_MAGIC=65735546
 # With --check, prints the first of the other arguments that a container cannot mount.
 if [ "$1" = --check ]; then
     shift

@@ -171,7 +171,7 @@ const UNUSED: [&str; 7] = [
     "sbin/ovrouter",
 ];
 /// Modules that every start of the daemon needs.
-const LOADED: &str = "vmgenid virtio_blk 9pnet_virtio 9p crc32c_generic ext4 overlay br_netfilter \
+const LOADED: &str = "vmgenid virtio_blk virtiofs crc32c_generic ext4 overlay br_netfilter \
     veth iptable_filter iptable_nat xt_nat xt_tcpudp xt_MASQUERADE xt_addrtype xt_conntrack \
     xt_cgroup ipt_REJECT nf_conntrack_netlink xfrm_user";
 /// Modules for other versions of Docker, and for containers.

@@ -29,9 +29,7 @@ impl RamDisk<'_> {
             scripts::mount_root(root) + &root_setup
         });
         let base = if root.is_some() { ROOT } else { "" };
-        let files = self
-            .files
-            .map(|files| files.mounts(base, self.folders, self.virtio_fs, self.is_full()));
+        let files = self.files.map(|files| files.mounts(base, self));
         let has_names = self.files.is_some_and(|files| files.tools) && !self.network.is_empty();
         let names = has_names.then(|| scripts::SETUP_RESOLV_CONF.to_owned());
         let overlay = self.overlay.map(Overlay::mount);

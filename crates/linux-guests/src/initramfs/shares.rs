@@ -1,23 +1,30 @@
 //! Mount commands for shared host directories.
 
-use super::{HostFiles, SHARE, TOOLS, quoted, scripts};
+use super::{HostFiles, RamDisk, SHARE, TOOLS, quoted, scripts};
+
+impl RamDisk<'_> {
+    /// Mounts 9p directories with `cache=none`, which loses no data but refuses shared writable
+    /// mappings, instead of `cache=mmap`.
+    #[must_use]
+    pub fn with_uncached_9p(self, uncached_9p: bool) -> Self {
+        Self {
+            uncached_9p,
+            ..self
+        }
+    }
+}
 
 impl HostFiles {
-    /// Returns commands that mount this share and `folders` under `base`, parents first.
-    pub(super) fn mounts(
-        &self,
-        base: &str,
-        folders: &[(String, String)],
-        by_virtio_fs: bool,
-        is_full: bool,
-    ) -> String {
-        let mount = match by_virtio_fs {
+    /// Returns commands that mount this share and the others of `disk` under `base`, parents first.
+    pub(super) fn mounts(&self, base: &str, disk: &RamDisk<'_>) -> String {
+        let mount = match disk.virtio_fs {
             true => "mount -t virtiofs".to_owned(),
-            // `cache=mmap` allows writable file mappings, which databases need.
+            // By default, Linux asks for a contended lock only every 30 s.
+            false if disk.uncached_9p => format!("{MOUNT_9P},cache=none,locktimeout=1"),
             false => format!("{MOUNT_9P},cache=mmap"),
         };
         let base = if self.tools { "/host" } else { base };
-        let others = folders.iter().map(|(tag, at)| (&at[..], &tag[..]));
+        let others = disk.folders.iter().map(|(tag, at)| (&at[..], &tag[..]));
         let mut all: Vec<_> = std::iter::once((&self.at[..], SHARE))
             .chain(others)
             .collect();
@@ -29,7 +36,7 @@ impl HostFiles {
             script += &format!("{mount} {tag} {at} || cannot 'mount the shared folder'\n");
             // The first open shows the 9P server how this kernel caches writes. The minimal setup
             // must not change, because stored counts depend on it.
-            if is_full && !by_virtio_fs {
+            if disk.is_full() && !disk.virtio_fs {
                 script += &format!("true 2> /dev/null < {at} || true\n");
             }
         }

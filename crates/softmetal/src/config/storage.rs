@@ -29,8 +29,8 @@ pub(crate) struct StorageArgs {
     /// commands run, and the others at their host paths. With :ro the guest cannot write to it.
     #[arg(long, value_name = "DIR", conflicts_with = "firmware")]
     pub(crate) share: Vec<OsString>,
-    /// The protocol of shared directories. By default commands use virtio-fs, unless the kernel
-    /// lacks it or the run is saved or deterministic.
+    /// The protocol of shared directories. The default is virtio-fs, unless the kernel lacks it or
+    /// the run is deterministic or debugged.
     #[arg(long, value_enum, value_name = "PROTOCOL")]
     pub(crate) share_protocol: Option<ShareProtocol>,
     /// Run the host's programs in the guest. The guest can read every file that you can read, and
@@ -50,9 +50,12 @@ pub(crate) struct StorageArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ShareProtocol {
-    /// Fast; the host's changes appear within five seconds.
+    /// Coherent with the host and other runs.
     VirtioFs,
-    /// Slow; the host's changes appear at once.
+    /// Without a cache; shared writable mappings fail.
     #[value(name = "9p")]
     P9,
+    /// As in earlier releases; loses data if a file has several writers.
+    #[value(name = "9p-mmap")]
+    P9Mmap,
 }

@@ -1,10 +1,11 @@
 //! Requests to the guest that virtio-fs cannot carry, sent on the control port.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use linux_guests::initramfs::Streams;
 use machine::virtio_fs::Directory;
-use machine::{Board, Stop, VirtioDirectory, VirtioSlot};
+use machine::{Board, Stop, VirtioDirectory, VirtioFiles, VirtioShare, VirtioSlot};
 
 use super::{SLICE, Session};
 use crate::invocation::warn;
@@ -22,6 +23,9 @@ pub(super) struct Checks {
     refresh_at: u64,
     waiters_at: u64,
     next_waiter: usize,
+    /// The awaited refreshes that have been sent.
+    requested: Vec<String>,
+    warnings: BTreeSet<String>,
 }
 
 /// The directories that the guest mounts with virtio-fs.
@@ -30,7 +34,17 @@ pub(super) fn directories(board: &Board) -> impl Iterator<Item = &Directory> {
     slots.map(|slot| slot.device().behind())
 }
 
+/// Those directories, and the host's root.
+fn servers(board: &Board) -> impl Iterator<Item = &Directory> {
+    let roots = board.devices_of::<VirtioSlot<VirtioFiles>>();
+    directories(board).chain(roots.map(|slot| slot.device().behind().directory()))
+}
+
 impl Session {
+    fn has_agent(&self) -> bool {
+        directories(&self.board).any(Directory::has_refresh_agent)
+    }
+
     /// Lets a guest that is about to be stopped write its mapped pages to the host.
     pub(super) fn sync_shares(&mut self) -> anyhow::Result<()> {
         let is_synced = |session: &Self| {
@@ -38,6 +52,12 @@ impl Session {
                 || !directories(&session.board).any(Directory::may_have_dirty_pages)
         };
         if is_synced(self) {
+            return Ok(());
+        }
+        if !self.has_agent() {
+            warn(
+                "the guest still has files open: stores to their mappings may be lost; end it with poweroff",
+            );
             return Ok(());
         }
         let started = Instant::now();
@@ -52,33 +72,60 @@ impl Session {
     }
 
     pub(super) fn check_shares(&mut self, checks: &mut Checks) {
+        self.print_share_warnings(checks);
         // The agent exits with the command.
-        if self.status.code().is_none() {
+        if self.has_agent() && self.status.code().is_none() {
             self.refresh_open_files(checks);
             self.interrupt_lock_waiters(checks);
         }
     }
 
-    /// Makes the guest drop its pages of open files that the host has changed.
-    fn refresh_open_files(&mut self, checks: &mut Checks) {
-        if self.board.now() < checks.refresh_at {
-            return;
-        }
-        checks.refresh_at = self.board.now().saturating_add(REFRESH_INTERVAL_NS);
-        let outdated: Vec<_> = directories(&self.board)
-            .map(Directory::outdated_files)
-            .collect();
-        for (number, names) in (1..).zip(outdated) {
-            for name in names {
-                self.send_request(&format!("{}{number} {name}", Streams::REFRESH));
+    fn print_share_warnings(&self, checks: &mut Checks) {
+        let over_9p = self.board.devices_of::<VirtioSlot<VirtioShare>>();
+        let over_9p = over_9p.filter_map(|slot| slot.device().behind().warning().map(String::from));
+        for warning in servers(&self.board)
+            .flat_map(Directory::warnings)
+            .chain(over_9p)
+        {
+            if checks.warnings.insert(warning.clone()) {
+                warn(&warning);
             }
         }
     }
 
-    /// Ends the `flock` calls of threads that have received a signal.
+    /// Makes the guest drop its pages of open files that the host has changed.
+    fn refresh_open_files(&mut self, checks: &mut Checks) {
+        let is_due = self.board.now() >= checks.refresh_at;
+        if is_due {
+            checks.refresh_at = self.board.now().saturating_add(REFRESH_INTERVAL_NS);
+            checks.requested.clear();
+        }
+        let mut requests = Vec::new();
+        for (number, directory) in (1..).zip(directories(&self.board)) {
+            let names = if is_due {
+                directory.outdated_files()
+            } else {
+                directory.awaited_files()
+            };
+            requests.extend(
+                names
+                    .iter()
+                    .map(|name| format!("{}{number} {name}", Streams::REFRESH)),
+            );
+        }
+        for request in requests
+            .iter()
+            .filter(|request| !checks.requested.contains(request))
+        {
+            self.send_request(request);
+        }
+        checks.requested = requests;
+    }
+
+    /// Ends the waits for locks of threads that have received a signal.
     fn interrupt_lock_waiters(&mut self, checks: &mut Checks) {
         for waiter in self.status.take_signalled() {
-            for directory in directories(&self.board) {
+            for directory in servers(&self.board) {
                 directory.lock_waiters().interrupt(waiter);
             }
         }
@@ -86,7 +133,7 @@ impl Session {
             return;
         }
         checks.waiters_at = self.board.now().saturating_add(WAITER_CHECK_INTERVAL_NS);
-        let waiters = directories(&self.board).map(Directory::lock_waiters);
+        let waiters = servers(&self.board).map(Directory::lock_waiters);
         let waiters: Vec<_> = waiters.flat_map(|waiters| waiters.list()).collect();
         for _ in 0..waiters.len().min(WAITERS_PER_CHECK) {
             checks.next_waiter = (checks.next_waiter + 1) % waiters.len();

@@ -3,16 +3,14 @@
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 
+use host_directory::Export;
 use rustix::fs::{
-    AtFlags, CWD, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, chmodat,
-    fstatvfs, utimensat,
+    FileType, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, fstatvfs, makedev,
 };
 use rustix::io::Errno;
 
 use super::Folder;
 use super::fids::{Fid, Open, errno};
-use super::files::reopen;
-use super::owners::Owners;
 use super::wire::{Fields, Put};
 
 impl Folder {
@@ -24,11 +22,11 @@ impl Folder {
         let (number, wanted) = (fields.u32()?, fields.u64()?);
         let path = self.fids.get(number)?.path.clone();
         let metadata = path.metadata().map_err(errno)?;
-        let owner = self.owners.get(self.fids.get(number)?, &metadata);
+        let shown = self.export.attributes(&path)?;
         let has_size = self.write_back.reports_size(&metadata, wanted == ALL);
         reply.put_u64(if has_size { BASIC } else { BASIC & !HAS_SIZE });
         reply.put_qid(self.qid(&path)?);
-        for value in [metadata.mode(), owner.uid, owner.gid] {
+        for value in [shown.stx_mode.into(), shown.stx_uid, shown.stx_gid] {
             reply.put_u32(value);
         }
         let mut times = [
@@ -41,7 +39,7 @@ impl Folder {
         }
         for value in [
             metadata.nlink(),
-            metadata.rdev(),
+            makedev(shown.stx_rdev_major, shown.stx_rdev_minor),
             metadata.size(),
             metadata.blksize(),
             metadata.blocks(),
@@ -67,14 +65,13 @@ impl Folder {
         let times = [fields.u64()?, fields.u64()?, fields.u64()?, fields.u64()?];
         if has(UID | GID) {
             let (uid, gid) = (has(UID).then_some(uid), has(GID).then_some(gid));
-            self.owners.set(fid, uid, gid)?;
+            self.export.set_owner(&fid.path, uid, gid)?;
         }
         if has(MODE) {
-            self.owners.before_chmod(fid, mode)?;
-            change_mode(fid, mode)?;
+            self.export.set_mode(&fid.path, mode)?;
         }
         if has(SIZE) {
-            resize(fid, size)?;
+            resize(&self.export, fid, size)?;
             let metadata = fid.path.metadata().map_err(errno)?;
             self.write_back.note_resize(&metadata);
         }
@@ -84,7 +81,7 @@ impl Folder {
                 last_access: time(has(ATIME), has(ATIME_SET), atime, atime_nsec),
                 last_modification: time(has(MTIME), has(MTIME_SET), mtime, mtime_nsec),
             };
-            utimensat(CWD, fid.link(), &times, AtFlags::empty())?;
+            self.export.set_times(&fid.path, &times)?;
         }
         Ok(())
     }
@@ -114,45 +111,14 @@ impl Folder {
     }
 }
 
-/// Changes the owner of a new file to the user who created it, if the host permits that, and sets
-/// the requested mode regardless of this process's umask.
-pub(super) fn chown_to_creator(
-    owners: &mut Owners,
-    made: &Fid,
-    gid: u32,
-    mode: Option<u32>,
-) -> Result<(), Errno> {
-    match owners.set(made, made.user, Some(gid)) {
-        // INVAL: the user does not exist in this process's user namespace.
-        Ok(()) | Err(Errno::PERM | Errno::INVAL) => {}
-        Err(error) => return Err(error),
-    }
-    mode.map_or(Ok(()), |mode| change_mode(made, mode))
-}
-
-fn change_mode(fid: &Fid, mode: u32) -> Result<(), Errno> {
-    let now = fid.path.metadata().map_err(errno)?.mode() & ALL_MODE;
-    // Preserve a directory's set-group-ID bit.
-    let inherits = if fid.kind == FileType::Directory {
-        SETGID
-    } else {
-        0
-    };
-    let mode = mode & PERMISSIONS | now & inherits;
-    if mode == now {
-        return Ok(());
-    }
-    chmodat(CWD, fid.link(), Mode::from_raw_mode(mode), AtFlags::empty())
-}
-
-fn resize(fid: &Fid, size: u64) -> Result<(), Errno> {
+fn resize(export: &Export, fid: &Fid, size: u64) -> Result<(), Errno> {
     // A file that was opened for writing may have lost the write permission since.
     if let Open::File(file) = &fid.open
         && file.set_len(size).is_ok()
     {
         return Ok(());
     }
-    let file = reopen(fid, OFlags::WRONLY)?;
+    let file = export.reopen(&fid.path, OFlags::WRONLY)?;
     file.set_len(size).map_err(errno)
 }
 
@@ -198,9 +164,4 @@ const ATIME: u32 = 1 << 4;
 const MTIME: u32 = 1 << 5;
 const ATIME_SET: u32 = 1 << 7;
 const MTIME_SET: u32 = 1 << 8;
-/// A guest cannot set set-user-ID and set-group-ID bits: its program would run with the permissions
-/// of this process.
-pub(super) const PERMISSIONS: u32 = 0o1777;
-const SETGID: u32 = 0o2000;
-const ALL_MODE: u32 = 0o7777;
 const V9FS_MAGIC: u32 = 0x0102_1997;

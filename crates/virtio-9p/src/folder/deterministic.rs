@@ -1,14 +1,14 @@
 //! A directory that looks the same to a guest wherever the same files are at the same paths.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use host_directory::{Export, host};
 use rustix::fs::Dir;
 use rustix::io::Errno;
 
 use super::Folder;
-use super::fids::{errno, link_of};
 use super::files::{ENTRY, put_entry};
 use super::wire::Put;
 
@@ -20,25 +20,27 @@ impl Folder {
     /// A renamed file gets another inode number, so this has no effect on a writable directory.
     #[must_use]
     pub fn repeatable(mut self) -> Self {
-        self.is_deterministic = self.read_only;
+        self.is_deterministic = self.is_read_only();
         self
     }
 }
 
 pub(super) fn inode(file: &File) -> Result<u64, Errno> {
-    Ok(number(&path_of(file)?))
+    Ok(number(&host::location(file)?))
 }
 
 /// Writes the entries of an open directory from number `first` on, in `room` bytes at most.
 pub(super) fn list(
-    folder: &File,
+    export: &Export,
+    directory: &File,
     first: u64,
     room: usize,
     reply: &mut Vec<u8>,
 ) -> Result<(), Errno> {
-    let path = path_of(folder)?;
-    let mut entries: Vec<_> = Dir::read_from(folder)?.collect::<Result<_, _>>()?;
+    let path = host::location(directory)?;
+    let mut entries: Vec<_> = Dir::read_from(directory)?.collect::<Result<_, _>>()?;
     entries.sort_unstable_by(|one, other| one.file_name().cmp(other.file_name()));
+    let listing = export.listing(directory)?;
     let mut listed = Vec::new();
     for (entry, next) in entries
         .iter()
@@ -46,6 +48,9 @@ pub(super) fn list(
         .skip_while(|(_, next)| *next <= first)
     {
         let name = entry.file_name().to_bytes();
+        let Some(kind) = listing.kind(name, entry.file_type()) else {
+            continue;
+        };
         if listed.len() + ENTRY + name.len() > room {
             if listed.is_empty() {
                 return Err(Errno::INVAL);
@@ -57,15 +62,11 @@ pub(super) fn list(
             b".." => path.parent().unwrap_or(&path).to_owned(),
             _ => path.join(std::ffi::OsStr::from_bytes(name)),
         };
-        put_entry(&mut listed, (name, entry.file_type(), next), number(&own));
+        put_entry(&mut listed, (name, kind, next), number(&own));
     }
     reply.put_u32(u32::try_from(listed.len()).unwrap_or(0));
     reply.extend(listed);
     Ok(())
-}
-
-fn path_of(file: &File) -> Result<PathBuf, Errno> {
-    fs::read_link(link_of(file)).map_err(errno)
 }
 
 /// FNV-1a, without the top bits, which overlayfs uses.

@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-use rustix::fs::FileType;
+use host_directory::Creator;
 use rustix::io::Errno;
 
 /// The file of a fid.
@@ -14,7 +12,6 @@ use rustix::io::Errno;
 pub(super) struct Fid {
     /// Opened with `O_PATH`, so that neither a rename nor an unlink can redirect it.
     pub(super) path: Arc<File>,
-    pub(super) kind: FileType,
     /// The user who attached, who will own new files.
     pub(super) user: Option<u32>,
     pub(super) open: Open,
@@ -43,20 +40,17 @@ pub(super) struct NewAttribute {
 }
 
 impl Fid {
-    pub(super) fn new(path: File, user: Option<u32>) -> Result<Self, Errno> {
-        let mode = path.metadata().map_err(errno)?.mode();
-        Ok(Self {
-            path: Arc::new(path),
-            kind: FileType::from_raw_mode(mode),
+    pub(super) fn new(path: impl Into<Arc<File>>, user: Option<u32>) -> Self {
+        Self {
+            path: path.into(),
             user,
             open: Open::No,
-        })
+        }
     }
 
-    /// A path for system calls that do not accept an `O_PATH` descriptor. The link refers to the
-    /// descriptor's file itself, and is not resolved further.
-    pub(super) fn link(&self) -> String {
-        link_of(&self.path)
+    /// The guest has already applied its umask.
+    pub(super) fn creator(&self, gid: u32) -> Creator {
+        Creator::new(self.user, gid, 0)
     }
 
     pub(super) fn file(&self) -> Result<&File, Errno> {
@@ -65,10 +59,6 @@ impl Fid {
             _ => Err(Errno::BADF),
         }
     }
-}
-
-pub(super) fn link_of(file: &File) -> String {
-    format!("{FDS}/{}", file.as_raw_fd())
 }
 
 /// All fids of a guest.
@@ -118,6 +108,5 @@ pub(super) fn errno(error: std::io::Error) -> Errno {
     Errno::from_io_error(&error).unwrap_or(Errno::IO)
 }
 
-pub(super) const FDS: &str = "/proc/self/fd";
 /// Maximum number of fids.
 const FIDS_MAX: usize = 1 << 16;

@@ -1,17 +1,17 @@
 //! Open files and directories, and their content.
 
-use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 
-use rustix::fs::{FileType, Mode, OFlags, RawDir, SeekFrom, open, openat, seek};
+use host_directory::host;
+use rustix::fs::{FileType, OFlags, RawDir, SeekFrom, seek};
 use rustix::io::Errno;
 
-use super::attributes::{PERMISSIONS, chown_to_creator, qid_kind};
-use super::fids::{Fid, Open, errno, link_of};
+use super::attributes::qid_kind;
+use super::fids::{Fid, Open, errno};
 use super::wire::{Fields, Put, Qid};
 use super::write_back::Opened;
-use super::{Folder, HEADER, deterministic, lookup};
+use super::{Folder, HEADER, deterministic};
 
 impl Folder {
     pub(super) fn lopen(
@@ -20,11 +20,11 @@ impl Folder {
         reply: &mut Vec<u8>,
     ) -> Result<(), Errno> {
         let (number, flags) = (fields.u32()?, fields.u32()?);
-        if self.read_only && flags & !HARMLESS != 0 {
+        if self.is_read_only() && flags & !HARMLESS != 0 {
             return Err(Errno::ROFS);
         }
         let fid = self.fids.get_mut(number)?;
-        let file = reopen(fid, host_flags(flags)?)?;
+        let file = self.export.reopen(&fid.path, host_flags(flags)?)?;
         fid.open = Open::File(Arc::new(file));
         self.finish_open(number, flags, Opened::ByOpen, reply)
     }
@@ -37,27 +37,24 @@ impl Folder {
     ) -> Result<(), Errno> {
         let (number, name) = (fields.u32()?, fields.name()?);
         let (flags, mode, gid) = (fields.u32()?, fields.u32()?, fields.u32()?);
-        let folder = self.fids.get(number)?;
-        let host = host_flags(flags)?;
-        let new = host | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let permissions = Mode::from_raw_mode(mode & PERMISSIONS);
-        let (fid, how) = match openat(&folder.path, name, new, permissions) {
+        let directory = self.fids.get(number)?;
+        let on_host = host_flags(flags)?;
+        let (fid, how) = match self.export.create(
+            &directory.path,
+            Some(name),
+            on_host,
+            mode,
+            directory.creator(gid),
+        ) {
             Ok(file) => {
-                let file = File::from(file);
-                let path = open(
-                    link_of(&file),
-                    OFlags::PATH | OFlags::CLOEXEC,
-                    Mode::empty(),
-                )?;
-                let mut fid = Fid::new(path.into(), folder.user)?;
-                chown_to_creator(&mut self.owners, &fid, gid, Some(mode))?;
+                let mut fid = Fid::new(host::reference(&file)?, directory.user);
                 fid.open = Open::File(Arc::new(file));
                 (fid, Opened::NewFile)
             }
             // Another process on the host has created it in the meantime.
             Err(Errno::EXIST) if flags & EXCL == 0 => {
-                let mut fid = lookup(folder, name)?;
-                fid.open = Open::File(Arc::new(reopen(&fid, host)?));
+                let mut fid = self.look_up(directory, name)?;
+                fid.open = Open::File(Arc::new(self.export.reopen(&fid.path, on_host)?));
                 (fid, Opened::ExistingFile)
             }
             Err(error) => return Err(error),
@@ -76,7 +73,7 @@ impl Folder {
     ) -> Result<(), Errno> {
         let fid = self.fids.get(number)?.clone();
         let mut qid = self.qid(&fid.path)?;
-        if !self.read_only {
+        if !self.is_read_only() && self.locks.is_none() {
             self.write_back
                 .open(number, fid.file()?, flags, how)
                 .map_err(errno)?;
@@ -159,7 +156,13 @@ impl Folder {
         let (number, offset, count) = (fields.u32()?, fields.u64()?, fields.u32()?);
         let room = self.payload_max(count);
         if self.is_deterministic {
-            return deterministic::list(self.fids.get(number)?.file()?, offset, room, reply);
+            return deterministic::list(
+                &self.export,
+                self.fids.get(number)?.file()?,
+                offset,
+                room,
+                reply,
+            );
         }
         let metadata = self.fids.get(number)?.path.metadata().map_err(errno)?;
         let (device, inode) = (metadata.dev(), metadata.ino());
@@ -167,6 +170,7 @@ impl Folder {
         // The parent of the root is the root.
         let above = (device == self.device && inode == self.inode).then_some(inode);
         let file = self.fids.get(number)?.file()?;
+        let listing = self.export.listing(file)?;
         seek(file, SeekFrom::Start(offset))?;
         let start = reply.len() + COUNT;
         reply.put_u32(0);
@@ -182,7 +186,9 @@ impl Folder {
             let is_above = entry.file_name().to_bytes() == b"..";
             let inode = above.filter(|_| is_above).unwrap_or_else(|| entry.ino());
             let (name, next) = (entry.file_name().to_bytes(), entry.next_entry_cookie());
-            put_entry(reply, (name, entry.file_type(), next), inode ^ bits);
+            if let Some(kind) = listing.kind(name, entry.file_type()) {
+                put_entry(reply, (name, kind, next), inode ^ bits);
+            }
         }
         let listed = reply.len() - start;
         put_count(reply, start, listed);
@@ -199,42 +205,6 @@ impl Folder {
         };
         synced.map_err(errno)
     }
-
-    /// Locks only apply among the guest's own processes, so they are always granted here.
-    pub(super) fn lock(
-        &mut self,
-        fields: &mut Fields<'_>,
-        reply: &mut Vec<u8>,
-    ) -> Result<(), Errno> {
-        self.fids.get(fields.u32()?)?.file()?;
-        reply.put_u8(LOCK_SUCCESS);
-        Ok(())
-    }
-
-    pub(super) fn getlock(
-        &mut self,
-        fields: &mut Fields<'_>,
-        reply: &mut Vec<u8>,
-    ) -> Result<(), Errno> {
-        self.fids.get(fields.u32()?)?.file()?;
-        let _kind = fields.u8()?;
-        reply.put_u8(UNLOCKED);
-        reply.put_u64(fields.u64()?);
-        reply.put_u64(fields.u64()?);
-        reply.put_u32(fields.u32()?);
-        reply.put_string(fields.string()?);
-        Ok(())
-    }
-}
-
-/// Opens a fid's file. Only for files and directories: opening a pipe would wait for its other end,
-/// and devices belong to the host.
-pub(super) fn reopen(fid: &Fid, flags: OFlags) -> Result<File, Errno> {
-    if !matches!(fid.kind, FileType::RegularFile | FileType::Directory) {
-        return Err(Errno::ACCESS);
-    }
-    let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY;
-    Ok(open(fid.link(), flags, Mode::empty())?.into())
 }
 
 /// Converts the flags of an open that have an effect here. 9P2000.L uses the values of x86 for all
@@ -289,9 +259,6 @@ pub(super) const ENTRY: usize = 24;
 /// Minimum buffer size in bytes for reading entries from the host.
 const ENTRIES_MIN: usize = 4096;
 const ENTRIES_MAX: usize = 64 * 1024;
-const LOCK_SUCCESS: u8 = 0;
-/// `F_UNLCK`.
-const UNLOCKED: u8 = 2;
 // `P9_DOTL_*`.
 pub(super) const ACCESS: u32 = 0o3;
 pub(super) const RDONLY: u32 = 0;

@@ -4,6 +4,7 @@ mod attributes;
 mod deterministic;
 mod fids;
 mod files;
+mod locks;
 mod names;
 mod owners;
 mod state;
@@ -16,12 +17,13 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{CWD, Mode, OFlags, openat};
+use host_directory::host::DESCRIPTORS;
+use host_directory::{Export, View};
 use rustix::io::Errno;
 
 use crate::device::{MSIZE_MAX, Server};
-use fids::{FDS, Fid, Fids, Open, errno};
-use owners::Owners;
+use fids::{Fid, Fids, Open, errno};
+use locks::Locks;
 use wire::{
     Fields, Put, Qid, RLERROR, TATTACH, TCLUNK, TFLUSH, TFSYNC, TGETATTR, TGETLOCK, TLCREATE,
     TLINK, TLOCK, TLOPEN, TMKDIR, TMKNOD, TREAD, TREADDIR, TREADLINK, TREMOVE, TRENAMEAT, TSETATTR,
@@ -29,6 +31,7 @@ use wire::{
 };
 use write_back::WriteBack;
 
+pub use locks::LockState;
 pub use owners::Owner;
 pub use state::{FidState, FolderState, InvalidFolderState, OpenState};
 
@@ -38,16 +41,16 @@ pub use state::{FidState, FolderState, InvalidFolderState, OpenState};
 /// never followed.
 #[derive(Debug)]
 pub struct Folder {
-    root: File,
+    export: Export,
     /// Device number of the root.
     device: u64,
     inode: u64,
-    read_only: bool,
     is_deterministic: bool,
     /// The negotiated message length.
     msize: usize,
     fids: Fids,
-    owners: Owners,
+    /// `None` if the guest may cache, and so keeps its locks to itself.
+    locks: Option<Locks>,
     write_back: WriteBack,
     /// Device numbers of other file systems below the root, in the order in which they were found.
     devices: Vec<u64>,
@@ -77,7 +80,7 @@ pub enum FolderError {
         source: io::Error,
     },
     /// `/proc` is not mounted, which is needed to open files.
-    #[error("{FDS} does not exist: is /proc mounted?")]
+    #[error("{DESCRIPTORS} does not exist: is /proc mounted?")]
     NoProc,
 }
 
@@ -89,35 +92,25 @@ impl Folder {
     /// Returns what is wrong with the directory.
     pub fn open(path: impl AsRef<Path>, read_only: bool) -> Result<Self, FolderError> {
         let path = path.as_ref();
-        if !Path::new(FDS).is_dir() {
-            return Err(FolderError::NoProc);
-        }
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = openat(CWD, path, flags, Mode::empty()).map_err(|error| {
+        let explain = |source: io::Error| {
             let path = path.to_owned();
-            match error {
-                Errno::NOENT => FolderError::Missing { path },
-                Errno::NOTDIR => FolderError::NotAFolder { path },
-                error => FolderError::Refused {
-                    path,
-                    source: error.into(),
-                },
+            match source.kind() {
+                io::ErrorKind::Unsupported => FolderError::NoProc,
+                io::ErrorKind::NotFound => FolderError::Missing { path },
+                io::ErrorKind::NotADirectory => FolderError::NotAFolder { path },
+                _ => FolderError::Refused { path, source },
             }
-        })?;
-        let root = File::from(root);
-        let metadata = root.metadata().map_err(|source| FolderError::Refused {
-            path: path.to_owned(),
-            source,
-        })?;
+        };
+        let export = Export::open(path, read_only).map_err(explain)?;
+        let metadata = export.root().metadata().map_err(explain)?;
         Ok(Self {
-            root,
+            export,
             device: metadata.dev(),
             inode: metadata.ino(),
-            read_only,
             is_deterministic: false,
             msize: MSIZE_MAX,
             fids: Fids::default(),
-            owners: Owners::default(),
+            locks: None,
             write_back: WriteBack::default(),
             devices: Vec::new(),
         })
@@ -126,7 +119,21 @@ impl Folder {
     /// Returns whether the directory is shared read-only.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
-        self.read_only
+        self.export.is_read_only()
+    }
+
+    /// Restricts the guest to `view`, and makes the directory read-only.
+    #[must_use]
+    pub fn with_view(mut self, view: View) -> Self {
+        self.export.set_view(view);
+        self
+    }
+
+    fn look_up(&self, directory: &Fid, name: &[u8]) -> Result<Fid, Errno> {
+        Ok(Fid::new(
+            self.export.look_up(&directory.path, name)?,
+            directory.user,
+        ))
     }
 
     fn handle_request(
@@ -136,7 +143,7 @@ impl Folder {
         reply: &mut Vec<u8>,
     ) -> Result<(), Errno> {
         let fields = &mut fields;
-        if self.read_only && !READ_ONLY_REQUESTS.contains(&kind) {
+        if self.is_read_only() && !READ_ONLY_REQUESTS.contains(&kind) {
             return Err(Errno::ROFS);
         }
         match kind {
@@ -192,13 +199,13 @@ impl Folder {
         let (number, _authentication) = (fields.u32()?, fields.u32()?);
         let (_user, tree, user) = (fields.string()?, fields.string()?, fields.u32()?);
         self.fids.check_free(number)?;
-        let path = self.root.try_clone().map_err(errno)?;
-        let mut fid = Fid::new(path, (user != u32::MAX).then_some(user))?;
+        let path = self.export.root().clone();
+        let mut fid = Fid::new(path, (user != u32::MAX).then_some(user));
         for part in tree
             .split(|&byte| byte == b'/')
             .filter(|part| !part.is_empty())
         {
-            fid = lookup(&fid, checked(part)?)?;
+            fid = self.look_up(&fid, checked(part)?)?;
         }
         reply.put_qid(self.qid(&fid.path)?);
         self.fids.set(number, fid);
@@ -218,7 +225,7 @@ impl Folder {
         fid.open = Open::No;
         let mut qids = Vec::new();
         for _ in 0..count {
-            let next = fields.name().and_then(|name| lookup(&fid, name));
+            let next = fields.name().and_then(|name| self.look_up(&fid, name));
             match next {
                 Ok(next) => fid = next,
                 Err(error) if qids.is_empty() => return Err(error),
@@ -233,17 +240,20 @@ impl Folder {
         }
         if walked == count {
             self.write_back.close(to);
+            self.release_lock(to);
             self.fids.set(to, fid);
         }
         Ok(())
     }
 
     fn clunk(&mut self, fields: &mut Fields<'_>) -> Result<(), Errno> {
-        xattr::finish(self.remove_fid(fields.u32()?)?)
+        let fid = self.remove_fid(fields.u32()?)?;
+        self.finish_xattr(fid)
     }
 
     fn remove_fid(&mut self, number: u32) -> Result<Fid, Errno> {
         self.write_back.close(number);
+        self.release_lock(number);
         self.fids.remove(number)
     }
 
@@ -251,7 +261,7 @@ impl Folder {
     /// have.
     fn remove(&mut self, fields: &mut Fields<'_>) -> Result<(), Errno> {
         self.remove_fid(fields.u32()?)?;
-        Err(if self.read_only {
+        Err(if self.is_read_only() {
             Errno::ROFS
         } else {
             Errno::OPNOTSUPP
@@ -310,17 +320,10 @@ impl Server for Folder {
 
     fn reset(&mut self) {
         self.fids.clear();
+        self.locks.iter_mut().for_each(Locks::clear);
         self.write_back = self.write_back.emptied();
         self.msize = MSIZE_MAX;
     }
-}
-
-/// Looks up `name`, which is [`checked`], in a directory, without following symbolic links. So it
-/// never leaves the directory, also on hosts that lack `openat2`, such as gVisor.
-fn lookup(folder: &Fid, name: &[u8]) -> Result<Fid, Errno> {
-    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let found = openat(&folder.path, name, flags, Mode::empty())?;
-    Fid::new(found.into(), folder.user)
 }
 
 /// Requests that change nothing; `Tlopen` checks its own flags, and `Tremove` must remove its fid.

@@ -1,20 +1,20 @@
 //! Saving and restoring a guest's fids.
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::io::Errno;
 
-use super::fids::{Fid, Fids, NewAttribute, Open, errno, link_of};
-use super::files::reopen;
+use super::fids::{Fid, Fids, NewAttribute, Open, errno};
+use super::locks::Locks;
 use super::wire::checked;
-use super::{Folder, MSIZE_MIN, lookup};
+use super::{Folder, MSIZE_MIN};
 use crate::device::MSIZE_MAX;
 
 /// Saved state of a [`Folder`]; untrusted until [`Folder::restore`] accepts it.
@@ -106,11 +106,10 @@ impl Folder {
     /// Returns the guest's fids.
     #[must_use]
     pub fn state(&self) -> FolderState {
-        let root = fs::read_link(link_of(&self.root)).unwrap_or_default();
         let fids = self.fids.iter().filter_map(|(number, fid)| {
             Some(FidState {
                 number,
-                path: self.names_of(&root, fid)?,
+                path: self.names_of(fid)?,
                 user: fid.user,
                 open: fid.open.state(),
             })
@@ -155,15 +154,16 @@ impl Folder {
             );
         }
         self.fids = fids;
+        self.locks.iter_mut().for_each(Locks::clear);
         self.write_back = write_back;
         self.msize = msize;
         Ok(())
     }
 
     /// Returns the names on the path from the root; `None` if the file was removed.
-    fn names_of(&self, root: &Path, fid: &Fid) -> Option<Vec<Vec<u8>>> {
-        let path = fs::read_link(fid.link()).ok()?;
-        let names = path.strip_prefix(root).ok()?.iter();
+    fn names_of(&self, fid: &Fid) -> Option<Vec<Vec<u8>>> {
+        let path = self.export.path_of(&fid.path).ok()?;
+        let names = path.iter();
         let names: Vec<_> = names.map(|name| name.to_owned().into_vec()).collect();
         // The host marks the paths of removed files, but another file may have such a name.
         let found = self.walked(&names, fid.user).ok()?;
@@ -172,11 +172,10 @@ impl Folder {
     }
 
     fn walked(&self, names: &[Vec<u8>], user: Option<u32>) -> Result<Fid, Errno> {
-        let root = self.root.try_clone().map_err(|_| Errno::MFILE)?;
-        let root = Fid::new(root, user)?;
+        let root = Fid::new(self.export.root().clone(), user);
         names
             .iter()
-            .try_fold(root, |fid, name| lookup(&fid, checked(name)?))
+            .try_fold(root, |fid, name| self.look_up(&fid, checked(name)?))
     }
 
     fn reopened(&self, saved: FidState) -> Result<Fid, Errno> {
@@ -188,7 +187,7 @@ impl Folder {
                 writes,
                 appends,
             } => {
-                if self.read_only && writes {
+                if self.is_read_only() && writes {
                     return Err(Errno::ROFS);
                 }
                 let access = match (reads, writes) {
@@ -201,16 +200,16 @@ impl Folder {
                 } else {
                     OFlags::empty()
                 };
-                Open::File(Arc::new(reopen(&fid, access | append)?))
+                Open::File(Arc::new(self.export.reopen(&fid.path, access | append)?))
             }
             OpenState::Value(value) => Open::Value(value),
-            OpenState::Attribute { .. } if self.read_only => return Err(Errno::ROFS),
+            OpenState::Attribute { .. } if self.is_read_only() => return Err(Errno::ROFS),
             OpenState::Attribute {
                 name,
                 flags,
                 length,
                 value,
-            } => Open::Attribute(NewAttribute::new(name, flags, length, value)?),
+            } => Open::Attribute(NewAttribute::new(&self.export, name, flags, length, value)?),
         };
         Ok(fid)
     }

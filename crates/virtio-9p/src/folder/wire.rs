@@ -49,9 +49,7 @@ impl<'a> Fields<'a> {
 
 /// Rejects anything that is not the name of a single entry in a directory.
 pub(super) fn checked(name: &[u8]) -> Result<&[u8], Errno> {
-    match name {
-        b"" | b"." | b".." => Err(Errno::INVAL),
-        name if name.contains(&b'/') || name.contains(&0) => Err(Errno::INVAL),
+    match host_directory::host::checked(name)? {
         name if name.len() > NAME_MAX => Err(Errno::NAMETOOLONG),
         name => Ok(name),
     }

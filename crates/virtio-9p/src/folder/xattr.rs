@@ -1,11 +1,12 @@
-//! Extended attributes in the `user` namespace: others are reserved for the host.
+//! Extended attributes.
 
-use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
+use host_directory::Export;
+use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
+use super::Folder;
 use super::fids::{Fid, NewAttribute, Open};
 use super::wire::{Fields, Put};
-use super::{Folder, owners};
 
 impl Folder {
     /// Creates a fid for reading an attribute's value, or the names of all attributes if no name is
@@ -18,21 +19,14 @@ impl Folder {
         let (from, to, name) = (fields.u32()?, fields.u32()?, fields.string()?);
         self.fids.check_free(to)?;
         let mut fid = self.fids.get(from)?.clone();
-        let mut value = Vec::with_capacity(VALUE_MAX);
-        if name.is_empty() {
-            listxattr(fid.link(), rustix::buffer::spare_capacity(&mut value))?;
-            let names = value.split_inclusive(|&byte| byte == 0);
-            value = names
-                .filter(|name| is_open(name))
-                .flatten()
-                .copied()
-                .collect();
-        } else if is_open(name) {
-            getxattr(fid.link(), name, rustix::buffer::spare_capacity(&mut value))?;
-            value.shrink_to_fit();
-        } else {
-            return Err(Errno::OPNOTSUPP);
-        }
+        let value = match name {
+            b"" => self.export.xattr_names(&fid.path)?,
+            _ => match self.export.xattr(&fid.path, name) {
+                // Linux asks for each program's capabilities, and stored counts depend on the answer.
+                Err(Errno::NODATA) if !name.starts_with(b"user.") => Err(Errno::OPNOTSUPP),
+                value => value,
+            }?,
+        };
         reply.put_u64(value.len() as u64);
         fid.open = Open::Value(value);
         self.fids.set(to, fid);
@@ -44,20 +38,37 @@ impl Folder {
         let (number, name) = (fields.u32()?, fields.string()?);
         let (length, flags) = (fields.u64()?, fields.u32()?);
         let length = usize::try_from(length).unwrap_or(usize::MAX);
-        let attribute = NewAttribute::new(name.to_vec(), flags, length, Vec::new())?;
+        let attribute = NewAttribute::new(&self.export, name.to_vec(), flags, length, Vec::new())?;
         self.fids.get_mut(number)?.open = Open::Attribute(attribute);
         Ok(())
+    }
+
+    /// Sets the attribute to the value written to a fid; a length of 0 removes the attribute.
+    pub(super) fn finish_xattr(&self, fid: Fid) -> Result<(), Errno> {
+        let Open::Attribute(attribute) = fid.open else {
+            return Ok(());
+        };
+        if attribute.value.len() != attribute.length {
+            return Err(Errno::INVAL);
+        }
+        if attribute.length == 0 {
+            return self.export.remove_xattr(&fid.path, &attribute.name);
+        }
+        let flags = XattrFlags::from_bits_retain(attribute.flags);
+        self.export
+            .set_xattr(&fid.path, &attribute.name, &attribute.value, flags)
     }
 }
 
 impl NewAttribute {
     pub(super) fn new(
+        export: &Export,
         name: Vec<u8>,
         flags: u32,
         length: usize,
         value: Vec<u8>,
     ) -> Result<Self, Errno> {
-        if !is_open(&name) {
+        if !export.supports_xattr(&name) {
             return Err(Errno::OPNOTSUPP);
         }
         if length.max(value.len()) > VALUE_MAX {
@@ -79,27 +90,6 @@ impl NewAttribute {
         self.value.extend_from_slice(data);
         Ok(data.len())
     }
-}
-
-/// Sets the attribute to the value written to a fid; a length of 0 removes the attribute.
-pub(super) fn finish(fid: Fid) -> Result<(), Errno> {
-    let link = fid.link();
-    let Open::Attribute(attribute) = fid.open else {
-        return Ok(());
-    };
-    if attribute.value.len() != attribute.length {
-        return Err(Errno::INVAL);
-    }
-    if attribute.length == 0 {
-        return removexattr(link, attribute.name);
-    }
-    let flags = XattrFlags::from_bits_retain(attribute.flags);
-    setxattr(link, attribute.name, &attribute.value, flags)
-}
-
-fn is_open(name: &[u8]) -> bool {
-    // The host ends a name at its first NUL, and a list has one after each name.
-    name.starts_with(b"user.") && name.split(|&byte| byte == 0).next() != Some(owners::ATTRIBUTE)
 }
 
 /// `XATTR_SIZE_MAX` of Linux, also for a list of names.

@@ -1,15 +1,15 @@
-//! Host directories shared through virtio-fs, which the guest caches.
+//! Host directories shared through virtio-fs.
 
 use std::io;
 
-use virtio_fs::{Directory, InvalidTag, ReadOnlyFolder, VirtioFs};
+use virtio_fs::{Directory, DirectoryState, InvalidTag, ReadOnlyFolder, VirtioFs, VirtioFsState};
 use virtio_pci::VirtioDevice;
 
 use super::{Backed, Backend};
 use crate::section::{Section, StateError};
 
-/// A directory that Linux mounts by its tag: `mount -t virtiofs TAG /mnt`. It takes far fewer
-/// requests than a [`VirtioShare`](super::VirtioShare), but cannot be saved while it is mounted.
+/// A directory that Linux mounts by its tag: `mount -t virtiofs TAG /mnt`. It cannot be saved while
+/// the guest waits for a lock.
 pub type VirtioDirectory = Backed<VirtioFs, Directory>;
 
 impl VirtioDirectory {
@@ -33,11 +33,11 @@ impl Backend<VirtioFs> for Directory {
     }
 
     fn save(&mut self, device: &VirtioFs) -> Result<Section, StateError> {
-        save(device, self.is_mounted())
+        save(device, self.state())
     }
 
     fn restore(&mut self, device: &mut VirtioFs, saved: &Section) -> Result<(), StateError> {
-        restore(device, saved)
+        restore(device, saved, |state| self.restore(state))
     }
 }
 
@@ -51,34 +51,47 @@ impl VirtioFiles {
     ///
     /// If the tag is invalid.
     pub fn new(tag: &str, folder: ReadOnlyFolder) -> Result<Self, InvalidTag> {
-        Ok(Self::over("cached folder", VirtioFs::new(tag)?, folder))
+        let device = match folder.is_static() {
+            true => VirtioFs::new(tag)?,
+            false => VirtioFs::new(tag)?.with_batched_forgets(),
+        };
+        Ok(Self::over("cached folder", device, folder))
     }
 }
 
 impl Backend<VirtioFs> for ReadOnlyFolder {
     fn save(&mut self, device: &VirtioFs) -> Result<Section, StateError> {
-        save(device, self.is_mounted())
+        save(device, self.state())
     }
 
     fn restore(&mut self, device: &mut VirtioFs, saved: &Section) -> Result<(), StateError> {
-        restore(device, saved)
+        restore(device, saved, |state| self.restore(state))
     }
 }
 
-fn save(device: &VirtioFs, is_mounted: bool) -> Result<Section, StateError> {
-    match is_mounted {
-        true => Err(StateError::Unsupported),
-        false => Ok(Section::new(1, &device.accepted_features())),
-    }
+fn save(device: &VirtioFs, state: io::Result<DirectoryState>) -> Result<Section, StateError> {
+    Ok(Section::new(
+        2,
+        &(device.state(), state.map_err(StateError::busy)?),
+    ))
 }
 
-fn restore(device: &mut VirtioFs, saved: &Section) -> Result<(), StateError> {
-    let features: u64 = saved.get(1)?;
-    device.reset();
-    match features == 0 || device.negotiate(features) {
-        true => Ok(()),
-        false => Err(StateError::invalid(
-            "virtio-fs does not offer these features",
-        )),
-    }
+fn restore(
+    device: &mut VirtioFs,
+    saved: &Section,
+    restore_server: impl FnOnce(&DirectoryState) -> io::Result<()>,
+) -> Result<(), StateError> {
+    // Version 1 has only the features of a device that is not mounted.
+    let is_accepted = if saved.version() == 1 {
+        let features: u64 = saved.get(1)?;
+        device.reset();
+        features == 0 || device.negotiate(features)
+    } else {
+        let (own, server): (VirtioFsState, DirectoryState) = saved.get_long(2)?;
+        restore_server(&server).map_err(StateError::invalid)?;
+        device.restore(own)
+    };
+    is_accepted
+        .then_some(())
+        .ok_or_else(|| StateError::invalid("virtio-fs does not offer these features"))
 }

@@ -6,7 +6,7 @@ use super::{Backed, Backend};
 use crate::section::{Section, StateError};
 
 /// A shared directory, which Linux mounts by its tag: `mount -t 9p -o
-/// trans=virtio,version=9p2000.L,cache=mmap TAG /mnt`.
+/// trans=virtio,version=9p2000.L,cache=none TAG /mnt`.
 pub type VirtioShare = Backed<Virtio9p, Folder>;
 
 impl VirtioShare {
@@ -29,12 +29,19 @@ impl VirtioShare {
 
 impl Backend<Virtio9p> for Folder {
     fn save(&mut self, device: &Virtio9p) -> Result<Section, StateError> {
-        Ok(Section::new(1, &(device.state(), self.state())))
+        Ok(match self.lock_state() {
+            None => Section::new(1, &(device.state(), self.state())),
+            Some(locks) => Section::new(2, &(device.state(), self.state(), locks)),
+        })
     }
 
     fn restore(&mut self, device: &mut Virtio9p, saved: &Section) -> Result<(), StateError> {
-        let (state, folder): (P9State, FolderState) = saved.get(1)?;
+        let (state, fids, locks): (P9State, FolderState, _) = match saved.version() {
+            1 => saved.get(1).map(|(state, fids)| (state, fids, None))?,
+            _ => saved.get(2)?,
+        };
         device.restore(state).map_err(StateError::invalid)?;
-        self.restore(folder).map_err(StateError::invalid)
+        self.restore(fids).map_err(StateError::invalid)?;
+        self.restore_locks(locks).map_err(StateError::invalid)
     }
 }

@@ -28,11 +28,13 @@ pub(super) const SETXATTR: u32 = 21;
 pub(super) const GETXATTR: u32 = 22;
 pub(super) const LISTXATTR: u32 = 23;
 pub(super) const REMOVEXATTR: u32 = 24;
+pub(super) const FLUSH: u32 = 25;
 pub(super) const INIT: u32 = 26;
 pub(super) const OPENDIR: u32 = 27;
 pub(super) const READDIR: u32 = 28;
 pub(super) const RELEASEDIR: u32 = 29;
 pub(super) const FSYNCDIR: u32 = 30;
+pub(super) const GETLK: u32 = 31;
 pub(super) const SETLK: u32 = 32;
 pub(super) const SETLKW: u32 = 33;
 pub(super) const CREATE: u32 = 35;
@@ -48,13 +50,14 @@ pub(super) const TMPFILE: u32 = 51;
 
 // Flags of INIT.
 pub(super) const ASYNC_READ: u32 = 1 << 0;
+pub(super) const POSIX_LOCKS: u32 = 1 << 1;
 pub(super) const ATOMIC_O_TRUNC: u32 = 1 << 3;
 pub(super) const BIG_WRITES: u32 = 1 << 5;
+pub(super) const DONT_MASK: u32 = 1 << 6;
 pub(super) const FLOCK_LOCKS: u32 = 1 << 10;
 pub(super) const AUTO_INVAL_DATA: u32 = 1 << 12;
-pub(super) const DO_READDIRPLUS: u32 = 1 << 13;
-pub(super) const READDIRPLUS_AUTO: u32 = 1 << 14;
 pub(super) const PARALLEL_DIROPS: u32 = 1 << 18;
+pub(super) const POSIX_ACL: u32 = 1 << 20;
 pub(super) const MAX_PAGES: u32 = 1 << 22;
 pub(super) const CACHE_SYMLINKS: u32 = 1 << 23;
 pub(super) const HANDLE_KILLPRIV_V2: u32 = 1 << 28;
@@ -92,11 +95,7 @@ impl<'a> Fields<'a> {
 
     /// A file name that cannot leave its directory.
     pub(super) fn name(&mut self) -> Result<&'a [u8]> {
-        match self.string()? {
-            b"" | b"." | b".." => Err(Errno::INVAL),
-            name if name.contains(&b'/') => Err(Errno::INVAL),
-            name => Ok(name),
-        }
+        host_directory::host::checked(self.string()?)
     }
 
     /// The handle, offset and length of a read or write.

@@ -1,0 +1,135 @@
+//! Owners, modes and times as the guest sees them.
+
+use std::fs::File;
+
+use rustix::fs::{
+    AtFlags, CWD, FileType, Gid, Statx, Timestamps, Uid, chown, major, minor, utimensat,
+};
+use rustix::io::{Errno, Result};
+
+use crate::overrides::{Owner, SET_ID};
+use crate::{Export, host};
+
+pub(crate) const SET_GID: u32 = 0o2000;
+const GROUP_EXECUTE: u32 = 0o010;
+
+impl Export {
+    /// The attributes of `file` as the guest sees them.
+    ///
+    /// # Errors
+    ///
+    /// Those of `statx`.
+    pub fn attributes(&self, file: &File) -> Result<Statx> {
+        let mut status = host::status(file)?;
+        let overrides = self.overrides(file, &status);
+        let (host, guest) = self.mapping.unwrap_or_default();
+        let mapped = replace_ids((status.stx_uid, status.stx_gid), host, guest);
+        (status.stx_uid, status.stx_gid) = overrides.owner.unwrap_or(mapped);
+        if let Some((mode, device)) = overrides.mode.filter(|_| host::kind(&status).is_file()) {
+            // The host cancels a device by writing to it, and set-ID bits by changing the mode.
+            let is_current = match is_device(FileType::from_raw_mode(mode)) {
+                true => status.stx_size == 0,
+                false => mode & !SET_ID == u32::from(status.stx_mode),
+            };
+            if is_current {
+                status.stx_mode = u16::try_from(mode).unwrap_or(status.stx_mode);
+                (status.stx_rdev_major, status.stx_rdev_minor) = (major(device), minor(device));
+            }
+        }
+        Ok(status)
+    }
+
+    /// Changes the user, the group, or both. With mapped owners, one that the host refuses is
+    /// stored for guests.
+    ///
+    /// # Errors
+    ///
+    /// Those of `chown`.
+    pub fn set_owner(&self, file: &File, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
+        self.check_writable()?;
+        let old = self.attributes(file)?;
+        // All ones mean "unchanged".
+        let [uid, gid] = [uid, gid].map(|id| id.filter(|&id| id != u32::MAX));
+        let new = (uid.unwrap_or(old.stx_uid), gid.unwrap_or(old.stx_gid));
+        match self.set_host_owner(file, new) {
+            Ok(()) => self.update(file, |stored| stored.owner = None),
+            // INVAL: the owner does not exist in this process's user namespace.
+            Err(Errno::PERM | Errno::INVAL) if self.is_mapped(&host::status(file)?) => {
+                self.update(file, |stored| stored.owner = Some(new))
+            }
+            Err(Errno::PERM) if new == (old.stx_uid, old.stx_gid) => Ok(()),
+            result => result,
+        }
+    }
+
+    fn set_host_owner(&self, file: &File, owner: Owner) -> Result<()> {
+        let (host, guest) = self.mapping.unwrap_or_default();
+        let (uid, gid) = replace_ids(owner, guest, host);
+        if replace_ids((uid, gid), host, guest) != owner {
+            return Err(Errno::PERM);
+        }
+        let (uid, gid) = (Uid::from_raw_unchecked(uid), Gid::from_raw_unchecked(gid));
+        chown(host::path(file), Some(uid), Some(gid))
+    }
+
+    /// Changes the mode. A regular file's set-ID bits are only stored for guests: on the host, they
+    /// would let the guest's program run with this process's rights.
+    ///
+    /// # Errors
+    ///
+    /// Those of `chmod`.
+    pub fn set_mode(&self, file: &File, mode: u32) -> Result<()> {
+        self.check_writable()?;
+        let (kind, mode) = (host::kind(&self.attributes(file)?), mode & 0o7777);
+        let typed = kind.as_raw_mode() | mode;
+        if !host::kind(&host::status(file)?).is_file() {
+            host::set_mode(file, mode)
+        } else if is_device(kind) {
+            self.update(file, |stored| {
+                stored.mode = stored.mode.map(|old| (typed, old.1))
+            })
+        } else {
+            host::set_mode(file, mode & !SET_ID)?;
+            self.update(file, |stored| {
+                stored.mode = (mode & SET_ID != 0).then_some((typed, 0))
+            })
+        }
+    }
+
+    /// Clears the set-ID bits, as a change of owner or an unprivileged write does.
+    ///
+    /// # Errors
+    ///
+    /// Those of `chmod`.
+    pub fn clear_set_id_bits(&self, file: &File) -> Result<()> {
+        let status = self.attributes(file)?;
+        let old = host::mode(&status);
+        let kept = if old & GROUP_EXECUTE == 0 { SET_GID } else { 0 };
+        match old & (!SET_ID | kept) {
+            new if new == old || host::kind(&status).is_dir() => Ok(()),
+            new => self.set_mode(file, new),
+        }
+    }
+
+    /// Changes the times of access and modification.
+    ///
+    /// # Errors
+    ///
+    /// Those of `utimensat`.
+    pub fn set_times(&self, file: &File, times: &Timestamps) -> Result<()> {
+        self.check_writable()?;
+        utimensat(CWD, host::path(file), times, AtFlags::empty())
+    }
+}
+
+pub(crate) fn is_device(kind: FileType) -> bool {
+    matches!(kind, FileType::CharacterDevice | FileType::BlockDevice)
+}
+
+fn replace_ids(owner: Owner, from: Owner, to: Owner) -> Owner {
+    let replace = |id, from, to| if id == from { to } else { id };
+    (
+        replace(owner.0, from.0, to.0),
+        replace(owner.1, from.1, to.1),
+    )
+}

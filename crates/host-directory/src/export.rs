@@ -1,0 +1,222 @@
+//! An exported directory, and the only ways to obtain descriptors of its files.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use rustix::fs::{FileType, Mode, OFlags, openat, syncfs};
+use rustix::io::{Errno, Result};
+use rustix::process::geteuid;
+
+use crate::View;
+use crate::host::{self, DESCRIPTORS};
+use crate::overrides::{self, Memory, Owner};
+
+/// A directory that is exported to a guest.
+///
+/// Methods take files that came from the same export. Unless they say otherwise, they fail like the
+/// system call that they stand for, and with `EROFS` if they would change a read-only export.
+#[derive(Debug)]
+pub struct Export {
+    root: Arc<File>,
+    read_only: bool,
+    view: Option<View>,
+    /// This process's effective user.
+    pub(crate) user: u32,
+    /// An owner on the host, and the owner that the guest sees instead.
+    pub(crate) mapping: Option<(Owner, Owner)>,
+    pub(crate) memory: Mutex<Memory>,
+}
+
+/// Translates the entries of one host directory for the guest.
+#[derive(Debug)]
+pub struct Listing<'a> {
+    export: &'a Export,
+    directory: &'a File,
+    /// The directory's path in the export, if there is a view.
+    path: PathBuf,
+}
+
+impl Export {
+    /// Exports `path`.
+    ///
+    /// # Errors
+    ///
+    /// The host's error if `path` is not a directory that this process can reach. `Unsupported` if
+    /// `/proc`, through which files are opened, is not mounted.
+    pub fn open(path: &Path, read_only: bool) -> io::Result<Self> {
+        if !Path::new(DESCRIPTORS).is_dir() {
+            let message = format!("{DESCRIPTORS} does not exist: mount /proc");
+            return Err(io::Error::new(ErrorKind::Unsupported, message));
+        }
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        Ok(Self {
+            root: Arc::new(rustix::fs::open(path, flags, Mode::empty())?.into()),
+            read_only,
+            view: None,
+            user: geteuid().as_raw(),
+            mapping: None,
+            memory: Mutex::default(),
+        })
+    }
+
+    /// Restricts the guest to `view`. The export becomes read-only, because a rename could move a
+    /// withheld path into the view.
+    pub fn set_view(&mut self, view: View) {
+        self.view = (view != View::all()).then_some(view);
+        self.read_only = true;
+    }
+
+    /// Shows the user and group `host`, which should be this process's, as `guest`, and gives the
+    /// guest root's rights on that user's files. Both are `(UID, GID)`.
+    pub fn map_owners(&mut self, host: (u32, u32), guest: (u32, u32)) {
+        self.mapping = Some((host, guest));
+    }
+
+    /// The exported directory, opened with `O_PATH`.
+    #[must_use]
+    pub fn root(&self) -> &Arc<File> {
+        &self.root
+    }
+
+    /// Whether all changes are refused.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.read_only
+    }
+
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        (!self.read_only).then_some(()).ok_or(Errno::ROFS)
+    }
+
+    /// Opens `name` with `O_PATH`, which has no effect on a device or pipe. Links are not followed,
+    /// so this stays in the export also on hosts without `openat2`, such as gVisor.
+    ///
+    /// # Errors
+    ///
+    /// `EINVAL` for a name that could leave `directory`, and `ENOENT` for one outside the view.
+    pub fn look_up(&self, directory: &File, name: &[u8]) -> Result<File> {
+        let name = host::checked(name)?;
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let open = || openat(directory, name, flags, Mode::empty());
+        let file = File::from(self.as_root(&[directory], open)?);
+        let is_directory = || file.metadata().is_ok_and(|found| found.is_dir());
+        let is_shown = self.listing(directory)?.shows(name, is_directory);
+        is_shown.then_some(file).ok_or(Errno::NOENT)
+    }
+
+    /// The path of `file` below the root, as in [`host::location`].
+    ///
+    /// # Errors
+    ///
+    /// `ENOENT` if the host has moved it out of the export.
+    pub fn path_of(&self, file: &File) -> Result<PathBuf> {
+        let (root, path) = (host::location(&self.root)?, host::location(file)?);
+        Ok(path.strip_prefix(root).map_err(|_| Errno::NOENT)?.into())
+    }
+
+    /// Prepares to list `directory`.
+    ///
+    /// # Errors
+    ///
+    /// As [`path_of`](Self::path_of), if there is a view.
+    pub fn listing<'a>(&'a self, directory: &'a File) -> Result<Listing<'a>> {
+        let path = self.view.as_ref().map(|_| self.path_of(directory));
+        Ok(Listing {
+            export: self,
+            directory,
+            path: path.transpose()?.unwrap_or_default(),
+        })
+    }
+
+    /// Opens a regular file or a directory for I/O.
+    ///
+    /// # Errors
+    ///
+    /// `EACCES` for other files: opening a pipe or a device could block, or act on the host.
+    pub fn reopen(&self, file: &File, flags: OFlags) -> Result<File> {
+        let status = host::status(file)?;
+        if !matches!(
+            host::kind(&status),
+            FileType::RegularFile | FileType::Directory
+        ) {
+            return Err(Errno::ACCESS);
+        }
+        let writes = flags.intersects(OFlags::WRONLY | OFlags::RDWR | OFlags::TRUNC);
+        if writes {
+            self.check_writable()?;
+        }
+        let opened = self.as_root(&[file], || host::reopen(file, flags))?;
+        // The host's kernel would keep these bits during a write if this process is privileged.
+        if writes && host::mode(&status) & overrides::SET_ID != 0 {
+            self.set_mode(file, host::mode(&status))?;
+        }
+        Ok(opened)
+    }
+
+    /// Writes the file system of `directory` to its disk.
+    ///
+    /// # Errors
+    ///
+    /// Those of `syncfs`.
+    pub fn sync(&self, directory: &File) -> Result<()> {
+        syncfs(self.reopen(directory, OFlags::RDONLY)?)
+    }
+
+    /// Runs `call` as if with `CAP_DAC_OVERRIDE` on those `files` that this process owns: if it is
+    /// denied, their owner gets the missing permissions for a second attempt. The guest's kernel
+    /// has checked the rights of its own user.
+    pub(crate) fn as_root<T>(&self, files: &[&File], call: impl Fn() -> Result<T>) -> Result<T> {
+        match call() {
+            Err(Errno::ACCESS) if !self.read_only && self.mapping.is_some() => {}
+            result => return result,
+        }
+        let mut widened = Vec::new();
+        for &file in files {
+            let Ok(status) = host::status(file) else {
+                continue;
+            };
+            let mode = host::mode(&status);
+            let wider = mode
+                | if host::kind(&status).is_dir() {
+                    0o700
+                } else {
+                    0o600
+                };
+            if wider != mode && host::set_mode(file, wider).is_ok() {
+                widened.push((file, mode));
+            }
+        }
+        let restore = |result, (file, mode)| host::set_mode(file, mode).and(result);
+        widened.into_iter().fold(call(), restore)
+    }
+}
+
+impl Listing<'_> {
+    /// The type that the guest sees for an entry of the host's `kind`, or `None` if it is withheld.
+    #[must_use]
+    pub fn kind(&self, name: &[u8], kind: FileType) -> Option<FileType> {
+        let look_up = || self.export.look_up(self.directory, name);
+        if !matches!(name, b"." | b"..") && !self.shows(name, || look_up().is_ok()) {
+            return None;
+        }
+        if kind.is_file()
+            && self.export.mapping.is_some()
+            && overrides::has_mode(self.directory, name)
+        {
+            let status = look_up().and_then(|file| self.export.attributes(&file));
+            return Some(status.map_or(kind, |status| host::kind(&status)));
+        }
+        Some(kind)
+    }
+
+    fn shows(&self, name: &[u8], is_directory: impl FnOnce() -> bool) -> bool {
+        let view = self.export.view.as_ref();
+        view.is_none_or(|view| {
+            view.contains(&self.path.join(OsStr::from_bytes(name)), is_directory)
+        })
+    }
+}

@@ -1,0 +1,139 @@
+//! Host system calls that never follow a symbolic link.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rustix::fs::{
+    AtFlags, FileType, Mode, OFlags, Statx, StatxFlags, StatxTimestamp, chmod, makedev, open,
+    readlink, statx,
+};
+use rustix::io::{Errno, Result};
+
+/// The directory through which descriptors with `O_PATH` are used.
+pub const DESCRIPTORS: &str = "/proc/self/fd";
+
+/// Seconds and nanoseconds.
+pub type Time = (i64, u32);
+
+/// The attributes of `file` as the host sees them.
+///
+/// # Errors
+///
+/// Those of `statx`.
+pub fn status(file: &File) -> Result<Statx> {
+    let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME | StatxFlags::MNT_ID;
+    statx(
+        file,
+        c"",
+        AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH,
+        wanted,
+    )
+}
+
+/// Returns `name` if it cannot leave its directory.
+///
+/// # Errors
+///
+/// `EINVAL` otherwise.
+pub fn checked(name: &[u8]) -> Result<&[u8]> {
+    match name {
+        b"" | b"." | b".." => Err(Errno::INVAL),
+        name if name.contains(&b'/') || name.contains(&0) => Err(Errno::INVAL),
+        name => Ok(name),
+    }
+}
+
+/// Opens `file` again with `O_PATH`, which neither keeps it busy nor shares its locks.
+///
+/// # Errors
+///
+/// Those of `open`.
+pub fn reference(file: &File) -> Result<File> {
+    reopen(file, OFlags::PATH)
+}
+
+pub(crate) fn reopen(file: &File, flags: OFlags) -> Result<File> {
+    open(path(file), flags | OFlags::CLOEXEC, Mode::empty()).map(File::from)
+}
+
+/// A path that leads to exactly this file, even if it is a symbolic link.
+pub(crate) fn path(file: &File) -> String {
+    format!("{DESCRIPTORS}/{}", file.as_raw_fd())
+}
+
+/// Where `file` is now. The host appends ` (deleted)` if it has lost that name.
+///
+/// # Errors
+///
+/// Those of `readlink`.
+pub fn location(file: &File) -> Result<PathBuf> {
+    Ok(OsString::from_vec(readlink(path(file), [])?.into_bytes()).into())
+}
+
+pub(crate) fn set_mode(file: &File, mode: u32) -> Result<()> {
+    chmod(path(file), Mode::from_raw_mode(mode))
+}
+
+/// The file's type.
+#[must_use]
+pub fn kind(status: &Statx) -> FileType {
+    FileType::from_raw_mode(status.stx_mode.into())
+}
+
+/// The mode without the file type.
+#[must_use]
+pub fn mode(status: &Statx) -> u32 {
+    u32::from(status.stx_mode) & 0o7777
+}
+
+/// The mount ID, or 0 on a host that reports none. gVisor does not even clear the field.
+#[must_use]
+pub fn mount(status: &Statx) -> u64 {
+    match StatxFlags::from_bits_retain(status.stx_mask).contains(StatxFlags::MNT_ID) {
+        true => status.stx_mnt_id,
+        false => 0,
+    }
+}
+
+/// The device number of the file system.
+#[must_use]
+pub fn device(status: &Statx) -> u64 {
+    makedev(status.stx_dev_major, status.stx_dev_minor)
+}
+
+/// A timestamp that can be compared.
+#[must_use]
+pub fn time(time: StatxTimestamp) -> Time {
+    (time.tv_sec, time.tv_nsec)
+}
+
+/// Whether the file changed so recently that another change could leave its ctime the same. File
+/// systems take the time from the timer tick, and some round it to two seconds.
+#[must_use]
+pub fn is_racy(status: &Statx) -> bool {
+    let (seconds, nanoseconds) = time(status.stx_ctime);
+    let granularity = Duration::from_millis(if nanoseconds == 0 { 2020 } else { 20 });
+    let changed = Duration::new(seconds.max(0).cast_unsigned(), nanoseconds);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.unwrap_or_default().abs_diff(changed) < granularity
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_id_counts_only_if_reported() {
+        let root = open("/", OFlags::PATH, Mode::empty()).unwrap();
+        let mut status = status(&root.into()).unwrap();
+        status.stx_mnt_id = 7;
+        status.stx_mask = StatxFlags::MNT_ID.bits();
+        assert_eq!(mount(&status), 7);
+        status.stx_mask = StatxFlags::BASIC_STATS.bits();
+        assert_eq!(mount(&status), 0);
+    }
+}

@@ -1,0 +1,278 @@
+//! Stores the attributes that only guests see. The README has the formats.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::sync::{MutexGuard, PoisonError};
+
+use rustix::fs::{FileType, FlockOperation, OFlags, Statx, XattrFlags, flock, lgetxattr};
+use rustix::io::{Errno, Result};
+
+use crate::Export;
+use crate::host::{self, Time};
+use crate::xattr::host_names;
+
+const OWNER: &[u8] = b"user.virtio-9p.owner";
+const MODE: &[u8] = b"user.virtio-9p.mode";
+/// With `UID:GID`, a directory's attribute that lists the entries of that owner.
+const ENTRIES_OF: &[u8] = b"user.virtio-9p.entries.";
+/// Leaves room for the directory's own attributes in the one block that ext4 has for all.
+const ENTRIES_MAX: usize = 800;
+const CACHED_MAX: usize = 1 << 16;
+const UNSTORED_MAX: usize = 1 << 20;
+const LOCK_ATTEMPTS: usize = 1000;
+pub(crate) const SET_ID: u32 = 0o6000;
+
+/// A UID and a GID.
+pub(crate) type Owner = (u32, u32);
+/// Device, inode, and the time of creation, because inode numbers are reused.
+type FileKey = (u64, u64, Time);
+
+/// The attributes of a file that differ between guest and host.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Overrides {
+    pub(crate) owner: Option<Owner>,
+    /// The mode with the file type, and the device number.
+    pub(crate) mode: Option<(u32, u64)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Memory {
+    /// What was read from a file, and its ctime then.
+    cached: HashMap<FileKey, (Time, Overrides)>,
+    /// What the host's file system could not store.
+    unstored: HashMap<FileKey, Overrides>,
+}
+
+impl Export {
+    /// A message for the user, if the host could not store some owners or modes.
+    #[must_use]
+    pub fn warning(&self) -> Option<&'static str> {
+        (!self.memory().unstored.is_empty()).then_some(
+            "some owners or modes last only for this run: the shared directory's file system has \
+             no extended attributes, or no room for more",
+        )
+    }
+
+    fn memory(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Another user's attribute must not make that user's files look like root's.
+    pub(crate) fn is_mapped(&self, status: &Statx) -> bool {
+        self.mapping
+            .is_some_and(|(host, _)| host.0 == status.stx_uid)
+    }
+
+    pub(crate) fn overrides(&self, file: &File, status: &Statx) -> Overrides {
+        let (key, ctime) = (key(status), host::time(status.stx_ctime));
+        let mut memory = self.memory();
+        if let Some(&overrides) = memory.unstored.get(&key) {
+            return overrides;
+        }
+        if !has_xattrs(status) {
+            let parent = self.is_mapped(status).then(|| self.parent(file).ok());
+            let owner = parent
+                .flatten()
+                .and_then(|parent| self.entry_owner(&parent, status));
+            return Overrides { owner, mode: None };
+        }
+        if let Some(&(_, overrides)) = memory.cached.get(&key).filter(|old| old.0 == ctime) {
+            return overrides;
+        }
+        let is_racy = host::is_racy(status);
+        let overrides = self.read_overrides(file, status);
+        if memory.cached.len() == CACHED_MAX {
+            memory.cached.clear();
+        }
+        if !is_racy {
+            memory.cached.insert(key, (ctime, overrides));
+        }
+        overrides
+    }
+
+    fn read_overrides(&self, file: &File, status: &Statx) -> Overrides {
+        if self.user != 0 && self.user != status.stx_uid {
+            return Overrides::default();
+        }
+        // Unlike reading a value, listing needs no permission.
+        let names = host_names(file).unwrap_or_default();
+        let read = |name| {
+            self.host_xattr(file, names.iter().find(|own| *own == name)?)
+                .ok()
+        };
+        let owner = read(OWNER).filter(|_| self.is_mapped(status));
+        Overrides {
+            owner: owner.and_then(|text| parse_owner(&text)),
+            mode: read(MODE).and_then(|text| parse_mode(&text)),
+        }
+    }
+
+    pub(crate) fn update(&self, file: &File, change: impl FnOnce(&mut Overrides)) -> Result<()> {
+        let status = host::status(file)?;
+        let old = self.overrides(file, &status);
+        let mut new = old;
+        change(&mut new);
+        if new == old {
+            return Ok(());
+        }
+        let written = self.write_overrides(file, &status, new);
+        let mut memory = self.memory();
+        memory.cached.remove(&key(&status));
+        match written {
+            Ok(()) => _ = memory.unstored.remove(&key(&status)),
+            Err(Errno::PERM | Errno::ACCESS | Errno::OPNOTSUPP | Errno::NOSPC)
+                if memory.unstored.len() < UNSTORED_MAX =>
+            {
+                memory.unstored.insert(key(&status), new);
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    fn write_overrides(&self, file: &File, status: &Statx, new: Overrides) -> Result<()> {
+        if !has_xattrs(status) {
+            return self.set_entry_owner(&self.parent(file)?, status, new.owner);
+        }
+        let mode = new.mode.map(|(mode, device)| format!("{mode:o}:{device}"));
+        self.store(file, OWNER, &new.owner.map(owner_text).unwrap_or_default())?;
+        self.store(file, MODE, mode.unwrap_or_default().as_bytes())
+    }
+
+    /// An empty `value` removes the attribute.
+    fn store(&self, file: &File, name: &[u8], value: &[u8]) -> Result<()> {
+        match value {
+            [] => match self.remove_host_xattr(file, name) {
+                Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
+                result => result,
+            },
+            _ => self.set_host_xattr(file, name, value, XattrFlags::empty()),
+        }
+    }
+
+    /// Follows a file that has got a name in `directory`, where it should have `owner`.
+    pub(crate) fn after_link(
+        &self,
+        directory: &File,
+        name: &[u8],
+        owner: Option<Owner>,
+    ) -> Result<()> {
+        match owner {
+            Some(_) => self.update(&self.look_up(directory, name)?, |new| new.owner = owner),
+            None => Ok(()),
+        }
+    }
+
+    /// Drops what is kept for a file that has left `directory`. `status` is from before that.
+    pub(crate) fn after_unlink(&self, directory: &File, status: &Statx) {
+        if status.stx_nlink > 1 && !host::kind(status).is_dir() {
+            return;
+        }
+        self.memory().unstored.remove(&key(status));
+        if self.entry_owner(directory, status).is_some() {
+            // An entry that is left behind only takes space.
+            let _ = self.set_entry_owner(directory, status, None);
+        }
+    }
+
+    fn parent(&self, file: &File) -> Result<File> {
+        let path = self.path_of(file)?;
+        let root = host::reference(self.root())?;
+        let mut names = path.parent().ok_or(Errno::NOENT)?.iter();
+        names.try_fold(root, |above, name| {
+            self.look_up(&above, name.as_encoded_bytes())
+        })
+    }
+
+    /// The owner that `directory` stores for one of its links, pipes or sockets.
+    pub(crate) fn entry_owner(&self, directory: &File, status: &Statx) -> Option<Owner> {
+        if has_xattrs(status) || !self.is_mapped(status) {
+            return None;
+        }
+        host_names(directory).ok()?.iter().find_map(|name| {
+            let owner = parse_owner(name.strip_prefix(ENTRIES_OF)?)?;
+            let entries = self.host_xattr(directory, name).ok()?;
+            entries
+                .as_chunks()
+                .0
+                .contains(&entry_id(status))
+                .then_some(owner)
+        })
+    }
+
+    fn set_entry_owner(&self, directory: &File, status: &Statx, new: Option<Owner>) -> Result<()> {
+        // Excludes other servers. A longer holder is some other program, and must not stop a guest.
+        let lock = self.reopen(directory, OFlags::RDONLY)?;
+        for _ in 0..LOCK_ATTEMPTS {
+            match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+                Err(Errno::AGAIN) => std::thread::yield_now(),
+                _ => break,
+            }
+        }
+        for owner in [self.entry_owner(directory, status), new]
+            .into_iter()
+            .flatten()
+        {
+            let name = [ENTRIES_OF, &owner_text(owner)].concat();
+            let mut entries = match self.host_xattr(directory, &name) {
+                Err(Errno::NODATA) => Vec::new(),
+                value => value?.as_chunks().0.to_vec(),
+            };
+            entries.retain(|&entry| entry != entry_id(status));
+            entries.extend((Some(owner) == new).then(|| entry_id(status)));
+            if entries.len() > ENTRIES_MAX {
+                return Err(Errno::NOSPC);
+            }
+            self.store(directory, &name, entries.as_flattened())?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether an entry of `directory` has a stored mode, and so may stand for a device.
+pub(crate) fn has_mode(directory: &File, name: &[u8]) -> bool {
+    let path = [host::path(directory).as_bytes(), name].join(&b'/');
+    lgetxattr(path, MODE, &mut [0_u8; 0]).is_ok()
+}
+
+/// Linux allows `user` attributes only on these types.
+pub(crate) fn has_xattrs(status: &Statx) -> bool {
+    matches!(
+        host::kind(status),
+        FileType::RegularFile | FileType::Directory
+    )
+}
+
+fn key(status: &Statx) -> FileKey {
+    (
+        host::device(status),
+        status.stx_ino,
+        host::time(status.stx_btime),
+    )
+}
+
+fn entry_id(status: &Statx) -> [u8; 4] {
+    let (seconds, nanoseconds) = host::time(status.stx_btime);
+    let sum =
+        status.stx_ino.wrapping_mul(0x9e37_79b1) ^ seconds.cast_unsigned() ^ u64::from(nanoseconds);
+    let [low @ .., _, _, _, _] = sum.to_le_bytes();
+    low
+}
+
+fn owner_text((uid, gid): Owner) -> Vec<u8> {
+    format!("{uid}:{gid}").into_bytes()
+}
+
+fn parse_owner(text: &[u8]) -> Option<Owner> {
+    let (uid, gid) = str::from_utf8(text).ok()?.split_once(':')?;
+    let id = |text: &str| text.parse().ok().filter(|&id| id != u32::MAX);
+    id(uid).zip(id(gid))
+}
+
+fn parse_mode(text: &[u8]) -> Option<(u32, u64)> {
+    let (mode, device) = str::from_utf8(text).ok()?.split_once(':')?;
+    Some((
+        u16::from_str_radix(mode, 8).ok()?.into(),
+        device.parse().ok()?,
+    ))
+}

@@ -1,0 +1,77 @@
+//! Which paths of an export a guest can reach.
+
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
+
+/// The paths of an export that a guest can reach. The rule with the longest path applies.
+///
+/// Paths start at the export's root, and symbolic links in them are not resolved. A directory that
+/// a rule names, or that leads to one, always exists, so that the guest can mount on it.
+///
+/// ```
+/// let view = host_directory::View::none().show("/usr").show("/etc").hide("/etc/ssh");
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct View {
+    /// Whether each path is shown. The empty path is always present.
+    rules: BTreeMap<PathBuf, bool>,
+}
+
+impl View {
+    /// Shows everything.
+    #[must_use]
+    pub fn all() -> Self {
+        Self::none().show("")
+    }
+
+    /// Shows an empty directory.
+    #[must_use]
+    pub fn none() -> Self {
+        Self {
+            rules: BTreeMap::from([(PathBuf::new(), false)]),
+        }
+    }
+
+    /// Shows `path` and everything below it.
+    #[must_use]
+    pub fn show(mut self, path: impl AsRef<Path>) -> Self {
+        self.rules.insert(normalized(path.as_ref()), true);
+        self
+    }
+
+    /// Withholds the file at `path`, or the content of the directory.
+    #[must_use]
+    pub fn hide(mut self, path: impl AsRef<Path>) -> Self {
+        self.rules.insert(normalized(path.as_ref()), false);
+        self
+    }
+
+    pub(crate) fn contains(&self, path: &Path, is_directory: impl FnOnce() -> bool) -> bool {
+        // The ancestors of a path sort before it, the nearest last.
+        let nearest = self
+            .rules
+            .iter()
+            .rfind(|(rule, _)| is_at_or_below(path, rule));
+        nearest.is_some_and(|(_, &is_shown)| is_shown)
+            || self.rules.keys().any(|rule| is_at_or_below(rule, path)) && is_directory()
+    }
+}
+
+/// `Path::starts_with` for normalized paths, without parsing them for each rule and lookup.
+fn is_at_or_below(path: &Path, base: &Path) -> bool {
+    let base = base.as_os_str().as_encoded_bytes();
+    let rest = path.as_os_str().as_encoded_bytes().strip_prefix(base);
+    base.is_empty() || matches!(rest, Some([] | [b'/', ..]))
+}
+
+fn normalized(path: &Path) -> PathBuf {
+    let mut relative = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => relative.push(name),
+            Component::ParentDir => _ = relative.pop(),
+            _ => {}
+        }
+    }
+    relative
+}

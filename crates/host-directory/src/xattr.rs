@@ -1,0 +1,138 @@
+//! Extended attributes. Those that would give privileges on the host are stored under other names.
+
+use std::fs::File;
+
+use rustix::buffer::spare_capacity;
+use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
+use rustix::io::{Errno, Result};
+
+use crate::overrides::SET_ID;
+use crate::{Export, host};
+
+/// The guest can neither see nor set names with this prefix.
+const RESERVED: &[u8] = b"user.virtio-9p.";
+const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
+pub(crate) const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
+/// The longest value, and the longest list of names.
+const XATTR_MAX: usize = 1 << 16;
+
+impl Export {
+    /// The value of an extended attribute.
+    ///
+    /// # Errors
+    ///
+    /// Those of `getxattr`. `trusted` and `security` attributes need mapped owners.
+    pub fn xattr(&self, file: &File, name: &[u8]) -> Result<Vec<u8>> {
+        let stored = self.host_name(name)?;
+        // Linux reads ACLs and capabilities during other calls, which fail with any other error.
+        if !name.starts_with(b"user.") && !host_names(file).is_ok_and(|all| all.contains(&stored)) {
+            return Err(Errno::NODATA);
+        }
+        self.host_xattr(file, &stored)
+    }
+
+    /// The names of the extended attributes, each followed by a zero.
+    ///
+    /// # Errors
+    ///
+    /// Those of `listxattr`.
+    pub fn xattr_names(&self, file: &File) -> Result<Vec<u8>> {
+        let mut list = Vec::new();
+        for stored in host_names(file)? {
+            let name = stored.strip_prefix(RESERVED).unwrap_or(&stored);
+            if self.host_name(name).as_ref() == Ok(&stored) {
+                list.extend(name.iter().chain(&[0]));
+            }
+        }
+        Ok(list)
+    }
+
+    /// Sets an extended attribute.
+    ///
+    /// # Errors
+    ///
+    /// Those of `setxattr`.
+    pub fn set_xattr(
+        &self,
+        file: &File,
+        name: &[u8],
+        value: &[u8],
+        flags: XattrFlags,
+    ) -> Result<()> {
+        let set_id_bits = host::mode(&self.attributes(file)?) & SET_ID;
+        self.set_host_xattr(file, &self.host_name(name)?, value, flags)?;
+        // An ACL changes the mode, which would cancel the stored bits.
+        if name == ACCESS_ACL && set_id_bits != 0 {
+            self.set_mode(file, host::mode(&host::status(file)?) | set_id_bits)?;
+        }
+        Ok(())
+    }
+
+    /// Removes an extended attribute.
+    ///
+    /// # Errors
+    ///
+    /// Those of `removexattr`.
+    pub fn remove_xattr(&self, file: &File, name: &[u8]) -> Result<()> {
+        self.remove_host_xattr(file, &self.host_name(name)?)
+    }
+
+    /// Whether the guest may use an extended attribute of this name.
+    #[must_use]
+    pub fn supports_xattr(&self, name: &[u8]) -> bool {
+        self.host_name(name).is_ok()
+    }
+
+    fn host_name(&self, name: &[u8]) -> Result<Vec<u8>> {
+        let is_privileged = name.starts_with(b"trusted.") || name.starts_with(b"security.");
+        let is_users = name.starts_with(b"user.") && !name.starts_with(RESERVED);
+        if is_users || matches!(name, ACCESS_ACL | DEFAULT_ACL) {
+            Ok(name.into())
+        } else if is_privileged && self.mapping.is_some() {
+            Ok([RESERVED, name].concat())
+        } else {
+            Err(Errno::OPNOTSUPP)
+        }
+    }
+
+    pub(crate) fn host_xattr(&self, file: &File, name: &[u8]) -> Result<Vec<u8>> {
+        let get = |value: &mut Vec<u8>| getxattr(host::path(file), name, spare_capacity(value));
+        self.as_root(&[file], || read(get))
+    }
+
+    pub(crate) fn set_host_xattr(
+        &self,
+        file: &File,
+        name: &[u8],
+        value: &[u8],
+        flags: XattrFlags,
+    ) -> Result<()> {
+        self.check_writable()?;
+        self.as_root(&[file], || setxattr(host::path(file), name, value, flags))
+    }
+
+    pub(crate) fn remove_host_xattr(&self, file: &File, name: &[u8]) -> Result<()> {
+        self.check_writable()?;
+        self.as_root(&[file], || removexattr(host::path(file), name))
+    }
+}
+
+pub(crate) fn host_names(file: &File) -> Result<Vec<Vec<u8>>> {
+    let list = read(|list| listxattr(host::path(file), spare_capacity(list)))?;
+    let names = list
+        .split(|&byte| byte == 0)
+        .filter(|name| !name.is_empty());
+    Ok(names.map(Vec::from).collect())
+}
+
+/// Tries a small buffer first, because the kernel allocates one of the same size.
+fn read(call: impl Fn(&mut Vec<u8>) -> Result<usize>) -> Result<Vec<u8>> {
+    let attempt = |capacity| {
+        let mut value = Vec::with_capacity(capacity);
+        call(&mut value).map(|_| value)
+    };
+    match attempt(256) {
+        Err(Errno::RANGE) => attempt(XATTR_MAX),
+        result => result,
+    }
+}

@@ -1,0 +1,201 @@
+//! Views, root's rights and locks, on real directories.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
+
+use host_directory::{Creator, Export, FileLocks, Lock, LockClass, LockKind, View};
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+use rustix::fs::{
+    AtFlags, FileType, OFlags, RenameFlags, Uid, XattrFlags, getxattr, makedev, setxattr,
+};
+use rustix::io::{Errno, Result};
+use rustix::process::{getegid, geteuid};
+
+fn find(export: &Export, path: &str) -> Result<File> {
+    let root = export.root().try_clone().unwrap();
+    path.split('/')
+        .try_fold(root, |above, name| export.look_up(&above, name.as_bytes()))
+}
+
+#[test]
+fn view_limits_lookups_and_listings() {
+    let top = tempfile::tempdir().unwrap();
+    let paths = ["a", "a/f", "a/b", "a/b/f", "a/b/c", "a/b/c/f", "ab", "ab/f"];
+    for path in paths.map(|path| top.path().join(path)) {
+        match path.ends_with("f") {
+            true => fs::write(path, "").unwrap(),
+            false => fs::create_dir(path).unwrap(),
+        }
+    }
+    for (view, expected) in [
+        (View::none(), ""),
+        (View::all().hide("/a/"), "a ab ab/f"),
+        (
+            View::all().hide("a").show("a/b/c").hide("a/../ab/f"),
+            "a a/b a/b/c a/b/c/f ab",
+        ),
+        (View::none().show("/a").hide("/a/b"), "a a/f a/b"),
+    ] {
+        let mut export = Export::open(top.path(), false).unwrap();
+        export.set_view(view);
+        let found: Vec<_> = paths
+            .into_iter()
+            .filter(|path| find(&export, path).is_ok())
+            .collect();
+        assert_eq!(found.join(" "), expected);
+        for (above, name) in paths.iter().filter_map(|path| path.rsplit_once('/')) {
+            let Ok(directory) = find(&export, above) else {
+                continue;
+            };
+            let listed = export
+                .listing(&directory)
+                .unwrap()
+                .kind(name.as_bytes(), FileType::Unknown);
+            assert_eq!(
+                listed.is_some(),
+                found.contains(&&*format!("{above}/{name}"))
+            );
+        }
+        let root = export.root();
+        assert_eq!(
+            export.rename((root, b"a"), (root, b"z"), RenameFlags::empty()),
+            Err(Errno::ROFS)
+        );
+    }
+}
+
+fn mapped(path: &Path) -> Export {
+    let mut export = Export::open(path, false).unwrap();
+    export.map_owners((geteuid().as_raw(), getegid().as_raw()), (0, 0));
+    export
+}
+
+fn roots_changes_persist(top: &Path) -> Result<()> {
+    let (export, creator) = (mapped(top), Creator::new(Some(7), 8, 0o022));
+    let closed = export.mkdir(export.root(), b"d", 0, creator)?;
+    let file = export.create(&closed, Some(b"f"), OFlags::RDONLY, 0o6111, creator)?;
+    export.reopen(&file, OFlags::RDWR)?;
+    export.set_xattr(&file, b"security.capability", b"x", XattrFlags::empty())?;
+    export.mknod(&closed, b"null", 0o020_666, makedev(1, 3), creator)?;
+    export.mknod(&closed, b"pipe", 0o010_600, 0, creator)?;
+    export.symlink(export.root(), b"link", b"f", creator)?;
+    export.rename(
+        (export.root(), b"link"),
+        (&closed, b"link"),
+        RenameFlags::WHITEOUT,
+    )?;
+    assert_eq!(export.warning(), None);
+
+    let export = mapped(top);
+    assert_eq!(export.xattr_names(&file)?, b"security.capability\0");
+    assert_eq!(export.xattr(&file, b"security.capability")?, b"x");
+    assert_eq!(
+        export.xattr(&file, b"user.virtio-9p.mode"),
+        Err(Errno::OPNOTSUPP)
+    );
+    assert_eq!(
+        export
+            .listing(export.root())?
+            .kind(b"link", FileType::RegularFile),
+        Some(FileType::CharacterDevice)
+    );
+    for (name, in_guest, on_host, minor) in [
+        ("f", 0o106_111, 0o100_111, 0),
+        ("null", 0o020_644, 0o100_600, 3),
+        ("pipe", 0o010_600, 0o010_600, 0),
+        ("link", 0o120_777, 0o120_777, 0),
+    ] {
+        let file = export.look_up(&closed, name.as_bytes())?;
+        let shown = export.attributes(&file)?;
+        assert_eq!(
+            (
+                shown.stx_mode,
+                shown.stx_uid,
+                shown.stx_gid,
+                shown.stx_rdev_minor
+            ),
+            (in_guest, 7, 8, minor),
+            "{name}"
+        );
+        assert_eq!(file.metadata().unwrap().mode(), on_host, "{name}");
+        assert!(getxattr(top.join("d").join(name), "security.capability", &mut [0; 9]).is_err());
+        export.unlink(&closed, name.as_bytes(), AtFlags::empty())?;
+    }
+    assert_eq!(closed.metadata().unwrap().mode(), 0o040_000);
+    export.unlink(export.root(), b"d", AtFlags::REMOVEDIR)
+}
+
+#[test]
+fn guest_has_roots_rights_with_and_without_privileges() {
+    for drops_root in [false, geteuid().is_root()] {
+        let top = tempfile::tempdir().unwrap();
+        test_support::require!(
+            "xattr",
+            setxattr(top.path(), "user.x", b"x", XattrFlags::empty())
+        );
+        let path = top.path().to_owned();
+        let thread = std::thread::spawn(move || {
+            if drops_root {
+                chown(&path, Some(65534), None).unwrap();
+                rustix::thread::set_thread_uid(Uid::from_raw(65534)).unwrap();
+            }
+            roots_changes_persist(&path).unwrap();
+        });
+        thread.join().unwrap();
+    }
+}
+
+/// Four owners in two guests, against four open file descriptions of another file.
+#[test]
+fn locks_are_granted_as_by_linux() {
+    use rustix::fs::FlockOperation::{NonBlockingLockExclusive, NonBlockingLockShared, Unlock};
+    let top = tempfile::tempdir().unwrap();
+    let export = Export::open(top.path(), false).unwrap();
+    let open = |name| {
+        File::options()
+            .read(true)
+            .append(true)
+            .create(true)
+            .open(top.path().join(name))
+            .unwrap()
+    };
+    for seed in 0..test_support::cases(500_u64) {
+        let mut guests = [(); 2].map(|()| FileLocks::new(&export, &open("shared")).unwrap());
+        let judges = [(); 4].map(|()| open("local"));
+        let mut state = seed;
+        let mut below = |limit: u8| seeded_rng::splitmix64(&mut state).to_le_bytes()[0] % limit;
+        for step in 0..200 {
+            let (owner, start, length) = (usize::from(below(4)), below(12), below(6));
+            let (kind, l_type, operation) = match below(4) {
+                0 => (LockKind::Shared, libc::F_RDLCK, NonBlockingLockShared),
+                1 => (LockKind::Exclusive, libc::F_WRLCK, NonBlockingLockExclusive),
+                _ => (LockKind::Unlocked, libc::F_UNLCK, Unlock),
+            };
+            let mut lock = Lock::new(LockClass::Flock, kind, owner as u64);
+            let is_granted = if below(4) == 0 {
+                rustix::fs::flock(&judges[owner], operation).is_ok()
+            } else {
+                (lock.class, lock.start) = (LockClass::Record, start.into());
+                lock.end = length
+                    .checked_sub(1)
+                    .map_or(Lock::END, |rest| (start + rest).into());
+                let record = libc::flock {
+                    l_type: l_type.try_into().unwrap(),
+                    l_whence: 0,
+                    l_start: start.into(),
+                    l_len: length.into(),
+                    l_pid: 0,
+                };
+                fcntl(&judges[owner], FcntlArg::F_OFD_SETLK(&record)).is_ok()
+            };
+            let expected = is_granted.then_some(()).ok_or(Errno::AGAIN);
+            assert_eq!(
+                guests[owner % 2].set(&export, lock),
+                expected,
+                "seed {seed}, step {step}: {lock:?}"
+            );
+        }
+    }
+}

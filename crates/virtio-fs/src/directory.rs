@@ -1,0 +1,327 @@
+//! FUSE servers for a host directory.
+
+mod attributes;
+mod files;
+mod locks;
+mod lookup;
+mod names;
+mod nodes;
+mod open;
+mod page_cache;
+mod read_only;
+mod refresh;
+mod state;
+mod wire;
+mod xattr;
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use host_directory::{Export, View, host};
+use rustc_hash::FxHashMap;
+use rustix::fs::{AtFlags, FileType, fsync, readlinkat};
+use rustix::io::{Errno, Result};
+
+use crate::device::{RETRY, Request, Server};
+use locks::Locks;
+use lookup::{Caching, Static};
+use nodes::Nodes;
+use open::Handles;
+use refresh::Agent;
+use wire::{Fields, put};
+
+pub use locks::{LockWaiter, LockWaiters};
+pub use read_only::ReadOnlyFolder;
+pub use state::DirectoryState;
+
+const POSTPONE: Errno = Errno::from_raw_os_error(RETRY as i32);
+const THREADS_MAX: usize = 1 << 16;
+
+/// A host directory that both the guest and the host may change. The guest reaches all of its
+/// content, and nothing outside of it.
+#[derive(Debug)]
+pub struct Directory {
+    static_part: Static,
+    nodes: Nodes,
+    handles: Handles,
+    locks: Locks,
+    agent: Agent,
+    /// By thread ID.
+    activities: FxHashMap<u32, Activity>,
+    /// The static node whose open has last failed with `ESTALE`.
+    stale_open: Option<u64>,
+    /// The file systems that were found in the directory, beginning with its own.
+    devices: Vec<u64>,
+    /// A file on each of the others that the guest has changed, by device number.
+    changed_mounts: FxHashMap<u64, Arc<File>>,
+    is_mounted: bool,
+    has_ended: Arc<AtomicBool>,
+    has_lacked_descriptors: bool,
+    write_back_error: Option<io::Error>,
+}
+
+/// What a thread's latest request says about its next one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Activity {
+    /// It has checked its permissions on this directory. If it continues with an entry without a
+    /// LOOKUP, it has used a cached name.
+    Searching(u64),
+    /// It is in `read` on this handle. Any other READ comes from a page fault.
+    Reading(u64),
+}
+
+impl Directory {
+    /// Shares `path`.
+    ///
+    /// # Errors
+    ///
+    /// The host's error if `path` is not a directory that this process can reach. `Unsupported` if
+    /// `/proc`, through which files are opened, is not mounted.
+    pub fn open(path: impl AsRef<Path>, read_only: bool) -> io::Result<Self> {
+        let export = Export::open(path.as_ref(), read_only)?;
+        let status = host::status(export.root())?;
+        Ok(Self {
+            static_part: Static::Nothing,
+            nodes: Nodes::new(export, &status),
+            handles: Handles::default(),
+            locks: Locks::default(),
+            agent: Agent::default(),
+            activities: FxHashMap::default(),
+            stale_open: None,
+            devices: vec![host::device(&status)],
+            changed_mounts: FxHashMap::default(),
+            is_mounted: false,
+            has_ended: Arc::default(),
+            has_lacked_descriptors: false,
+            write_back_error: None,
+        })
+    }
+
+    /// Shows the user and group `host`, which should be this process's, as `guest`, and gives the
+    /// guest root's rights on that user's files. Both are `(UID, GID)`.
+    #[must_use]
+    pub fn with_mapped_owners(mut self, host: (u32, u32), guest: (u32, u32)) -> Self {
+        self.nodes.export.map_owners(host, guest);
+        self
+    }
+
+    /// Restricts the guest to `view`, and makes the directory read-only.
+    #[must_use]
+    pub fn with_view(mut self, view: View) -> Self {
+        self.nodes.export.set_view(view);
+        self
+    }
+
+    /// Takes a flag that the caller sets when the guest's work has ended. The guest's shutdown then
+    /// waits neither for the agent nor, in its final `sync`, for the host's disk.
+    #[must_use]
+    pub fn with_end_flag(mut self, has_ended: Arc<AtomicBool>) -> Self {
+        self.has_ended = has_ended;
+        self
+    }
+
+    fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Relaxed)
+    }
+
+    /// Messages for the user about conditions on the host that the guest cannot report. Each is
+    /// returned for as long as it applies.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let contended = self.contended_files().map(|id| {
+            let path = self.nodes.path(id);
+            format!("the guest waits for {path:?}, which only one side can map at a time: close the database on the host or in the other run")
+        });
+        let conditions = [
+            (
+                self.has_lacked_descriptors,
+                "shared files need more descriptors than the host allows: raise `ulimit -Hn`",
+            ),
+            (
+                self.agent.has_timed_out,
+                "the guest's agent does not respond, so its locks no longer cover mapped files",
+            ),
+        ];
+        let current = conditions.into_iter().filter(|condition| condition.0);
+        let texts = current
+            .map(|condition| condition.1)
+            .chain(self.nodes.export.warning());
+        contended.chain(texts.map(String::from)).collect()
+    }
+
+    /// Whether a guest has mounted the directory. Until then the server has no state.
+    #[must_use]
+    pub fn is_mounted(&self) -> bool {
+        self.is_mounted
+    }
+
+    /// Takes the error of a failed write of mapped pages, which no program in the guest may notice.
+    pub fn take_write_back_error(&mut self) -> Option<io::Error> {
+        self.write_back_error.take()
+    }
+
+    fn dispatch(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        let (node, mut fields) = (request.node, Fields(request.arguments));
+        let previous = self.activities.remove(&request.pid);
+        if let Some(Activity::Searching(parent)) = previous {
+            self.check_cached_name(request, parent)?;
+        }
+        match request.opcode {
+            wire::INIT => self.init(fields, reply)?,
+            wire::DESTROY => self.end_session(),
+            wire::LOOKUP => self.look_up(request, reply)?,
+            wire::FORGET => self.nodes.forget(node, fields.u64()?),
+            wire::BATCH_FORGET => {
+                for _ in 0..fields.u64()? & 0xffff_ffff {
+                    self.nodes.forget(fields.u64()?, fields.u64()?);
+                }
+            }
+            wire::GETATTR => self.get_attributes(request, reply)?,
+            wire::STATFS => self.statfs(node, reply)?,
+            wire::READLINK => {
+                let target = readlinkat(self.nodes.descriptor(node)?, "", [])?;
+                reply.extend(target.as_bytes());
+            }
+            wire::OPEN | wire::FLUSH if self.static_part == Static::Everything => {
+                return Err(Errno::NOSYS);
+            }
+            wire::OPEN => self.open_file(request, reply)?,
+            wire::FLUSH => self.flush(request)?,
+            wire::RELEASE => self.release(request.unique, fields.u64()?)?,
+            wire::READ => self.read(request, previous, reply)?,
+            wire::GETLK | wire::SETLK | wire::SETLKW => self.lock(request, reply)?,
+            wire::OPENDIR => self.open_directory(node, reply)?,
+            wire::READDIR | wire::READDIRPLUS => self.list(request, reply)?,
+            wire::RELEASEDIR => {}
+            wire::FSYNC | wire::FSYNCDIR | wire::SYNCFS if self.nodes.export.is_read_only() => {}
+            wire::SYNCFS => self.sync_file_systems()?,
+            wire::FSYNC => self.sync(fields)?,
+            wire::FSYNCDIR => fsync(self.nodes.readable(node, FileType::Directory)?)?,
+            wire::GETXATTR | wire::LISTXATTR => self.read_xattr(request, reply)?,
+            wire::IOCTL => return Err(Errno::NOTTY),
+            wire::SETATTR => {
+                self.own_change(node, |this| this.set_attributes(node, fields, reply))?;
+            }
+            wire::CREATE | wire::TMPFILE => self.writable(node)?.create(request, reply)?,
+            wire::WRITE => self.own_change(node, |this| this.write(request, reply))?,
+            wire::FALLOCATE => self.own_change(node, |this| this.allocate(fields))?,
+            wire::COPY_FILE_RANGE => self.writable(node)?.copy(fields, reply)?,
+            wire::MKDIR | wire::MKNOD | wire::SYMLINK => {
+                self.writable(node)?.make(request, reply)?
+            }
+            wire::LINK => self.writable(node)?.link(node, fields, reply)?,
+            wire::UNLINK => self
+                .writable(node)?
+                .remove(node, fields, AtFlags::empty())?,
+            wire::RMDIR => self
+                .writable(node)?
+                .remove(node, fields, AtFlags::REMOVEDIR)?,
+            wire::RENAME | wire::RENAME2 => self.writable(node)?.rename(request)?,
+            wire::SETXATTR => self.writable(node)?.set_xattr(node, fields)?,
+            wire::REMOVEXATTR => self.writable(node)?.remove_xattr(node, fields)?,
+            // After ENOSYS, Linux stops sending the request: POLL and LSEEK among others.
+            _ => return Err(Errno::NOSYS),
+        }
+        Ok(())
+    }
+
+    fn note_activity(&mut self, pid: u32, activity: Activity) {
+        if self.activities.len() == THREADS_MAX {
+            self.activities.clear();
+        }
+        self.activities.insert(pid, activity);
+    }
+
+    /// Fails with `ESTALE` if the request may have reached its node by an outdated name in `parent`.
+    /// Linux then resolves the path again.
+    fn check_cached_name(&mut self, request: Request<'_>, parent: u64) -> Result<()> {
+        let is_by_path = match request.opcode {
+            wire::GETATTR => attributes::read_handle(request).is_none(),
+            opcode => opcode == wire::SETATTR,
+        };
+        match self.nodes.peek(request.node) {
+            Some(node) if is_by_path && node.caching == Caching::Program => {
+                self.nodes.check_names_in(request.node, parent)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Prepares a change to the node `id`.
+    fn writable(&mut self, id: u64) -> Result<&mut Self> {
+        if self.nodes.export.is_read_only() {
+            return Err(Errno::ROFS);
+        }
+        let node = self
+            .nodes
+            .peek(id)
+            .filter(|node| node.kind.is_dir() || node.kind.is_file());
+        if let Some(device) = node.map(nodes::Node::device)
+            && device != self.devices[0]
+            && !self.changed_mounts.contains_key(&device)
+        {
+            let file = host::reference(&*self.nodes.descriptor(id)?)?;
+            self.changed_mounts.insert(device, Arc::new(file));
+        }
+        Ok(self)
+    }
+
+    fn init(&mut self, mut fields: Fields<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        const TIME_GRANULARITY_NS: u32 = 1;
+        self.end_session();
+        let (major, minor) = (fields.u32()?, fields.u32()?);
+        if (major, minor) < (wire::MAJOR, wire::MINOR) {
+            return Err(Errno::PROTO);
+        }
+        let mut flags =
+            wire::ASYNC_READ | wire::PARALLEL_DIROPS | wire::CACHE_SYMLINKS | wire::MAX_PAGES;
+        if self.static_part != Static::Everything {
+            // Not FUSE_WRITEBACK_CACHE, with which Linux ignores the host's sizes and times.
+            flags |= wire::ATOMIC_O_TRUNC
+                | wire::BIG_WRITES
+                | wire::FLOCK_LOCKS
+                | wire::POSIX_LOCKS
+                | wire::AUTO_INVAL_DATA
+                | wire::HANDLE_KILLPRIV_V2;
+        }
+        if self.static_part == Static::Nothing {
+            flags |= wire::POSIX_ACL | wire::DONT_MASK;
+        }
+        let (readahead, offered) = (fields.u32()?, fields.u32()?);
+        let agreed = [wire::MAJOR, wire::MINOR, readahead, flags & offered];
+        let pages_max = wire::TRANSFER_MAX / 4096;
+        let limits = [0, wire::TRANSFER_MAX, TIME_GRANULARITY_NS, pages_max];
+        put(reply, &[], &agreed.map(u64::from));
+        put(reply, &[], &limits.map(u64::from));
+        put(reply, &[], &[0; 8]);
+        self.is_mounted = true;
+        Ok(())
+    }
+
+    fn end_session(&mut self) {
+        self.nodes.clear();
+        self.handles = Handles::default();
+        self.locks.clear();
+        self.agent.waits.clear();
+        self.activities.clear();
+        self.is_mounted = false;
+    }
+}
+
+impl Server for Directory {
+    fn handle(
+        &mut self,
+        request: Request<'_>,
+        reply: &mut Vec<u8>,
+    ) -> core::result::Result<(), u16> {
+        let mut result = self.dispatch(request, reply);
+        // The limit is the system's, not that of the guest's process.
+        if result == Err(Errno::MFILE) {
+            (result, self.has_lacked_descriptors) = (Err(Errno::NFILE), true);
+        }
+        result.map_err(|error| u16::try_from(error.raw_os_error()).unwrap_or(u16::MAX))
+    }
+}

@@ -1,0 +1,246 @@
+//! I/O on open files.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use rustix::buffer::spare_capacity;
+use rustix::fs::{
+    FallocateFlags, FileType, OFlags, Timespec, Timestamps, UTIME_OMIT, copy_file_range, fallocate,
+    fcntl_setfl, fdatasync, fsync, futimens,
+};
+use rustix::io::{Errno, Result, pread, pwrite, retry_on_intr};
+
+use super::lookup::Static;
+use super::open::{Handle, Purpose};
+use super::refresh::Barrier;
+use super::wire::{Fields, put};
+use super::{Activity, Directory};
+use crate::Request;
+
+/// The data are dirty pages of a mapping, and no program waits for the result.
+const WRITE_CACHE: u32 = 1 << 0;
+const WRITE_KILL_SUIDGID: u32 = 1 << 2;
+const FSYNC_FDATASYNC: u32 = 1 << 0;
+/// Bounds the time for which a copy stops the guest.
+const COPY_MAX: u64 = 64 << 20;
+
+impl Directory {
+    pub(super) fn read(
+        &mut self,
+        request: Request<'_>,
+        previous: Option<Activity>,
+        reply: &mut Vec<u8>,
+    ) -> Result<()> {
+        let (number, offset, length) = Fields(request.arguments).range()?;
+        if self.static_part == Static::Everything {
+            let file = self.nodes.readable(request.node, FileType::RegularFile)?;
+            return read_at(&file, offset, length, reply);
+        }
+        read_at(&self.descriptor(number)?.file, offset, length, reply)?;
+        let node = self.nodes.get(self.handles.get(number)?.node)?;
+        node.pages.has_pages = true;
+        node.pages.explicit_mtime = None;
+        if node.read_write_opens > 0 {
+            node.pages.note_read(offset, reply, reply.len() < length);
+        }
+        match previous == Some(Activity::Reading(number)) {
+            true => self.note_activity(request.pid, Activity::Reading(number)),
+            false => node.pages.is_mapped = true,
+        }
+        Ok(())
+    }
+
+    pub(super) fn write(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        let mut fields = Fields(request.arguments);
+        let (number, offset, length) = fields.range()?;
+        let (flags, _, open_flags, _) =
+            (fields.u32()?, fields.u64()?, fields.u32()?, fields.u32()?);
+        let (data, open_flags) = (fields.bytes(length)?, OFlags::from_bits_retain(open_flags));
+        let Handle { node: id, purpose } = self.handles.get(number)?;
+        // A mapping does not see a write that bypasses the cache, and its write-back would undo it.
+        let bypasses_mapping = purpose == Purpose::Append && self.nodes.get(id)?.pages.is_mapped;
+        let mut written = length;
+        if flags & WRITE_CACHE != 0 {
+            self.write_back(number, offset, data).map_err(|error| {
+                let errno = Errno::from_io_error(&error).unwrap_or(Errno::IO);
+                self.write_back_error = Some(error);
+                errno
+            })?;
+        } else if !self.is_acquiring(request.unique) {
+            if bypasses_mapping {
+                self.await_agent(request.unique, Barrier::Release, Some(id))?;
+            }
+            // The guest's offset would overwrite the host's recent appends.
+            let file = self.prepare_write(number, open_flags.contains(OFlags::APPEND))?;
+            if flags & WRITE_KILL_SUIDGID != 0 {
+                self.nodes.export.clear_set_id_bits(&file)?;
+            }
+            self.nodes.get(id)?.pages.explicit_mtime = None;
+            written = match purpose {
+                Purpose::Append => write_at(&file, offset, data)?,
+                _ => self.write_through(id, &file, offset, data)?,
+            };
+            // For other handles, Linux sends FSYNC.
+            if purpose == Purpose::Append && open_flags.intersects(OFlags::SYNC) {
+                fsync(&file)?;
+            }
+        }
+        if bypasses_mapping && written == length {
+            self.await_agent(request.unique, Barrier::Acquire, Some(id))?;
+        }
+        put(reply, &[], &[written as u64, 0]);
+        Ok(())
+    }
+
+    /// Writes data that the guest has also put in its pages.
+    fn write_through(&mut self, id: u64, file: &File, offset: u64, data: &[u8]) -> Result<usize> {
+        let node = self.nodes.get(id)?;
+        node.pages.has_pages = true;
+        if node.read_write_opens > 0 {
+            // `file` may be open only for writing.
+            let mut files = node.open.iter();
+            if !files.any(|file| node.pages.note_write(file, offset, data).is_ok()) {
+                node.pages.forget(offset, data.len() as u64);
+            }
+        }
+        let written = write_at(file, offset, data);
+        if written != Ok(data.len()) {
+            node.pages.forget(offset, data.len() as u64);
+        }
+        written
+    }
+
+    /// Writes dirty pages of a mapping.
+    fn write_back(&mut self, number: u64, offset: u64, data: &[u8]) -> io::Result<()> {
+        let (id, file) = (
+            self.handles.get(number)?.node,
+            self.prepare_write(number, false)?,
+        );
+        let pages = &mut self.nodes.get(id)?.pages;
+        pages.is_mapped = true;
+        if pages.conflicts(&file, offset, data)? {
+            return Err(io::Error::other(format!(
+                "the host or another guest changed the same page of {:?}; lock the file on both sides",
+                self.nodes.path(id)
+            )));
+        }
+        file.write_all_at(data, offset)?;
+        pages.note_read(offset, data, true);
+        if let Some((tv_sec, nanoseconds)) = pages.explicit_mtime {
+            let last_access = Timespec {
+                tv_sec: 0,
+                tv_nsec: UTIME_OMIT,
+            };
+            let last_modification = Timespec {
+                tv_sec,
+                tv_nsec: nanoseconds.into(),
+            };
+            futimens(
+                &file,
+                &Timestamps {
+                    last_access,
+                    last_modification,
+                },
+            )?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn allocate(&mut self, mut fields: Fields<'_>) -> Result<()> {
+        let (handle, offset, length) = (fields.u64()?, fields.u64()?, fields.u64()?);
+        let mode = FallocateFlags::from_bits_retain(fields.u32()?);
+        let file = self.prepare_write(handle, false)?;
+        if !FallocateFlags::KEEP_SIZE.contains(mode) {
+            self.nodes
+                .get(self.handles.get(handle)?.node)?
+                .pages
+                .forget(offset, length);
+        }
+        retry_on_intr(|| fallocate(&file, mode, offset, length))
+    }
+
+    pub(super) fn copy(&mut self, mut fields: Fields<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        let (source, mut from, _) = (fields.u64()?, fields.u64()?, fields.u64()?);
+        let (target, mut to) = (fields.u64()?, fields.u64()?);
+        let length = fields.u64()?.min(COPY_MAX) as usize;
+        self.nodes
+            .get(self.handles.get(target)?.node)?
+            .pages
+            .forget(to, length as u64);
+        let target = self.prepare_write(target, false)?;
+        let source = &self.descriptor(source)?.file;
+        let copy = || copy_file_range(source, Some(&mut from), &target, Some(&mut to), length);
+        put(reply, &[], &[retry_on_intr(copy)? as u64, 0]);
+        Ok(())
+    }
+
+    pub(super) fn sync(&mut self, mut fields: Fields<'_>) -> Result<()> {
+        let file = &self.descriptor(fields.u64()?)?.file;
+        match fields.u32()? & FSYNC_FDATASYNC {
+            0 => fsync(file),
+            _ => fdatasync(file),
+        }
+    }
+
+    /// Syncs the root's file system, and those below it that the guest has changed.
+    pub(super) fn sync_file_systems(&mut self) -> Result<()> {
+        if self.has_ended() {
+            return Ok(());
+        }
+        let export = &self.nodes.export;
+        let synced = self
+            .changed_mounts
+            .values()
+            .chain([export.root()])
+            .try_for_each(|file| export.sync(file));
+        self.changed_mounts.clear();
+        synced
+    }
+
+    fn prepare_write(&mut self, handle: u64, appends: bool) -> Result<Arc<File>> {
+        let descriptor = self.descriptor(handle)?;
+        if descriptor.appends != appends {
+            let flags = if appends {
+                OFlags::APPEND
+            } else {
+                OFlags::empty()
+            };
+            fcntl_setfl(&descriptor.file, flags)?;
+            descriptor.appends = appends;
+        }
+        Ok(Arc::clone(&descriptor.file))
+    }
+}
+
+/// Fills the empty `buffer` with `length` bytes: Linux treats fewer as the end of the file.
+pub(super) fn read_at(file: &File, offset: u64, length: usize, buffer: &mut Vec<u8>) -> Result<()> {
+    // An exact capacity lets `pread` fill the buffer without zeroing it first.
+    if buffer.capacity() != length {
+        *buffer = Vec::with_capacity(length);
+    }
+    while buffer.len() < length {
+        let offset = offset.saturating_add(buffer.len() as u64);
+        if retry_on_intr(|| pread(file, spare_capacity(buffer), offset))? == 0 {
+            break;
+        }
+    }
+    buffer.truncate(length);
+    Ok(())
+}
+
+/// Writes as much as possible, and fails only if that is nothing.
+fn write_at(file: &File, offset: u64, data: &[u8]) -> Result<usize> {
+    let mut done = 0;
+    while done < data.len() {
+        let offset = offset.saturating_add(done as u64);
+        let result = retry_on_intr(|| pwrite(file, &data[done..], offset));
+        match result.and_then(|written| (written > 0).then_some(written).ok_or(Errno::IO)) {
+            Ok(written) => done += written,
+            Err(error) if done == 0 => return Err(error),
+            Err(_) => break,
+        }
+    }
+    Ok(done)
+}

@@ -1,0 +1,201 @@
+//! Name lookups and directory listings, and how long the guest may cache them.
+//!
+//! virtio-fs has no notifications. So anything that the guest caches could show it the host's
+//! changes out of order: git creates `packed-refs` and then removes a loose ref, and a guest that
+//! sees only the removal finds no branch.
+
+use std::mem::MaybeUninit;
+use std::sync::Arc;
+
+use host_directory::host;
+use rustix::fs::{FileType, RawDir, SeekFrom, Statx, seek};
+use rustix::io::{Errno, Result};
+
+use super::Directory;
+use super::nodes::{Name, ROOT};
+use super::open::{FOPEN_CACHE_DIR, FOPEN_KEEP_CACHE};
+use super::wire::{self, ENTRY_SIZE, Fields, put};
+use crate::Request;
+
+const STATIC_SECONDS: u64 = 5;
+const UNLIMITED_SECONDS: u64 = 1 << 30;
+/// Smaller executable files are mostly scripts.
+const PROGRAM_SIZE_MIN: u64 = 8 << 10;
+
+/// The part of a shared directory that is assumed not to change.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Static {
+    Nothing,
+    /// These entries of the root.
+    Trees(Vec<Box<[u8]>>),
+    /// Files are even opened without a request.
+    Everything,
+}
+
+/// What the guest may cache of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub(super) enum Caching {
+    /// Nothing. Linux then drops the inode and its pages with the last reference.
+    Never,
+    /// The name, for one timer tick, so that the pages of a program or library stay. The server
+    /// checks the name itself whenever the guest has used it: see `Activity::Searching`.
+    Program,
+    /// The name: Linux would drop the mounts on an expired one that the host has replaced.
+    MountPoint,
+    /// The name, the attributes, and a directory's entries.
+    Static,
+}
+
+impl Directory {
+    pub(super) fn look_up(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        let name = (request.node, Fields(request.arguments).name()?);
+        if let Some(result) = self.look_up_alias(request.pid, name, reply) {
+            return result;
+        }
+        match self.look_up_name(name, reply) {
+            Err(Errno::NOENT) if self.is_static(name) => {
+                // Node 0 also says that the name is missing, and unlike the error it is cached.
+                put(reply, &[0, 0, STATIC_SECONDS], &[]);
+                reply.resize(ENTRY_SIZE, 0);
+                Ok(())
+            }
+            Err(Errno::NOENT) => self.nodes.check_not_removed(name.0).and(Err(Errno::NOENT)),
+            result => result,
+        }
+    }
+
+    fn look_up_name(&mut self, name: Name<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        let directory = self.nodes.directory(name.0)?;
+        let file = self.nodes.export.look_up(&directory, name.1)?;
+        let status = self.nodes.export.attributes(&file)?;
+        let id = self.nodes.look_up(name, &status)?;
+        let caching = self.caching(name, &status);
+        self.nodes.get(id)?.caching = caching;
+        if caching != Caching::Static {
+            self.nodes.hold(id, Arc::new(file));
+        }
+        self.put_entry(id, &status, reply)
+    }
+
+    fn is_static(&self, (parent, name): Name<'_>) -> bool {
+        match &self.static_part {
+            Static::Trees(trees) if parent == ROOT => trees.iter().any(|tree| **tree == *name),
+            _ => self
+                .nodes
+                .peek(parent)
+                .is_some_and(|node| node.caching == Caching::Static),
+        }
+    }
+
+    fn caching(&self, name: Name<'_>, status: &Statx) -> Caching {
+        let is_code = || {
+            host::mode(status) & 0o111 != 0
+                || name.1.split(|&byte| byte == b'.').any(|part| part == b"so")
+        };
+        let has_static_parent = name.0 == ROOT && self.static_part != Static::Nothing;
+        match host::kind(status) {
+            _ if self.is_static(name) => Caching::Static,
+            FileType::Directory if has_static_parent => Caching::MountPoint,
+            FileType::RegularFile
+                if !has_static_parent && status.stx_size >= PROGRAM_SIZE_MIN && is_code() =>
+            {
+                Caching::Program
+            }
+            _ => Caching::Never,
+        }
+    }
+
+    /// How long the guest may cache the attributes of a node.
+    pub(super) fn attribute_seconds(&self, id: u64) -> u64 {
+        match self
+            .nodes
+            .peek(id)
+            .filter(|node| node.caching == Caching::Static)
+        {
+            // A listing is cached until the directory's mtime changes.
+            Some(node) if self.static_part == Static::Everything && !node.kind.is_dir() => {
+                UNLIMITED_SECONDS
+            }
+            Some(_) => STATIC_SECONDS,
+            None => 0,
+        }
+    }
+
+    /// Appends `struct fuse_entry_out`.
+    pub(super) fn put_entry(&mut self, id: u64, status: &Statx, reply: &mut Vec<u8>) -> Result<()> {
+        let (seconds, nanoseconds) = match self.nodes.get(id)?.caching {
+            Caching::Never => (0, 0),
+            Caching::Program => (0, 1),
+            Caching::MountPoint | Caching::Static => (UNLIMITED_SECONDS, 0),
+        };
+        put(
+            reply,
+            &[id, 0, seconds, self.attribute_seconds(id)],
+            &[nanoseconds, 0],
+        );
+        self.put_attributes(id, status, reply)
+    }
+
+    /// Directory handles are stateless: each READDIR carries its offset.
+    pub(super) fn open_directory(&mut self, id: u64, reply: &mut Vec<u8>) -> Result<()> {
+        self.nodes.readable(id, FileType::Directory)?;
+        if self.static_part == Static::Everything {
+            // Linux then opens directories without a request, and caches their entries.
+            return Err(Errno::NOSYS);
+        }
+        self.nodes.check_not_removed(id)?;
+        let is_cached = id != ROOT && self.nodes.get(id)?.caching == Caching::Static;
+        put(
+            reply,
+            &[0],
+            &[
+                if is_cached {
+                    FOPEN_CACHE_DIR | FOPEN_KEEP_CACHE
+                } else {
+                    0
+                },
+                0,
+            ],
+        );
+        Ok(())
+    }
+
+    /// Appends as many entries of a directory as fit. READDIRPLUS gets no attributes, which the
+    /// guest could not cache.
+    pub(super) fn list(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        const BEFORE_NAME: usize = 24;
+        let (_, offset, room) = Fields(request.arguments).range()?;
+        let before_entry = if request.opcode == wire::READDIRPLUS {
+            ENTRY_SIZE
+        } else {
+            0
+        };
+        let directory = self.nodes.readable(request.node, FileType::Directory)?;
+        let device = self.nodes.get(request.node)?.device();
+        let device_bits = self.device_bits(device);
+        let listing = self.nodes.export.listing(&directory)?;
+        seek(&directory, SeekFrom::Start(offset))?;
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut entries = RawDir::new(&directory, &mut buffer);
+        while let Some(entry) = entries.next().transpose()? {
+            let name = entry.file_name().to_bytes();
+            let start = reply.len() + before_entry;
+            let end = (start + BEFORE_NAME + name.len()).next_multiple_of(8);
+            if end > room {
+                break;
+            }
+            let kind = match listing.kind(name, entry.file_type()) {
+                None => continue,
+                Some(FileType::Unknown) => 0,
+                Some(kind) => kind.as_raw_mode() >> 12,
+            };
+            reply.resize(start, 0);
+            let position = [entry.ino() ^ device_bits, entry.next_entry_cookie()];
+            put(reply, &position, &[name.len() as u64, kind.into()]);
+            reply.extend(name);
+            reply.resize(end, 0);
+        }
+        Ok(())
+    }
+}

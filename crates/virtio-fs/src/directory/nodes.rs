@@ -1,0 +1,406 @@
+//! The files and directories that a guest has looked up, by node ID.
+//!
+//! A node holds a descriptor, so that it outlives its name. A guest can know more files than a
+//! process may keep open: the least recently used are closed, and found again by parent and name.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use host_directory::{Export, host};
+use rustc_hash::FxHashMap;
+use rustix::fs::{FileType, OFlags, Statx};
+use rustix::io::{Errno, Result};
+use rustix::process::{Resource, getrlimit};
+
+use super::lookup::Caching;
+use super::page_cache::{PageCache, Version, version};
+
+/// `FUSE_ROOT_ID`.
+pub(super) const ROOT: u64 = 1;
+pub(super) const NODES_MAX: usize = 1 << 22;
+/// Names per node. If none of them is left, `ESTALE` makes Linux look its own name up again.
+const NAMES_MAX: usize = 8;
+const HELD_MAX: u64 = 4096;
+/// Renames on the host can make the recorded parents form a cycle.
+const DEPTH_MAX: usize = 1 << 16;
+
+/// A parent's node ID, and a name in that directory.
+pub(super) type Name<'a> = (u64, &'a [u8]);
+/// Mount, device and inode. Linux does not allow one node for two bind mounts of a directory.
+type Identity = (u64, u64, u64);
+
+#[derive(Debug)]
+pub(super) struct Nodes {
+    pub(super) export: Export,
+    known: FxHashMap<u64, Node>,
+    by_identity: FxHashMap<Identity, u64>,
+    /// Some file systems report no links for any directory.
+    counts_links: bool,
+    /// The latest node ID; IDs are never reused.
+    pub(super) latest: u64,
+    held: FxHashMap<u64, Held>,
+    uses: u64,
+    /// `RLIMIT_NOFILE`.
+    pub(super) descriptors_max: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Node {
+    /// Newest first. A directory has at most one.
+    pub(super) names: Vec<(u64, Box<[u8]>)>,
+    /// `None` after a restore, until the file is found.
+    identity: Option<Identity>,
+    /// Lookups that the guest has not forgotten.
+    pub(super) lookups: u64,
+    pub(super) kind: FileType,
+    pub(super) caching: Caching,
+    /// How often the guest has the file open, and how often for both reading and writing.
+    pub(super) opens: usize,
+    pub(super) read_write_opens: usize,
+    /// The descriptors of those open files that have one at present.
+    pub(super) open: Vec<Arc<File>>,
+    /// The version in the guest's inode.
+    pub(super) reported: Option<Version>,
+    pub(super) pages: PageCache,
+}
+
+#[derive(Debug)]
+struct Held {
+    file: Arc<File>,
+    /// Whether `file` was opened without `O_PATH`.
+    is_readable: bool,
+    last_use: u64,
+}
+
+impl Node {
+    pub(super) fn new(kind: FileType) -> Self {
+        Self {
+            names: Vec::with_capacity(1),
+            identity: None,
+            lookups: 1,
+            kind,
+            caching: Caching::Never,
+            opens: 0,
+            read_write_opens: 0,
+            open: Vec::new(),
+            reported: None,
+            pages: PageCache::default(),
+        }
+    }
+
+    pub(super) fn device(&self) -> u64 {
+        self.identity.unwrap_or_default().1
+    }
+
+    fn has_name(&self, name: Name<'_>) -> bool {
+        self.names.iter().any(|own| (own.0, &*own.1) == name)
+    }
+
+    pub(super) fn add_name(&mut self, name: Name<'_>) {
+        if !self.has_name(name) {
+            let kept = if self.kind.is_dir() { 0 } else { NAMES_MAX - 1 };
+            self.names.truncate(kept);
+            self.names.insert(0, (name.0, name.1.into()));
+        }
+    }
+
+    pub(super) fn remove_name(&mut self, name: Name<'_>) {
+        self.names.retain(|own| (own.0, &*own.1) != name);
+    }
+}
+
+impl Nodes {
+    pub(super) fn new(export: Export, status: &Statx) -> Self {
+        let root = Node {
+            identity: Some(identity(status)),
+            ..Node::new(FileType::Directory)
+        };
+        Self {
+            export,
+            known: FxHashMap::from_iter([(ROOT, root)]),
+            by_identity: FxHashMap::default(),
+            counts_links: status.stx_nlink != 0,
+            latest: ROOT,
+            held: FxHashMap::default(),
+            uses: 0,
+            descriptors_max: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
+        }
+    }
+
+    /// Drops all nodes except the root.
+    pub(super) fn clear(&mut self) {
+        self.known.retain(|&id, _| id == ROOT);
+        self.by_identity.clear();
+        self.held.clear();
+    }
+
+    /// The guest's static names never expire, so only the server can notice a replaced directory.
+    pub(super) fn close_static_directories(&mut self) {
+        self.held.retain(|id, _| {
+            let node = &self.known[id];
+            !(node.kind.is_dir() && matches!(node.caching, Caching::Static | Caching::MountPoint))
+        });
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &Node)> {
+        self.known.iter().map(|(&id, node)| (id, node))
+    }
+
+    pub(super) fn peek(&self, id: u64) -> Option<&Node> {
+        self.known.get(&id)
+    }
+
+    pub(super) fn get(&mut self, id: u64) -> Result<&mut Node> {
+        self.known.get_mut(&id).ok_or(Errno::STALE)
+    }
+
+    /// The node of a host file, if the guest has looked it up.
+    pub(super) fn of_file(&self, status: &Statx) -> Option<u64> {
+        self.by_identity.get(&identity(status)).copied()
+    }
+
+    /// The node's path in the shared directory, for messages.
+    pub(super) fn path(&self, id: u64) -> String {
+        let name = |id| self.peek(id)?.names.first();
+        let names = std::iter::successors(name(id), |below| name(below.0)).take(DEPTH_MAX);
+        let mut names: Vec<_> = names.map(|name| String::from_utf8_lossy(&name.1)).collect();
+        names.reverse();
+        names.join("/")
+    }
+
+    /// Counts a lookup of the file that was found at `name`, and returns its node ID.
+    pub(super) fn look_up(&mut self, name: Name<'_>, status: &Statx) -> Result<u64> {
+        match self.of_file(status) {
+            Some(id) if self.is_same_file(id, name, status) => self.link(id, name).map(|()| id),
+            _ => self.insert(Some(name), status),
+        }
+    }
+
+    /// Counts a lookup of a known node by `name`.
+    pub(super) fn link(&mut self, id: u64, name: Name<'_>) -> Result<()> {
+        let node = self.get(id)?;
+        node.lookups = node.lookups.saturating_add(1);
+        node.add_name(name);
+        Ok(())
+    }
+
+    /// Tells a node's file from a new one that has reused its inode number. The time of creation
+    /// cannot decide that, because overlayfs changes it on the first write.
+    fn is_same_file(&mut self, id: u64, name: Name<'_>, status: &Statx) -> bool {
+        let Ok(node) = self.get(id) else {
+            return false;
+        };
+        // Linux caches a link's target for the life of its node.
+        let is_other_link = node.kind.is_symlink() && node.reported != Some(version(status));
+        node.kind == host::kind(status)
+            && !is_other_link
+            && (node.has_name(name) || self.descriptor(id).is_ok())
+    }
+
+    /// Adds a node with one lookup.
+    pub(super) fn insert(&mut self, name: Option<Name<'_>>, status: &Statx) -> Result<u64> {
+        if self.known.len() >= NODES_MAX {
+            return Err(Errno::NFILE);
+        }
+        let mut node = Node::new(host::kind(status));
+        if let Some(name) = name {
+            node.add_name(name);
+        }
+        node.identity = Some(identity(status));
+        self.latest += 1;
+        self.by_identity.insert(identity(status), self.latest);
+        self.known.insert(self.latest, node);
+        Ok(self.latest)
+    }
+
+    /// Adds restored nodes. Each becomes the file that is now at its name, or else stale.
+    pub(super) fn restore(&mut self, nodes: Vec<(u64, Node)>) {
+        let ids: Vec<_> = nodes.iter().map(|node| node.0).collect();
+        self.known.extend(nodes);
+        for id in ids {
+            if self.open_by_name(id).is_err()
+                && let Ok(node) = self.get(id)
+            {
+                node.identity = Some(Identity::default());
+            }
+        }
+    }
+
+    /// Decrements a node's lookup count, and drops the node at zero unless it is open.
+    pub(super) fn forget(&mut self, id: u64, lookups: u64) {
+        let Some(node) = self.known.get_mut(&id).filter(|_| id != ROOT) else {
+            return;
+        };
+        node.lookups = node.lookups.saturating_sub(lookups);
+        if node.lookups > 0 || node.opens > 0 {
+            return;
+        }
+        // A newer node may have the same inode number.
+        let identity = node.identity.unwrap_or_default();
+        if self.by_identity.get(&identity) == Some(&id) {
+            self.by_identity.remove(&identity);
+        }
+        self.known.remove(&id);
+        self.close(id);
+    }
+
+    /// Any descriptor of the node, possibly with `O_PATH`.
+    pub(super) fn descriptor(&mut self, id: u64) -> Result<Arc<File>> {
+        let node = self.get(id)?;
+        if node.kind.is_dir() {
+            return self.directory(id);
+        }
+        match node.open.first().cloned().or_else(|| self.held(id)) {
+            Some(file) => Ok(file),
+            None => Ok(self.open_by_name(id)?.0),
+        }
+    }
+
+    /// Opens the node with `O_PATH`. Fails with `ESTALE` if the host has removed or replaced it.
+    pub(super) fn open_by_name(&mut self, id: u64) -> Result<(Arc<File>, Statx)> {
+        let mut result = Err(Errno::STALE);
+        for index in 0..self.get(id)?.names.len() {
+            result = result.or_else(|_| self.open_name(id, index));
+        }
+        result
+    }
+
+    /// Fails with `ESTALE` if one of the node's names in `parent` no longer leads to it.
+    pub(super) fn check_names_in(&mut self, id: u64, parent: u64) -> Result<()> {
+        for index in 0..self.get(id)?.names.len() {
+            if self.known[&id].names[index].0 == parent {
+                self.open_name(id, index)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn open_name(&mut self, id: u64, index: usize) -> Result<(Arc<File>, Statx)> {
+        let directory = self.directory(self.known[&id].names[index].0)?;
+        self.open_in(&directory, id, index)
+    }
+
+    /// Opens one of the node's names, which is in `directory`, if it still is this node.
+    fn open_in(&mut self, directory: &File, id: u64, index: usize) -> Result<(Arc<File>, Statx)> {
+        let node = self.known.get_mut(&id).ok_or(Errno::STALE)?;
+        let file = match self.export.look_up(directory, &node.names[index].1) {
+            Err(Errno::NOENT) => Err(Errno::STALE),
+            file => file,
+        }?;
+        let status = self.export.attributes(&file)?;
+        if node.identity.is_none() && node.kind == host::kind(&status) {
+            node.identity = Some(identity(&status));
+            self.by_identity.insert(identity(&status), id);
+        }
+        if (Some(identity(&status)), host::kind(&status)) != (node.identity, node.kind) {
+            return Err(Errno::STALE);
+        }
+        Ok((Arc::new(file), status))
+    }
+
+    /// Opens a directory, starting from its nearest open ancestor.
+    pub(super) fn directory(&mut self, mut id: u64) -> Result<Arc<File>> {
+        if !self.get(id)?.kind.is_dir() {
+            return Err(Errno::NOTDIR);
+        }
+        let mut closed = Vec::new();
+        let mut directory = loop {
+            if let Some(directory) = self.held(id) {
+                break directory;
+            }
+            if closed.len() > self.known.len().min(DEPTH_MAX) {
+                return Err(Errno::STALE);
+            }
+            closed.push(id);
+            id = self.get(id)?.names.first().ok_or(Errno::STALE)?.0;
+        };
+        for id in closed.into_iter().rev() {
+            directory = self.open_in(&directory, id, 0)?.0;
+            self.hold(id, Arc::clone(&directory));
+        }
+        Ok(directory)
+    }
+
+    /// Fails with `ESTALE` if the host has removed the directory. Its descriptor would show it as
+    /// empty, while the guest's path may lead to a new one; Linux resolves the path again.
+    pub(super) fn check_not_removed(&mut self, id: u64) -> Result<()> {
+        // The guest knows of its own removals, which leave a node without names.
+        let is_named = !self.get(id)?.names.is_empty() || id == ROOT && self.counts_links;
+        if is_named && rustix::fs::fstat(self.directory(id)?)?.st_nlink == 0 {
+            self.open_by_name(id)?;
+        }
+        Ok(())
+    }
+
+    /// The node opened for reading, if it is of this `kind`.
+    pub(super) fn readable(&mut self, id: u64, kind: FileType) -> Result<Arc<File>> {
+        if self.get(id)?.kind != kind {
+            return Err(Errno::INVAL);
+        }
+        let file = match self.held.get(&id) {
+            Some(held) if held.is_readable => Arc::clone(&held.file),
+            _ => {
+                let found = self.descriptor(id)?;
+                Arc::new(self.export.reopen(&found, OFlags::RDONLY)?)
+            }
+        };
+        self.insert_held(id, Arc::clone(&file), true);
+        Ok(file)
+    }
+
+    fn held(&mut self, id: u64) -> Option<Arc<File>> {
+        if id == ROOT {
+            return Some(Arc::clone(self.export.root()));
+        }
+        let held = self.held.get_mut(&id)?;
+        self.uses += 1;
+        held.last_use = self.uses;
+        Some(Arc::clone(&held.file))
+    }
+
+    /// Keeps `file` as the descriptor of a known node, unless it has one.
+    pub(super) fn hold(&mut self, id: u64, file: Arc<File>) {
+        if self.held(id).is_none() {
+            self.insert_held(id, file, false);
+        }
+    }
+
+    pub(super) fn close(&mut self, id: u64) {
+        self.held.remove(&id);
+    }
+
+    fn insert_held(&mut self, id: u64, file: Arc<File>, is_readable: bool) {
+        // Most descriptors are left to open files, and to other shared directories.
+        if self.held.len() as u64 >= (self.descriptors_max / 12).clamp(8, HELD_MAX) {
+            self.close_half();
+        }
+        self.uses += 1;
+        let last_use = self.uses;
+        self.held.insert(
+            id,
+            Held {
+                file,
+                is_readable,
+                last_use,
+            },
+        );
+    }
+
+    /// Nodes without a name cannot be found again, so they go last. Of these the newest go first:
+    /// for most, the guest's FORGET is already in the queue.
+    fn close_half(&mut self) {
+        let order = |(&id, held): (&u64, &Held)| match &self.known[&id] {
+            node if !node.names.is_empty() => Some((held.last_use, id)),
+            node => (node.opens == 0 || !node.open.is_empty()).then_some((!held.last_use, id)),
+        };
+        let mut closable: Vec<_> = self.held.iter().filter_map(order).collect();
+        closable.sort_unstable();
+        for &(_, id) in &closable[..closable.len() / 2] {
+            self.close(id);
+        }
+    }
+}
+
+pub(super) fn identity(status: &Statx) -> Identity {
+    (host::mount(status), host::device(status), status.stx_ino)
+}

@@ -1,0 +1,311 @@
+//! Opens and closes files.
+
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+
+use host_directory::host;
+use rustc_hash::FxHashMap;
+use rustix::fs::OFlags;
+use rustix::io::{Errno, Result};
+
+use super::Directory;
+use super::lookup::Caching;
+use super::names::creator;
+use super::page_cache::version;
+use super::wire::{self, Fields, put};
+use crate::Request;
+
+const OPEN_KILL_SUIDGID: u32 = 1 << 0;
+const FOPEN_DIRECT_IO: u64 = 1 << 0;
+pub(super) const FOPEN_KEEP_CACHE: u64 = 1 << 1;
+pub(super) const FOPEN_CACHE_DIR: u64 = 1 << 3;
+const FOPEN_NOFLUSH: u64 = 1 << 5;
+const HANDLES_MAX: usize = 1 << 20;
+/// So many open files keep their descriptors even if others have used up this process's.
+const DESCRIPTORS_MIN: usize = 8;
+const CAPABILITIES: &[u8] = b"security.capability";
+
+/// The guest's open files.
+#[derive(Debug, Default)]
+pub(super) struct Handles {
+    pub(super) open: FxHashMap<u64, Handle>,
+    /// All of the guest's processes share this process's limit, so a handle may lose its descriptor
+    /// until it is used again.
+    descriptors: FxHashMap<u64, Descriptor>,
+    pub(super) latest: u64,
+    uses: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub(super) struct Handle {
+    pub(super) node: u64,
+    pub(super) purpose: Purpose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub(super) enum Purpose {
+    Read,
+    Write,
+    ReadWrite,
+    /// Writes bypass the page cache, which would split them at a page boundary, where the host's
+    /// appends could get in between.
+    Append,
+    /// The agent has opened an alias.
+    Refresh,
+}
+
+#[derive(Debug)]
+pub(super) struct Descriptor {
+    pub(super) file: Arc<File>,
+    /// Whether `file` has `O_APPEND` at present.
+    pub(super) appends: bool,
+    last_use: u64,
+}
+
+impl Purpose {
+    fn of(flags: OFlags, is_mapped: bool) -> Self {
+        match flags & OFlags::RWMODE {
+            OFlags::RDONLY => Self::Read,
+            OFlags::WRONLY if flags.contains(OFlags::APPEND) && !is_mapped => Self::Append,
+            OFlags::WRONLY => Self::Write,
+            _ => Self::ReadWrite,
+        }
+    }
+
+    fn access(self) -> OFlags {
+        match self {
+            Self::Read | Self::Refresh => OFlags::RDONLY,
+            Self::Write | Self::Append => OFlags::WRONLY,
+            Self::ReadWrite => OFlags::RDWR,
+        }
+    }
+}
+
+impl Handles {
+    pub(super) fn nodes(&self) -> impl Iterator<Item = u64> {
+        self.open.values().map(|handle| handle.node)
+    }
+
+    pub(super) fn get(&self, handle: u64) -> Result<Handle> {
+        self.open.get(&handle).copied().ok_or(Errno::BADF)
+    }
+}
+
+impl Directory {
+    /// Whether the guest may have changes that the host lacks. Only stores to shared mappings are
+    /// delayed, and these need a file that is open for reading and writing.
+    #[must_use]
+    pub fn may_have_dirty_pages(&self) -> bool {
+        self.handles
+            .open
+            .values()
+            .any(|handle| handle.purpose == Purpose::ReadWrite)
+    }
+
+    pub(super) fn open_file(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        let (id, mut fields) = (request.node, Fields(request.arguments));
+        let (flags, fuse_flags) = (OFlags::from_bits_retain(fields.u32()?), fields.u32()?);
+        let node = self.nodes.get(id)?;
+        if !node.kind.is_file() {
+            return Err(Errno::INVAL);
+        }
+        let purpose = match self
+            .agent
+            .opening
+            .take_if(|alias| *alias == (request.pid, id))
+        {
+            Some(_) => Purpose::Refresh,
+            None => Purpose::of(flags, node.pages.is_mapped),
+        };
+        let found = self.find_current(id)?;
+        let export = &self.nodes.export;
+        let file = export.reopen(&found, purpose.access() | flags & OFlags::TRUNC)?;
+        let truncates = flags.contains(OFlags::TRUNC);
+        // Linux removes capabilities only for the writes that go through its cache.
+        if (truncates || purpose == Purpose::Append) && export.xattr(&file, CAPABILITIES).is_ok() {
+            export.remove_xattr(&file, CAPABILITIES)?;
+        }
+        if truncates {
+            if fuse_flags & OPEN_KILL_SUIDGID != 0 {
+                export.clear_set_id_bits(&file)?;
+            }
+            self.nodes.get(id)?.pages.forget(0, u64::MAX);
+        }
+        self.finish_open(Handle { node: id, purpose }, file, reply)
+    }
+
+    /// Finds a node's file. If a static one has changed, `ESTALE` makes Linux look its path up
+    /// again and retry, but only once.
+    fn find_current(&mut self, id: u64) -> Result<Arc<File>> {
+        let node = self.nodes.get(id)?;
+        let Some(reported) = node.reported.filter(|_| node.caching == Caching::Static) else {
+            return self.nodes.descriptor(id);
+        };
+        // A file that keeps changing must not fail the second attempt too.
+        let is_retry = self.stale_open.take_if(|node| *node == id).is_some();
+        match self.nodes.open_by_name(id) {
+            Ok((file, status)) if is_retry || version(&status) == reported => Ok(file),
+            Err(Errno::STALE) if is_retry => self.nodes.descriptor(id),
+            Ok(_) | Err(Errno::STALE) => {
+                self.stale_open = Some(id);
+                Err(Errno::STALE)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// CREATE and TMPFILE.
+    pub(super) fn create(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        let mut fields = Fields(request.arguments);
+        let flags = OFlags::from_bits_retain(fields.u32()?);
+        let (mode, umask, _) = (fields.u32()?, fields.u32()?, fields.u32()?);
+        let name = (request.opcode == wire::CREATE)
+            .then(|| fields.name())
+            .transpose()?;
+        let (directory, purpose) = (
+            self.nodes.directory(request.node)?,
+            Purpose::of(flags, false),
+        );
+        let file = match self.nodes.export.create(
+            &directory,
+            name,
+            purpose.access(),
+            mode,
+            creator(request, umask),
+        ) {
+            // The host was faster. Linux looks the name up again, and checks the permissions.
+            Err(Errno::EXIST) if !flags.contains(OFlags::EXCL) => Err(Errno::STALE),
+            file => file,
+        }?;
+        let node = self.add_created(request.node, name, host::reference(&file)?, reply)?;
+        self.finish_open(Handle { node, purpose }, file, reply)
+    }
+
+    /// Appends `struct fuse_open_out`.
+    fn finish_open(&mut self, handle: Handle, file: File, reply: &mut Vec<u8>) -> Result<()> {
+        let is_valid = self.revalidate(handle.node, &host::status(&file)?)?;
+        let node = self.nodes.get(handle.node)?;
+        let flags = match handle.purpose {
+            Purpose::Refresh => {
+                node.pages.refreshes.start();
+                node.pages.has_pages = false;
+                FOPEN_NOFLUSH
+            }
+            Purpose::Append => FOPEN_DIRECT_IO,
+            // The pages that the guest may modify must be read again, to get their hashes.
+            Purpose::ReadWrite if node.read_write_opens == 0 => 0,
+            _ if !is_valid => 0,
+            // Record locks then last until the last descriptor of this open is closed.
+            _ if node.caching == Caching::Static => FOPEN_KEEP_CACHE | FOPEN_NOFLUSH,
+            _ => FOPEN_KEEP_CACHE,
+        };
+        self.handles.latest += 1;
+        self.add_handle(self.handles.latest, handle)?;
+        self.add_descriptor(self.handles.latest, file)?;
+        put(reply, &[self.handles.latest], &[flags, 0]);
+        Ok(())
+    }
+
+    pub(super) fn add_handle(&mut self, number: u64, handle: Handle) -> Result<()> {
+        if self.handles.open.len() == HANDLES_MAX {
+            return Err(Errno::NFILE);
+        }
+        let node = self.nodes.get(handle.node)?;
+        node.opens += 1;
+        node.read_write_opens += usize::from(handle.purpose == Purpose::ReadWrite);
+        self.handles.open.insert(number, handle);
+        Ok(())
+    }
+
+    /// The descriptor of a handle, which is opened again if necessary.
+    pub(super) fn descriptor(&mut self, number: u64) -> Result<&mut Descriptor> {
+        if !self.handles.descriptors.contains_key(&number) {
+            let handle = self.handles.get(number)?;
+            let found = self.nodes.descriptor(handle.node)?;
+            self.add_descriptor(
+                number,
+                self.nodes.export.reopen(&found, handle.purpose.access())?,
+            )?;
+        }
+        self.handles.uses += 1;
+        let descriptor = self
+            .handles
+            .descriptors
+            .get_mut(&number)
+            .ok_or(Errno::BADF)?;
+        descriptor.last_use = self.handles.uses;
+        Ok(descriptor)
+    }
+
+    fn add_descriptor(&mut self, number: u64, file: File) -> Result<()> {
+        // The host assigns the lowest free number, so this also counts other shared directories.
+        if u64::from(file.as_raw_fd().cast_unsigned()) > self.nodes.descriptors_max / 2 {
+            self.close_idle_descriptors();
+        }
+        let file = Arc::new(file);
+        self.nodes
+            .get(self.handles.get(number)?.node)?
+            .open
+            .push(Arc::clone(&file));
+        self.handles.uses += 1;
+        self.handles.descriptors.insert(
+            number,
+            Descriptor {
+                file,
+                appends: false,
+                last_use: self.handles.uses,
+            },
+        );
+        Ok(())
+    }
+
+    /// Closes the less recently used half, as far as these files can be opened again.
+    fn close_idle_descriptors(&mut self) {
+        let descriptors = self.handles.descriptors.iter();
+        let mut idle: Vec<_> = descriptors
+            .map(|(&number, open)| (open.last_use, number))
+            .collect();
+        idle.sort_unstable();
+        for &(_, number) in &idle[..idle.len().saturating_sub(DESCRIPTORS_MIN) / 2] {
+            let id = self.handles.open[&number].node;
+            if self.nodes.open_by_name(id).is_ok() {
+                self.close_descriptor(number, id);
+            }
+        }
+    }
+
+    fn close_descriptor(&mut self, number: u64, id: u64) {
+        if let (Some(closed), Ok(node)) =
+            (self.handles.descriptors.remove(&number), self.nodes.get(id))
+        {
+            node.open.retain(|file| !Arc::ptr_eq(file, &closed.file));
+        }
+    }
+
+    /// Closes a file, which also releases the locks that were taken through it.
+    pub(super) fn release(&mut self, unique: u64, number: u64) -> Result<()> {
+        let Handle { node: id, purpose } = self.handles.get(number)?;
+        self.release_locks(unique, id, |lock| lock.handle == number)?;
+        self.close_descriptor(number, id);
+        self.handles.open.remove(&number);
+        let node = self.nodes.get(id)?;
+        node.opens -= 1;
+        node.read_write_opens -= usize::from(purpose == Purpose::ReadWrite);
+        if purpose == Purpose::Refresh {
+            node.pages.refreshes.finish();
+        }
+        if node.read_write_opens == 0 {
+            node.pages.forget(0, u64::MAX);
+            node.pages.explicit_mtime = None;
+        }
+        if node.opens == 0 {
+            node.pages.is_mapped = false;
+            self.locks.files.remove(&id);
+            self.nodes.forget(id, 0);
+        }
+        Ok(())
+    }
+}

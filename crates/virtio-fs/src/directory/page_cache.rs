@@ -1,0 +1,151 @@
+//! What the server knows of the guest's cached pages of a file.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+
+use host_directory::host::{self, Time};
+use rustix::fs::Statx;
+use rustix::io::Result;
+use twox_hash::XxHash3_64;
+
+use super::files::read_at;
+use super::refresh::Refreshes;
+
+const PAGE: usize = 4096;
+/// Covers 16 GiB of each file.
+const HASHES_MAX: usize = 1 << 22;
+
+/// A file's size and modification time, by which Linux detects new content.
+pub(super) type Version = (u64, Time);
+/// Identifies a file's content. Unlike the mtime, the ctime also reveals `cp -p`.
+pub(super) type Stamp = (Version, Time);
+
+pub(super) fn version(status: &Statx) -> Version {
+    (status.stx_size, host::time(status.stx_mtime))
+}
+
+pub(super) fn stamp(status: &Statx) -> Stamp {
+    (version(status), host::time(status.stx_ctime))
+}
+
+pub(super) fn current_stamp(file: &File) -> Option<Stamp> {
+    host::status(file).ok().map(|status| stamp(&status))
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub(super) struct PageCache {
+    /// The file and the count of granted locks when the guest last dropped its pages.
+    validated: Option<(Stamp, u64)>,
+    /// The file then, with the guest's own changes since.
+    pub(super) expected: Option<Stamp>,
+    pub(super) has_pages: bool,
+    /// FUSE does not report `mmap`, but page faults and write-back show it.
+    pub(super) is_mapped: bool,
+    /// An mtime that the guest has set, and that the write-back of older stores must keep.
+    pub(super) explicit_mtime: Option<Time>,
+    pub(super) refreshes: Refreshes,
+    /// By offset, the content that each page had on the host when the guest got it. Only kept while
+    /// the file can be mapped for writing.
+    hashes: BTreeMap<u64, u64>,
+}
+
+impl PageCache {
+    /// Whether the guest may keep its pages; if not, the caller must make it drop them. Timestamps
+    /// miss most stores to the host's mappings, so a new count of `grants` outdates the pages too.
+    pub(super) fn revalidate(&mut self, status: &Statx, grants: u64) -> bool {
+        let current = Some((stamp(status), grants));
+        let is_valid = self.validated == current;
+        if !is_valid {
+            self.validated = current.filter(|_| !host::is_racy(status));
+            self.expected = Some(stamp(status));
+        }
+        is_valid
+    }
+
+    /// Notes that the guest has read `data` into pages. `is_last` if the file ends there.
+    pub(super) fn note_read(&mut self, offset: u64, data: &[u8], is_last: bool) {
+        for (page, start, piece) in pieces(offset, data) {
+            if start == 0 && (is_last || piece.len() == PAGE) {
+                self.insert(page, piece);
+            }
+        }
+    }
+
+    /// Notes that the guest has `data` in its pages, which is about to be written to `file`.
+    pub(super) fn note_write(&mut self, file: &File, offset: u64, data: &[u8]) -> Result<()> {
+        for (page, start, piece) in pieces(offset, data) {
+            if piece.len() == PAGE {
+                self.insert(page, piece);
+            } else if let Some(&known) = self.hashes.get(&page) {
+                let mut content = read_page(file, page)?;
+                if hash(&content) == known {
+                    content[start..][..piece.len()].copy_from_slice(piece);
+                    self.insert(page, &content);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether writing `data` back would undo changes to `file` that the guest has not seen.
+    pub(super) fn conflicts(&self, file: &File, offset: u64, data: &[u8]) -> Result<bool> {
+        for (page, _, piece) in pieces(offset, data) {
+            if let Some(&known) = self.hashes.get(&page) {
+                let content = read_page(file, page)?;
+                // What the host has appended to the last page is not overwritten.
+                if hash(&content) != known && hash(&content[..piece.len()]) != known {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Forgets the content of the pages that overlap `length` bytes at `offset`.
+    pub(super) fn forget(&mut self, offset: u64, length: u64) {
+        let range = offset - offset % PAGE as u64..offset.saturating_add(length);
+        for page in self
+            .hashes
+            .range(range)
+            .map(|(&page, _)| page)
+            .collect::<Vec<_>>()
+        {
+            self.hashes.remove(&page);
+        }
+    }
+
+    fn insert(&mut self, page: u64, content: &[u8]) {
+        self.hashes.insert(page, hash(content));
+        if self.hashes.len() > HASHES_MAX {
+            self.hashes.pop_last();
+        }
+    }
+}
+
+/// Splits `data` at page boundaries: the page's offset, the position in it, and the bytes.
+fn pieces(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, usize, &[u8])> {
+    let start = usize::try_from(offset % PAGE as u64).unwrap_or(0);
+    let (first, rest) = data.split_at(data.len().min(PAGE - start));
+    let all = [(start, first)]
+        .into_iter()
+        .chain(rest.chunks(PAGE).map(|piece| (0, piece)));
+    let pages = (offset - start as u64..u64::MAX).step_by(PAGE);
+    pages
+        .zip(all)
+        .map(|(page, (start, piece))| (page, start, piece))
+}
+
+fn read_page(file: &File, offset: u64) -> Result<Vec<u8>> {
+    let mut page = Vec::new();
+    read_at(file, offset, PAGE, &mut page)?;
+    page.extend_from_slice(&[0; PAGE][page.len()..]);
+    Ok(page)
+}
+
+/// Pads with zeros, so that extending a file does not change the hash of its last page.
+fn hash(content: &[u8]) -> u64 {
+    let mut page = [0; PAGE];
+    page[..content.len()].copy_from_slice(content);
+    XxHash3_64::oneshot(&page)
+}

@@ -1,0 +1,107 @@
+//! The server for a directory that rarely changes, such as `/usr`.
+
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use host_directory::View;
+
+use super::lookup::{Caching, Static};
+use super::nodes::ROOT;
+use super::{Directory, DirectoryState};
+use crate::{Request, Server};
+
+/// A directory of the host that a guest reads and caches: all its content, and nothing outside of
+/// it. It needs fewer requests than a read-only [`Directory`], but misses changes to cached files:
+/// see [`with_static_trees`](Self::with_static_trees).
+#[derive(Debug)]
+pub struct ReadOnlyFolder {
+    directory: Directory,
+    directories_closed_at: Instant,
+}
+
+impl ReadOnlyFolder {
+    /// Shares `path`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Directory::open`].
+    pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
+        let mut directory = Directory::open(path, true)?;
+        directory.static_part = Static::Everything;
+        directory.nodes.get(ROOT)?.caching = Caching::Static;
+        Ok(Self {
+            directory,
+            directories_closed_at: Instant::now(),
+        })
+    }
+
+    /// Shows the user and group `host` as those of `guest`. Both are `(UID, GID)`.
+    #[must_use]
+    pub fn with_mapped_owner(mut self, host: (u32, u32), guest: (u32, u32)) -> Self {
+        self.directory = self.directory.with_mapped_owners(host, guest);
+        self
+    }
+
+    /// Lets the guest cache only these entries of the root, such as `usr`, and only for 5 s or
+    /// until it opens a file. All other files are as coherent as in a [`Directory`].
+    #[must_use]
+    pub fn with_static_trees(mut self, names: &[&str]) -> Self {
+        let names = names.iter().map(|name| name.as_bytes().into());
+        self.directory.static_part = Static::Trees(names.collect());
+        self
+    }
+
+    /// As [`Directory::with_view`].
+    #[must_use]
+    pub fn with_view(mut self, view: View) -> Self {
+        self.directory = self.directory.with_view(view);
+        self
+    }
+
+    /// Whether the guest caches all files, and so rarely forgets one.
+    #[must_use]
+    pub fn is_static(&self) -> bool {
+        self.directory.static_part == Static::Everything
+    }
+
+    /// The underlying server, for its lock waiters and warnings.
+    #[must_use]
+    pub fn directory(&self) -> &Directory {
+        &self.directory
+    }
+
+    /// Returns the guest's nodes, open files and locks.
+    ///
+    /// # Errors
+    ///
+    /// As [`Directory::state`].
+    pub fn state(&mut self) -> io::Result<DirectoryState> {
+        self.directory.state()
+    }
+
+    /// Replaces the session by a saved one.
+    ///
+    /// # Errors
+    ///
+    /// As [`Directory::restore`].
+    pub fn restore(&mut self, state: &DirectoryState) -> io::Result<()> {
+        self.directory.restore(state)
+    }
+
+    /// As [`Directory::is_mounted`].
+    #[must_use]
+    pub fn is_mounted(&self) -> bool {
+        self.directory.is_mounted()
+    }
+}
+
+impl Server for ReadOnlyFolder {
+    fn handle(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<(), u16> {
+        if self.directories_closed_at.elapsed() > Duration::from_secs(1) {
+            self.directories_closed_at = Instant::now();
+            self.directory.nodes.close_static_directories();
+        }
+        self.directory.handle(request, reply)
+    }
+}

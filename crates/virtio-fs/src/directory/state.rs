@@ -1,0 +1,247 @@
+//! Saves and restores a mounted directory.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Write};
+use std::sync::Arc;
+
+use host_directory::{Lock, host};
+use rustix::fs::{FileType, MemfdFlags, OFlags, memfd_create};
+use rustix::io::Errno;
+
+use super::Directory;
+use super::lookup::Caching;
+use super::nodes::{NODES_MAX, Node, ROOT};
+use super::open::Handle;
+use super::page_cache::{PageCache, Version};
+
+/// The total size of the deleted files that a state can hold.
+const DELETED_MAX: u64 = 64 << 20;
+/// Leaves room to count on.
+const COUNT_MAX: u64 = 1 << 62;
+
+/// The saved state of a [`Directory`]; untrusted until [`Directory::restore`] accepts it.
+///
+/// Files are identified by their paths. Only those that are open and deleted are stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct DirectoryState {
+    is_mounted: bool,
+    has_agent: bool,
+    latest_node: u64,
+    latest_handle: u64,
+    grants: u64,
+    /// The other file systems below the root, whose order is part of inode numbers.
+    devices: Vec<u64>,
+    nodes: Vec<NodeState>,
+    handles: Vec<(u64, Handle)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+struct NodeState {
+    id: u64,
+    names: Vec<(u64, Box<[u8]>)>,
+    lookups: u64,
+    kind: u32,
+    caching: Caching,
+    reported: Option<Version>,
+    pages: PageCache,
+    content: Option<Vec<u8>>,
+    locks: Vec<Lock>,
+    is_reserved: bool,
+}
+
+impl Directory {
+    /// Returns the guest's nodes, open files and locks.
+    ///
+    /// # Errors
+    ///
+    /// If the host has moved an open file, or the open files that are deleted exceed 64 MiB.
+    pub fn state(&mut self) -> io::Result<DirectoryState> {
+        let mut ids: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|(id, _)| id)
+            .filter(|&id| id != ROOT)
+            .collect();
+        ids.sort_unstable();
+        let mut room = DELETED_MAX;
+        let nodes = ids.into_iter().map(|id| {
+            self.node_state(id, &mut room)
+                .map_err(|error| self.named(id, "save", &error))
+        });
+        let nodes = nodes.collect::<io::Result<_>>()?;
+        let mut handles = Vec::from_iter(self.handles.open.clone());
+        handles.sort_unstable_by_key(|handle| handle.0);
+        Ok(DirectoryState {
+            is_mounted: self.is_mounted,
+            has_agent: self.agent.exists,
+            latest_node: self.nodes.latest,
+            latest_handle: self.handles.latest,
+            grants: self.locks.grants,
+            devices: self.devices[1..].into(),
+            nodes,
+            handles,
+        })
+    }
+
+    fn node_state(&mut self, id: u64, room: &mut u64) -> io::Result<NodeState> {
+        let mut names = self.nodes.get(id)?.names.clone();
+        // After a restore, a name that the host has reused would lead to the wrong file.
+        let mut indexes = 0..;
+        names.retain(|_| {
+            indexes
+                .next()
+                .is_some_and(|index| self.nodes.open_name(id, index).is_ok())
+        });
+        let is_deleted = names.is_empty() && self.nodes.get(id)?.opens > 0;
+        let content = is_deleted
+            .then(|| self.deleted_content(id, room))
+            .transpose()?;
+        let node = self.nodes.get(id)?;
+        Ok(NodeState {
+            id,
+            names,
+            lookups: node.lookups,
+            kind: node.kind.as_raw_mode(),
+            caching: node.caching,
+            reported: node.reported,
+            pages: node.pages.clone(),
+            content,
+            locks: self
+                .locks
+                .files
+                .get(&id)
+                .map(|locks| locks.held().into())
+                .unwrap_or_default(),
+            is_reserved: self.locks.is_reserved(id),
+        })
+    }
+
+    fn deleted_content(&mut self, id: u64, room: &mut u64) -> io::Result<Vec<u8>> {
+        let found = self.nodes.descriptor(id)?;
+        if host::status(&found)?.stx_nlink > 0 {
+            return Err(io::Error::other(
+                "it has moved to a name that the guest does not know; close it first",
+            ));
+        }
+        let mut content = Vec::new();
+        self.nodes
+            .export
+            .reopen(&found, OFlags::RDONLY)?
+            .take(*room + 1)
+            .read_to_end(&mut content)?;
+        let too_large = || io::Error::other("deleted files exceed 64 MiB; close them first");
+        *room = room
+            .checked_sub(content.len() as u64)
+            .ok_or_else(too_large)?;
+        Ok(content)
+    }
+
+    /// Replaces the session by a saved one, opens its files, and takes its locks.
+    ///
+    /// # Errors
+    ///
+    /// If the state is invalid, an open file is missing, or another process holds one of the locks.
+    /// The directory is then unmounted.
+    pub fn restore(&mut self, state: &DirectoryState) -> io::Result<()> {
+        self.end_session();
+        if !state.is_valid() {
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "the saved node IDs or handles are invalid",
+            ));
+        }
+        self.restore_session(state)
+            .inspect_err(|_| self.end_session())
+    }
+
+    fn restore_session(&mut self, state: &DirectoryState) -> io::Result<()> {
+        (self.is_mounted, self.agent.exists) = (state.is_mounted, state.has_agent);
+        (self.nodes.latest, self.handles.latest) = (state.latest_node, state.latest_handle);
+        self.locks.grants = state.grants + 1;
+        self.devices.truncate(1);
+        self.devices.extend(&state.devices);
+        self.nodes.restore(
+            state
+                .nodes
+                .iter()
+                .map(|saved| (saved.id, saved.node()))
+                .collect(),
+        );
+        for &(number, handle) in &state.handles {
+            if !self.nodes.get(handle.node)?.kind.is_file() {
+                return Err(Errno::INVAL.into());
+            }
+            self.add_handle(number, handle)?;
+        }
+        for saved in &state.nodes {
+            if let Some(content) = &saved.content {
+                let mut file = File::from(memfd_create("deleted", MemfdFlags::CLOEXEC)?);
+                file.write_all(content)?;
+                self.nodes.hold(saved.id, Arc::new(file));
+            }
+        }
+        for &(number, handle) in &state.handles {
+            let opened = self.descriptor(number).map(drop);
+            opened.map_err(|error| self.named(handle.node, "reopen", &explained(error)))?;
+        }
+        for saved in &state.nodes {
+            let locked = self.restore_locks(saved.id, saved.is_reserved, &saved.locks);
+            locked.map_err(|error| self.named(saved.id, "lock", &explained(error)))?;
+        }
+        Ok(())
+    }
+
+    fn named(&self, id: u64, action: &str, error: &io::Error) -> io::Error {
+        let path = self.nodes.path(id);
+        io::Error::new(
+            error.kind(),
+            format!("cannot {action} the guest's open file {path:?}: {error}"),
+        )
+    }
+}
+
+impl DirectoryState {
+    fn is_valid(&self) -> bool {
+        self.latest_node.max(self.latest_handle).max(self.grants) < COUNT_MAX
+            && self.latest_node >= ROOT
+            && self.nodes.len() < NODES_MAX
+            && self.nodes.is_sorted_by(|one, next| one.id < next.id)
+            && self
+                .nodes
+                .iter()
+                .all(|node| ROOT < node.id && node.id <= self.latest_node)
+            && self.handles.is_sorted_by(|one, next| one.0 < next.0)
+            && self
+                .handles
+                .iter()
+                .all(|handle| handle.0 <= self.latest_handle)
+    }
+}
+
+impl NodeState {
+    fn node(&self) -> Node {
+        let mut node = Node::new(FileType::from_raw_mode(self.kind));
+        for (parent, name) in self.names.iter().rev() {
+            node.add_name((*parent, name));
+        }
+        (node.lookups, node.caching, node.reported) = (self.lookups, self.caching, self.reported);
+        node.pages = self.pages.clone();
+        node
+    }
+}
+
+fn explained(error: Errno) -> io::Error {
+    match error {
+        Errno::STALE => io::Error::new(
+            ErrorKind::NotFound,
+            "it is missing; share the same directory as before",
+        ),
+        Errno::AGAIN => io::Error::new(
+            ErrorKind::WouldBlock,
+            "another process holds the lock; try again when it is free",
+        ),
+        error => error.into(),
+    }
+}
