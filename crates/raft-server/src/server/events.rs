@@ -295,7 +295,10 @@ impl<P: Program> Server<P> {
                     .disk
                     .has_space_for(data.len() as u64, Reserve::Cleanup) =>
             {
-                if self.log.compact(last, data, self.settings.snapshot_bytes)? {
+                if self
+                    .log
+                    .compact(last, &data, self.settings.snapshot_bytes)?
+                {
                     self.metrics.snapshots_taken.add(1);
                 }
             }

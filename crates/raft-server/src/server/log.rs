@@ -140,7 +140,7 @@ impl Log {
     pub(super) fn compact(
         &mut self,
         last: Position,
-        data: Arc<[u8]>,
+        data: &Arc<[u8]>,
         snapshot_bytes: u64,
     ) -> Result<bool> {
         let (now, catch_up_bytes) = (self.now(), CATCH_UP_BYTES.min(snapshot_bytes / 2));
@@ -152,7 +152,7 @@ impl Log {
         }
         let is_disk_low = self.is_disk_low();
         let wal = self.wal_writer.wait_for_wal()?;
-        keep_history(wal, if is_disk_low { &[] } else { &data })?;
+        keep_history(wal, if is_disk_low { &[] } else { data })?;
         let first = wal.first_index();
         self.raft_mut().set_archive(first.max(ARCHIVE_START));
         Ok(true)
