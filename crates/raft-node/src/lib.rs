@@ -1,8 +1,46 @@
-#![doc = include_str!("../README.md")]
+#![cfg_attr(feature = "tokio", doc = include_str!("../README.md"))]
+#![cfg_attr(
+    not(feature = "tokio"),
+    doc = "A Raft node without I/O. Start at [`host::Host`]."
+)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
+pub mod backup;
+mod codec;
+mod config;
+pub mod disk;
 pub mod driver;
+mod error;
 pub mod frame;
+pub mod host;
+#[cfg(feature = "tokio")]
+mod node;
 pub mod release;
+mod replica;
+mod shared_log;
+mod snapshot;
+mod state_machine;
+mod status;
+#[cfg(feature = "tokio")]
+mod tcp;
 #[cfg(feature = "tls")]
 pub mod tls;
+
+pub use config::Config;
+pub use disk::DataDir;
+pub use error::{Error, NodeError};
+#[cfg(feature = "tokio")]
+pub use node::{Group, Inbox, Node, Transport};
+pub use raft_log::{self, NodeId};
+pub use snapshot::{SnapshotReader, SnapshotWriter};
+pub use state_machine::{Context, SaveFn, StateMachine};
+pub use status::{Leadership, Status};
+#[cfg(feature = "tokio")]
+pub use tcp::{Client, Tcp};
+
+/// The ID of a Raft group; any number. That of a deleted group cannot be used again.
+pub type GroupId = u64;
+
+/// Maximum length of an encoded command, query or result: 8 MiB less 4 KiB.
+pub const VALUE_MAX: usize = frame::PAYLOAD_MAX - (4 << 10);

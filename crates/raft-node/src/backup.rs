@@ -1,0 +1,227 @@
+//! Self-contained copies of a group's state (`RAFTBAK` 1).
+//!
+//! A backup is a magic number and [frames](crate::frame): the snapshot's index and size, then its
+//! numbered blocks. `Group::backup` and `Node::restore_group` are the usual way to these functions.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::{self, Path};
+use std::sync::Arc;
+
+use raft_log::snapshot_files::SnapshotFile;
+use raft_log::{Index, Position};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_bytes::ByteBuf;
+use twox_hash::XxHash3_64;
+
+use crate::disk::{Disk, Storage};
+use crate::error::concerning;
+use crate::replica::{Batch, Execute, Replica, Save, SnapshotStore, file_of};
+use crate::{GroupId, NodeError, StateMachine, frame, shared_log};
+
+const MAGIC: [u8; 8] = *b"RAFTBAK\x01";
+
+/// A snapshot whose file is kept while this value exists.
+pub struct PinnedSnapshot {
+    pub(crate) store: SnapshotStore,
+    pub(crate) file: SnapshotFile,
+    pub(crate) _pin: Arc<()>,
+}
+
+impl PinnedSnapshot {
+    /// Writes a backup.
+    ///
+    /// # Errors
+    ///
+    /// If the snapshot is corrupt, or `output` fails.
+    pub fn write_backup(&self, output: &mut dyn Write) -> io::Result<()> {
+        let files = self.store.files();
+        output.write_all(&MAGIC)?;
+        write_frame(&(self.file.last().index, self.file.blocks()), output)?;
+        for block in 0..self.file.blocks() {
+            let bytes = self
+                .file
+                .read_block(&files, block)
+                .map_err(io::Error::other)?;
+            write_frame(&(block, ByteBuf::from(bytes)), output)?;
+        }
+        output.flush()
+    }
+
+    /// Replaces the file `path` by a backup, atomically and durably.
+    pub(crate) fn write_backup_file(&self, path: &Path) -> io::Result<()> {
+        let write = |path: path::PathBuf| {
+            let directory = path.parent().unwrap_or(&path);
+            let mut file = tempfile::NamedTempFile::new_in(directory)?;
+            self.write_backup(&mut file)?;
+            file.as_file().sync_all()?;
+            file.persist(&path)?;
+            File::open(directory)?.sync_all()
+        };
+        path::absolute(path)
+            .and_then(write)
+            .map_err(concerning(path.display()))
+    }
+}
+
+/// A backup that was copied to a node's disk, for [`Host::create_group`](crate::host::Host).
+#[derive(Debug)]
+pub struct Imported {
+    pub(crate) last: Position,
+    pub(crate) data: Arc<[u8]>,
+    pub(crate) checksum: u64,
+}
+
+/// Copies a backup to the snapshots of `group`, under the random `file_id`.
+///
+/// # Errors
+///
+/// If the input is no intact backup, or less than `reserve_bytes` would remain free.
+pub fn import(
+    disk: Arc<dyn Disk>,
+    group: GroupId,
+    file_id: u64,
+    reserve_bytes: u64,
+    input: &mut dyn Read,
+) -> io::Result<Imported> {
+    let mut magic = Vec::new();
+    input.take(MAGIC.len() as u64).read_to_end(&mut magic)?;
+    if magic != MAGIC {
+        return Err(io::Error::other("not a backup in format RAFTBAK 1"));
+    }
+    let (index, blocks): (Index, u64) = read_frame(input)?;
+    if !(1..1 << 62).contains(&index) {
+        return Err(damaged());
+    }
+    let (last, mut checksum) = (Position { term: 1, index }, 0);
+    let data = SnapshotStore {
+        disk,
+        group,
+        reserve_bytes,
+    }
+    .write(file_id, last, |output| {
+        for expected in 0..blocks {
+            let (block, bytes): (u64, ByteBuf) = read_frame(input)?;
+            if block != expected {
+                return Err(damaged());
+            }
+            checksum = XxHash3_64::oneshot_with_seed(checksum, &bytes);
+            output.write_all(&bytes)?;
+        }
+        (input.read(&mut [0])? == 0)
+            .then_some(())
+            .ok_or_else(damaged)
+    })?;
+    Ok(Imported {
+        last,
+        data,
+        checksum,
+    })
+}
+
+/// Writes a backup from the disk of a stopped node, after a group has lost its quorum for good.
+///
+/// This applies the replica's whole log, committed or not, and returns the term and index of its
+/// last entry. Of several survivors, use the highest pair: the others may lack acknowledged
+/// writes. `open` must return the replica's state machine. Do not start this node again.
+///
+/// # Errors
+///
+/// If the node has no such replica, or its state cannot be rebuilt.
+pub fn recover<M: StateMachine>(
+    disk: impl Disk,
+    group: GroupId,
+    open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
+    path: &Path,
+) -> Result<(u64, u64), NodeError> {
+    let log = shared_log::read(&disk)?
+        .groups
+        .remove(&group)
+        .filter(|log| log.last().index > 0);
+    let log =
+        log.ok_or_else(|| NodeError::Config(format!("this node has no data of group {group}")))?;
+    if log.last() < log.boot.hard_state.floor || log.meta.has_diverged {
+        return Err(io::Error::other(
+            "this replica has diverged or lost entries: use another one, or a backup",
+        )
+        .into());
+    }
+    let (store, last) = (
+        SnapshotStore {
+            disk: Arc::new(disk),
+            group,
+            reserve_bytes: 0,
+        },
+        log.last(),
+    );
+    let mut replica = Replica::new(
+        Arc::new(open),
+        store.clone(),
+        log.meta.replica_id,
+        log.meta.verified,
+    );
+    let results = replica.execute(Batch {
+        snapshot: Some(log.boot.snapshot),
+        entries: log.boot.entries.into(),
+        save: Some(Save {
+            index: last.index,
+            file_id: log.meta.replica_id,
+            needs_file: true,
+        }),
+        ..Batch::default()
+    });
+    if let Some(failure) = results.failure {
+        return Err(io::Error::other(failure).into());
+    }
+    let saved = results
+        .save
+        .filter(|_| !results.state.is_deleted)
+        .map(|save| save())
+        .transpose()?;
+    let file = saved.and_then(|(_, data)| file_of(&data));
+    let file = file.ok_or_else(|| io::Error::other("the group was deleted"))?;
+    let mut files = store.files();
+    let written = PinnedSnapshot {
+        store,
+        file,
+        _pin: Arc::default(),
+    }
+    .write_backup_file(path);
+    files.remove(&file.name())?;
+    written?;
+    Ok((last.term, last.index))
+}
+
+fn write_frame(value: &impl Serialize, output: &mut dyn Write) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    frame::push(value, &mut bytes).map_err(io::Error::other)?;
+    output.write_all(&bytes)
+}
+
+fn read_frame<T: DeserializeOwned>(input: &mut dyn Read) -> io::Result<T> {
+    let mut bytes = Vec::new();
+    input
+        .take(frame::HEADER_BYTES as u64)
+        .read_to_end(&mut bytes)?;
+    let length = u32::from_le_bytes(*bytes.first_chunk().ok_or_else(damaged)?);
+    input
+        .take(u64::from(length).min(frame::PAYLOAD_MAX as u64))
+        .read_to_end(&mut bytes)?;
+    let (payload, _) = frame::first(&bytes).ok().flatten().ok_or_else(damaged)?;
+    frame::decode(payload).map_err(|_| damaged())
+}
+
+fn damaged() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "the backup is corrupt or incomplete: use another one",
+    )
+}
+
+impl fmt::Debug for PinnedSnapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.file.fmt(f)
+    }
+}

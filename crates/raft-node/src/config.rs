@@ -1,0 +1,98 @@
+//! The settings of a node.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::{NodeError, NodeId};
+
+/// Maximum length of an address: a DNS name and a port.
+pub(crate) const ADDRESS_MAX: usize = 260;
+
+/// The settings of a node. All nodes of a cluster should have the same timeouts.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Config {
+    /// The node's ID. It belongs to one data directory for ever: a new disk needs a new ID.
+    pub id: NodeId,
+    /// The cluster's name. Nodes and clients that name another one are refused.
+    pub cluster: String,
+    /// The address at which the others reach this node. It may change at each start.
+    pub address: String,
+    /// Addresses to try besides the stored ones. Only needed if all nodes have moved at once.
+    pub peers: BTreeMap<NodeId, String>,
+    /// The silence after which a peer counts as down, and its groups elect new leaders. Default:
+    /// 1 s. Heartbeats are five times as frequent.
+    pub election_timeout: Duration,
+    /// How long a request may make no progress. Default: 10 s.
+    pub request_timeout: Duration,
+    /// The interval at which a group that has changed compares its replicas. Default: 10 s. It
+    /// grows if digests would take more than a twentieth of the time.
+    pub digest_interval: Duration,
+    /// A group takes a snapshot once its log exceeds both this size and its last snapshot's.
+    /// Default: 16 MiB.
+    pub snapshot_bytes: u64,
+    /// The size of all groups' logs, which are also in memory. Above it, the longest logs are
+    /// compacted early; at twice the size, their writes wait. Default: 256 MiB.
+    pub log_bytes: u64,
+    /// The size of a file of the log. Default: 4 MiB.
+    pub segment_bytes: u64,
+    /// With less free disk space, only commands that delete are accepted. Default: 128 MiB.
+    pub reserve_bytes: u64,
+    /// The number of threads that run state machines. Default: 8.
+    pub workers: usize,
+}
+
+impl Config {
+    /// The default settings for the node `id` at `address`, such as `db1.example.org:7000`.
+    pub fn new(cluster: impl Into<String>, id: NodeId, address: impl Into<String>) -> Self {
+        Self {
+            id,
+            cluster: cluster.into(),
+            address: address.into(),
+            peers: BTreeMap::new(),
+            election_timeout: Duration::from_secs(1),
+            request_timeout: Duration::from_secs(10),
+            digest_interval: Duration::from_secs(10),
+            snapshot_bytes: 16 << 20,
+            log_bytes: 256 << 20,
+            segment_bytes: 4 << 20,
+            reserve_bytes: 128 << 20,
+            workers: 8,
+        }
+    }
+
+    pub(crate) fn validate(&self) -> Result<(), NodeError> {
+        let is_address = |address: &String| (1..=ADDRESS_MAX).contains(&address.len());
+        let rules = [
+            (
+                self.peers.values().chain([&self.address]).all(is_address),
+                "an address must have 1 to 260 bytes",
+            ),
+            (
+                self.election_timeout.as_millis() >= 20,
+                "`election_timeout` must be at least 20 ms",
+            ),
+            (
+                (4096..=1 << 30).contains(&self.segment_bytes),
+                "`segment_bytes` must be between 4 KiB and 1 GiB",
+            ),
+            (
+                self.reserve_bytes / 16 >= self.segment_bytes,
+                "`reserve_bytes` must be at least 16 times `segment_bytes`",
+            ),
+            (
+                self.workers > 0 && self.log_bytes > 0,
+                "`workers` and `log_bytes` must be positive",
+            ),
+        ];
+        let broken = rules.into_iter().find(|(holds, _)| !holds);
+        broken.map_or(Ok(()), |(_, rule)| Err(NodeError::Config(rule.to_owned())))
+    }
+}
+
+/// Converts to the time of Raft. The limit of a thousand years leaves room for sums and multiples.
+pub(crate) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros())
+        .unwrap_or(u64::MAX)
+        .min(1 << 55)
+}

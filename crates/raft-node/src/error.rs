@@ -1,0 +1,106 @@
+//! Why a request or a node has failed.
+
+use std::io;
+
+use raft_log::wal::{StorageError, WalError};
+use serde::{Deserialize, Serialize};
+
+use crate::{GroupId, NodeId};
+
+/// Why a request has failed. A command was not applied, except after [`Unknown`](Self::Unknown)
+/// and [`Failed`](Self::Failed).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The request has timed out without effect, for example for lack of a leader. Try again.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The request may have taken effect, or may still do so, at most once.
+    #[error("the outcome is unknown: {0}")]
+    Unknown(String),
+    /// The request is invalid, or the members' version does not support it yet.
+    #[error("{0}")]
+    Refused(String),
+    /// The request was executed, but has no result: a query or a backup has failed, or a reply
+    /// cannot be encoded or decoded.
+    #[error("{0}")]
+    Failed(String),
+    /// The node has no replica of this group.
+    #[error("this node has no replica of group {0}: create the group, or ask one of its members")]
+    NoGroup(GroupId),
+}
+
+impl Error {
+    /// Whether another attempt with the same command ID may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Self::Unavailable(_) | Self::Unknown(_) | Self::NoGroup(_)
+        )
+    }
+
+    /// Whether the attempt that got this error has certainly had no effect.
+    pub(crate) fn is_definite(&self) -> bool {
+        !matches!(self, Self::Unknown(_) | Self::Failed(_))
+    }
+
+    /// The error to report, given that an earlier attempt may have had an effect.
+    pub(crate) fn into_unknown(self) -> Self {
+        match self.is_definite() {
+            true => Self::Unknown(self.to_string()),
+            false => self,
+        }
+    }
+}
+
+const REPLACE: &str =
+    "start a node with a new ID and an empty data directory, and use `move_member`";
+
+/// Why a node cannot start or continue.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum NodeError {
+    /// The settings contradict each other or the data directory.
+    #[error("{0}")]
+    Config(String),
+    /// Both copies of a vote or of a log's length are lost, so peers cannot repair the log.
+    #[error(
+        "the log is damaged beyond repair, and votes may be lost: {REPLACE}; without other nodes, restore a backup"
+    )]
+    LogDamaged,
+    /// This peer has seen a later state of this node.
+    #[error(
+        "node {0} knows another or a newer data directory of this node, so this one was wiped, \
+         cloned or restored from a copy: {REPLACE}"
+    )]
+    Superseded(NodeId),
+    /// A later release has written the log.
+    #[error("the log is not in format RAFTMUX 1: upgrade this program")]
+    Format,
+    /// The log's disk has failed. All acknowledged writes are durable.
+    #[error("cannot use the log: {0}")]
+    Log(WalError),
+    /// A directory, an address or a thread cannot be used.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<WalError> for NodeError {
+    fn from(error: WalError) -> Self {
+        match error {
+            WalError::Empty | WalError::Unreadable => Self::LogDamaged,
+            error => Self::Log(error),
+        }
+    }
+}
+
+impl From<StorageError> for NodeError {
+    fn from(error: StorageError) -> Self {
+        Self::Log(error.into())
+    }
+}
+
+/// Prefixes an error with the file or address that it concerns.
+pub(crate) fn concerning(subject: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{subject}: {error}"))
+}

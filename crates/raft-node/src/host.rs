@@ -1,0 +1,492 @@
+//! A node without threads, sockets or clocks, for other runtimes and for simulators.
+//!
+//! Pass packets, requests and finished jobs to a [`Host`]. Then call [`Host::poll`] and execute its
+//! [`Output`]s; call it again by [`Host::next_deadline`]. The more inputs precede a call, the more
+//! of them share a sync and a packet. Equal seeds, times and inputs give equal outputs.
+//!
+//! State machines and the log run in [`Job`]s. The host itself uses its [`Disk`] only to start, to
+//! ask for the free space, and for one block at a time of a snapshot that is being transferred.
+
+mod group;
+mod job;
+mod lifecycle;
+mod log_writer;
+mod message;
+mod peers;
+pub(crate) mod request;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fmt, io, mem};
+
+use raft_log::{HardState, Time};
+use rustc_hash::FxHashMap;
+
+use crate::config::micros;
+use crate::disk::Disk;
+use crate::release::{Release, count_variants};
+use crate::replica::{Execute, Open, Replica, SnapshotStore};
+use crate::shared_log::{Change, GroupMeta, SharedLog};
+use crate::{Config, Error, GroupId, Leadership, NodeError, NodeId, StateMachine, Status};
+use group::{Group, Origin};
+use job::Finished;
+pub use job::{Done, Job};
+use log_writer::LogWriter;
+use message::Message;
+use peers::{LinkEvent, Peers};
+pub use request::{Request, Response};
+
+/// The interval at which the peers' progress is stored.
+const PROGRESS_INTERVAL: Time = 10_000_000;
+
+/// What the owner of a [`Host`] must do.
+#[derive(Debug)]
+pub enum Output {
+    /// Deliver a packet of at most 33 KiB to the [`Host::receive`] at this address. Loss and
+    /// reordering are safe, but expensive.
+    Send {
+        /// The receiver's address.
+        address: Arc<str>,
+        /// The packet, which is one [frame](crate::frame).
+        packet: Vec<u8>,
+    },
+    /// Run the job on any thread, and pass its result to [`Host::finish`].
+    Run(Job),
+    /// The request with this token has ended.
+    Response(u64, Result<Response, Error>),
+    /// A group's term or leader has changed.
+    Leadership(GroupId, Leadership),
+}
+
+type NewReplica = Box<dyn Fn(SnapshotStore, &GroupMeta) -> Box<dyn Execute> + Send>;
+
+/// What all groups of a node share.
+struct Shared {
+    config: Config,
+    release: Release,
+    election_timeout: Time,
+    request_timeout: Time,
+    now: Time,
+    unix_millis: u64,
+    rng: u64,
+    disk: Arc<dyn Disk>,
+    free_bytes: u64,
+    new_replica: NewReplica,
+    peers: Peers,
+    log: LogWriter,
+    /// The size of the groups' logs after their snapshots, and the number of groups.
+    log_bytes: u64,
+    group_count: u64,
+    have_members_changed: bool,
+    is_stopping: bool,
+    running_jobs: usize,
+    outputs: Vec<Output>,
+}
+
+impl Shared {
+    fn random(&mut self) -> u64 {
+        seeded_rng::splitmix64(&mut self.rng)
+    }
+
+    fn heartbeat_interval(&self) -> Time {
+        self.election_timeout / 5
+    }
+
+    /// How long work may wait for more of its kind, if no request depends on it.
+    fn batch_delay(&self) -> Time {
+        (self.election_timeout / 20).min(50_000)
+    }
+
+    fn is_disk_low(&self) -> bool {
+        self.free_bytes < self.config.reserve_bytes
+    }
+
+    /// Whether the rest of the disk is needed for snapshots that free space, and for votes.
+    fn is_disk_full(&self) -> bool {
+        self.free_bytes < self.config.reserve_bytes / 2
+    }
+
+    fn snapshot_store(&self, group: GroupId) -> SnapshotStore {
+        SnapshotStore {
+            disk: self.disk.clone(),
+            group,
+            reserve_bytes: self.config.reserve_bytes / 4,
+        }
+    }
+}
+
+/// The replicas of one node, with their shared log and links.
+pub struct Host {
+    shared: Shared,
+    groups: FxHashMap<GroupId, Box<Group>>,
+    tombstones: BTreeMap<GroupId, (GroupMeta, HardState)>,
+    /// The groups that have had input since the last poll.
+    dirty: Vec<GroupId>,
+    /// An entry is void unless it matches the group's `timer`. Idle groups have none.
+    timers: BinaryHeap<Reverse<(Time, GroupId)>>,
+    /// The members of all groups.
+    members: BTreeSet<NodeId>,
+    heartbeat_at: Time,
+    store_progress_at: Time,
+    was_disk_low: bool,
+    failure: Option<NodeError>,
+}
+
+impl Host {
+    /// Recovers a node from `disk`, or creates it. `seed` must be random at each start. `open`
+    /// creates the state machine of each group. The node's time starts at zero.
+    ///
+    /// # Errors
+    ///
+    /// If the settings are invalid, or the disk belongs to another node or cannot be used.
+    pub fn open<M: StateMachine>(
+        config: Config,
+        disk: Arc<dyn Disk>,
+        seed: u64,
+        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
+    ) -> Result<Self, NodeError> {
+        let open: Open<M> = Arc::new(open);
+        let release = Release {
+            version: M::VERSION,
+            variants: count_variants::<M::Command>(),
+        };
+        let new_replica: NewReplica = Box::new(move |store, meta| {
+            Box::new(Replica::new(
+                open.clone(),
+                store,
+                meta.replica_id,
+                meta.verified,
+            ))
+        });
+        Self::recover(config, disk, seed, release, new_replica)
+    }
+
+    fn recover(
+        config: Config,
+        disk: Arc<dyn Disk>,
+        mut rng: u64,
+        release: Release,
+        new_replica: NewReplica,
+    ) -> Result<Self, NodeError> {
+        config.validate()?;
+        let [dir_id, incarnation] = [(); 2].map(|()| seeded_rng::splitmix64(&mut rng));
+        let log = SharedLog::open(&*disk, &config, dir_id)?;
+        let contents = &log.contents;
+        if contents.is_damaged {
+            log::warn!(
+                "node {}: the log was corrupt; lost entries are fetched from the leaders",
+                config.id
+            );
+        }
+        let stored: Vec<_> = contents
+            .groups
+            .iter()
+            .map(|(id, log)| (*id, log.meta, log.boot.clone()))
+            .collect();
+        let mut host = Self {
+            shared: Shared {
+                peers: Peers::new(
+                    &config,
+                    contents.node.clone(),
+                    contents.progress,
+                    release,
+                    incarnation,
+                ),
+                log: LogWriter::new(log),
+                release,
+                election_timeout: micros(config.election_timeout),
+                request_timeout: micros(config.request_timeout),
+                config,
+                now: 0,
+                unix_millis: 0,
+                rng,
+                free_bytes: disk.free_bytes(),
+                disk,
+                new_replica,
+                log_bytes: 0,
+                group_count: 0,
+                have_members_changed: true,
+                is_stopping: false,
+                running_jobs: 0,
+                outputs: Vec::new(),
+            },
+            groups: FxHashMap::default(),
+            tombstones: BTreeMap::new(),
+            dirty: Vec::new(),
+            timers: BinaryHeap::new(),
+            members: BTreeSet::new(),
+            heartbeat_at: 0,
+            store_progress_at: 0,
+            was_disk_low: false,
+            failure: None,
+        };
+        for (id, meta, boot) in stored {
+            match meta.is_destroyed {
+                true => drop(host.tombstones.insert(id, (meta, boot.hard_state))),
+                false => host
+                    .start_group(id, meta, &boot)
+                    .map_err(|_| NodeError::LogDamaged)?,
+            }
+        }
+        Ok(host)
+    }
+
+    /// Sets the time of the next inputs: that since the start, and the wall clock for commands.
+    pub fn set_time(&mut self, now: Duration, wall_clock: SystemTime) {
+        self.shared.now = self.shared.now.max(micros(now));
+        self.shared.unix_millis = wall_clock.duration_since(UNIX_EPOCH).map_or(0, micros) / 1_000;
+    }
+
+    /// Starts a request, which ends with an [`Output::Response`] that has this `token`.
+    pub fn submit(&mut self, token: u64, id: GroupId, request: Request) {
+        self.submit_from(token, id, request, false);
+    }
+
+    /// A remote client's request waits for only one election, because it can try another node.
+    pub(crate) fn submit_from(
+        &mut self,
+        token: u64,
+        id: GroupId,
+        Request(mut operation): Request,
+        is_remote: bool,
+    ) {
+        if let request::Operation::Propose(proposal) = &mut operation {
+            proposal.required.variants =
+                proposal.required.variants.min(self.shared.release.variants);
+        }
+        match self.touch(id) {
+            Some((group, shared)) => {
+                group.submit(shared, Origin::Local { token, is_remote }, operation)
+            }
+            None => self
+                .shared
+                .outputs
+                .push(Output::Response(token, Err(Error::NoGroup(id)))),
+        }
+    }
+
+    /// Handles a packet. Invalid ones are logged and dropped.
+    pub fn receive(&mut self, packet: &[u8]) {
+        let Shared {
+            peers,
+            now,
+            outputs,
+            is_stopping,
+            ..
+        } = &mut self.shared;
+        if !*is_stopping && let Err(error) = peers.receive(*now, packet, outputs) {
+            self.failure = Some(error);
+        }
+        self.handle_link_events();
+    }
+
+    /// Handles the result of a job.
+    pub fn finish(&mut self, Done(finished): Done) {
+        self.shared.running_jobs -= 1;
+        match finished {
+            Finished::Log(log, result, free_bytes) => self.finish_commit(log, result, free_bytes),
+            Finished::Group(id, finished) => {
+                let (group, shared) = self.touch(id).expect("a group outlives its jobs");
+                group.finish(shared, *finished);
+            }
+        }
+    }
+
+    /// Handles expired timers, and appends what the inputs since the last call have caused.
+    ///
+    /// # Errors
+    ///
+    /// If the node cannot continue. Drop the host; its open requests have unknown outcomes.
+    pub fn poll(&mut self, outputs: &mut Vec<Output>) -> Result<(), NodeError> {
+        self.failure.take().map_or(Ok(()), Err)?;
+        let now = self.shared.now;
+        if now >= self.heartbeat_at {
+            self.tick();
+        }
+        if mem::replace(&mut self.was_disk_low, self.shared.is_disk_low()) != self.was_disk_low {
+            self.touch_all(|_, _| true);
+        }
+        while let Some(&Reverse((time, id))) = self.timers.peek().filter(|timer| timer.0.0 <= now) {
+            self.timers.pop();
+            if self
+                .groups
+                .get_mut(&id)
+                .and_then(|group| group.timer.take_if(|at| *at == time))
+                .is_some()
+            {
+                self.touch(id);
+            }
+        }
+        let mut dirty = mem::take(&mut self.dirty);
+        dirty.drain(..).for_each(|id| self.step(id));
+        self.dirty = dirty;
+
+        let shared = &mut self.shared;
+        // A peer's identity is durable no later than any vote for it or entry from it.
+        if shared.peers.has_changed || shared.peers.has_progressed && now >= self.store_progress_at
+        {
+            self.store_progress_at = now + PROGRESS_INTERVAL;
+            shared.log.push(Change::Node(shared.peers.take_meta()));
+        }
+        shared.peers.flush(now, &mut shared.outputs);
+        shared.start_commit();
+        outputs.append(&mut shared.outputs);
+        Ok(())
+    }
+
+    /// The time since the start at which [`poll`](Self::poll) must be called again.
+    pub fn next_deadline(&self) -> Duration {
+        let timers = [
+            self.timers.peek().map(|timer| timer.0.0),
+            self.shared.log.deadline,
+        ];
+        Duration::from_micros(
+            timers
+                .into_iter()
+                .flatten()
+                .fold(self.heartbeat_at, Time::min),
+        )
+    }
+
+    /// The groups of which this node has a replica, in ascending order.
+    pub fn groups(&self) -> Vec<GroupId> {
+        let present = self
+            .groups
+            .iter()
+            .filter(|(_, group)| group.meta.removal.is_none());
+        present
+            .map(|(id, _)| *id)
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect()
+    }
+
+    /// The state of this node's replica of a group.
+    pub fn status(&self, id: GroupId) -> Option<Status> {
+        let group = self
+            .groups
+            .get(&id)
+            .filter(|group| group.meta.removal.is_none())?;
+        Some(group.status(&self.shared))
+    }
+
+    /// Ends all requests, and saves each state, so that the next release runs no command again.
+    /// Continue to poll until [`is_stopped`](Self::is_stopped).
+    pub fn stop(&mut self) {
+        (self.shared.is_stopping, self.store_progress_at) = (true, 0);
+        self.shared.peers.disconnect();
+        self.touch_all(|_, _| true);
+    }
+
+    /// After a poll, whether [`stop`](Self::stop) has finished.
+    pub fn is_stopped(&self) -> bool {
+        self.shared.is_stopping && self.shared.running_jobs == 0
+    }
+
+    fn tick(&mut self) {
+        let shared = &mut self.shared;
+        self.heartbeat_at = shared.now + shared.heartbeat_interval();
+        shared.free_bytes = shared.disk.free_bytes();
+        if mem::take(&mut shared.have_members_changed) {
+            self.members = self
+                .groups
+                .values()
+                .flat_map(|group| group.members())
+                .collect();
+        }
+        shared.peers.tick(shared.now, &self.members);
+        if shared.log_bytes > shared.config.log_bytes {
+            self.touch_all(|group, shared| group.exceeds_budget(shared, 1));
+        }
+        self.handle_link_events();
+    }
+
+    fn step(&mut self, id: GroupId) {
+        let group = self
+            .groups
+            .get_mut(&id)
+            .expect("only its step removes a group");
+        group.is_dirty = false;
+        let deadline = group.step(&mut self.shared);
+        if group.meta.is_destroyed {
+            self.tombstones
+                .insert(id, (group.meta, group.hard_state_with_floor()));
+            self.groups.remove(&id);
+            self.shared.group_count -= 1;
+            self.shared.have_members_changed = true;
+        } else if let Some(deadline) =
+            deadline.filter(|new| group.timer.is_none_or(|old| *new < old))
+        {
+            group.timer = Some(deadline);
+            self.timers.push(Reverse((deadline, id)));
+        }
+    }
+
+    /// Returns a group, and has the next poll step it.
+    fn touch(&mut self, id: GroupId) -> Option<(&mut Group, &mut Shared)> {
+        let group = self.groups.get_mut(&id)?;
+        if !mem::replace(&mut group.is_dirty, true) {
+            self.dirty.push(id);
+        }
+        Some((group, &mut self.shared))
+    }
+
+    fn touch_all(&mut self, mut needs_step: impl FnMut(&mut Group, &mut Shared) -> bool) {
+        for (id, group) in &mut self.groups {
+            if needs_step(group, &mut self.shared) && !mem::replace(&mut group.is_dirty, true) {
+                self.dirty.push(*id);
+            }
+        }
+    }
+
+    fn handle_link_events(&mut self) {
+        while let Some(event) = self.shared.peers.events.pop_front() {
+            match event {
+                LinkEvent::Down(peer) => {
+                    self.touch_all(|group, shared| group.link_changed(shared, peer, false))
+                }
+                LinkEvent::Reset(peer) => self.handle_message(peer, Message::Reset),
+                LinkEvent::Messages(from, batch) => {
+                    let mut rest = &batch[..];
+                    while let Ok((message, after)) = postcard::take_from_bytes(rest) {
+                        rest = after;
+                        self.handle_message(from, message);
+                    }
+                    if !rest.is_empty() {
+                        self.shared
+                            .peers
+                            .warn(format!("node {from} has sent an invalid message"));
+                    }
+                }
+            }
+        }
+    }
+
+    fn handle_message(&mut self, from: NodeId, message: Message) {
+        match message {
+            Message::Reset => {
+                self.shared.peers.send_addresses(from);
+                self.touch_all(|group, shared| group.link_changed(shared, from, true));
+            }
+            Message::Address(node, address) => self.shared.peers.learn_address(node, address),
+            Message::Group(id, origin, message) => match self.touch(id) {
+                Some((group, shared))
+                    if group.meta.origin == origin && group.meta.removal.is_none() =>
+                {
+                    group.receive(shared, from, message);
+                }
+                _ => self.receive_without_replica(from, id, origin, message),
+            },
+        }
+    }
+}
+
+impl fmt::Debug for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Host")
+            .field("config", &self.shared.config)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,408 @@
+//! One group on a node: connects its [`Driver`] to the shared log, links and jobs.
+
+mod apply;
+mod members;
+mod quiescence;
+mod requests;
+mod snapshots;
+
+use std::collections::BTreeSet;
+
+use raft_log::{
+    Body, Boot, BootError, Entry, HardState, Index, Options, Payload, Snapshot, Standing, Ticket,
+    Time, Write,
+};
+
+use super::job::GroupJob;
+use super::message::{GroupMessage, Message};
+use super::{Output, Shared};
+use crate::driver::{Driver, Event};
+use crate::shared_log::{Change, GroupMeta, Removal};
+use crate::{Error, GroupId, Leadership, NodeId, Status};
+use apply::Applier;
+use quiescence::Quiescence;
+pub(super) use requests::Origin;
+use requests::Requests;
+use snapshots::Snapshots;
+
+const DIVERGED: &str = "this replica's state differs from the others': remove this member and add it again. Check that \
+    commands are deterministic, and that changed behaviour has a new version";
+
+/// Proposals and reads are the keys of their requests; a read also carries its query.
+type GroupDriver = Driver<u64, (u64, Option<Vec<u8>>)>;
+
+pub(super) struct Group {
+    id: GroupId,
+    pub(super) meta: GroupMeta,
+    pub(super) is_dirty: bool,
+    pub(super) timer: Option<Time>,
+    driver: GroupDriver,
+    requests: Requests,
+    quiescence: Quiescence,
+    applier: Applier,
+    snapshots: Snapshots,
+    /// The number of writes that are not durable yet.
+    unstored: usize,
+    /// The size of the entries since the snapshot.
+    log_bytes: u64,
+    /// Raft has dropped its log for lack of a state, but the disk keeps it until a leader sends one.
+    is_repairing: bool,
+    /// A node that has another group with this ID.
+    conflict: Option<NodeId>,
+    leadership: Leadership,
+}
+
+impl Group {
+    pub(super) fn new(
+        shared: &mut Shared,
+        id: GroupId,
+        meta: GroupMeta,
+        boot: &Boot,
+    ) -> Result<Self, BootError> {
+        let store = shared.snapshot_store(id);
+        let mut group = Self {
+            id,
+            meta,
+            is_dirty: false,
+            timer: None,
+            driver: new_driver(shared, &meta, boot)?,
+            requests: Requests::new(shared.random()),
+            quiescence: Quiescence::default(),
+            snapshots: Snapshots::new(&store),
+            applier: Applier::new((shared.new_replica)(store, &meta)),
+            unstored: 0,
+            log_bytes: 0,
+            is_repairing: false,
+            conflict: None,
+            leadership: Leadership::default(),
+        };
+        group.driver.replay();
+        group.measure_log(shared);
+        if group.members().into_iter().eq([shared.config.id]) {
+            group.campaign_soon();
+        }
+        Ok(group)
+    }
+
+    pub(super) fn members(&self) -> BTreeSet<NodeId> {
+        self.driver.raft().log().membership().members()
+    }
+
+    /// Does all that is due. Returns the time of the next step, unless the group is idle.
+    pub(super) fn step(&mut self, shared: &mut Shared) -> Option<Time> {
+        if self.meta.removal.is_some() {
+            self.fail_requests(shared, &Error::NoGroup(self.id));
+            return self.destroy(shared);
+        }
+        let mut digest_at = None;
+        if shared.is_stopping {
+            self.fail_requests(
+                shared,
+                &Error::Unavailable("the node has stopped".to_owned()),
+            );
+        } else {
+            self.tick(shared);
+            self.driver
+                .check_health(shared.now, shared.is_disk_low(), |node| {
+                    shared.peers.is_up(node)
+                });
+            digest_at = self.propose_maintenance(shared);
+        }
+        loop {
+            self.dispatch(shared);
+            self.driver.begin_reads(shared.now, true);
+            self.handle_events(shared);
+            if !self.requests.has_queued() {
+                break;
+            }
+        }
+        self.notify_removed(shared);
+        let cleanup_at = self.clean_up(shared);
+        let batch_at = self.start_batch(shared);
+        self.announce_leadership(shared);
+        let deadlines = [
+            self.next_tick(shared),
+            self.driver.next_deadline(),
+            self.requests.sweep_at,
+            digest_at,
+            cleanup_at,
+            batch_at,
+        ];
+        deadlines
+            .into_iter()
+            .flatten()
+            .min()
+            .filter(|_| !shared.is_stopping)
+    }
+
+    fn handle_events(&mut self, shared: &mut Shared) {
+        while let Some(event) = self.driver.poll() {
+            match event {
+                Event::Send(to, message) => self.send_raft(shared, to, message),
+                Event::SendRead(to, message) => {
+                    self.send_held_commits(shared);
+                    self.send(shared, to, GroupMessage::Read(message));
+                }
+                Event::SendHealth(to, message) => {
+                    self.send(shared, to, GroupMessage::Health(message))
+                }
+                Event::Write(write) => self.write(shared, write),
+                Event::ProposalAbandoned(key) => self.requests.retry(key),
+                Event::ReadFailed((key, _)) => self.requests.retry_read(key),
+                Event::RoleChanged(Standing::Leader, _) => self.resign(shared),
+                Event::RoleChanged(..) => {}
+                Event::Verified(digest) => {
+                    self.meta.verified = Some(digest);
+                    self.store_meta(shared);
+                }
+                Event::DivergenceChanged(index) => {
+                    self.meta.has_diverged = self.driver.has_diverged();
+                    self.store_meta(shared);
+                    let state = if self.meta.has_diverged {
+                        DIVERGED
+                    } else {
+                        "a quorum has this replica's state again"
+                    };
+                    log::error!(
+                        "node {}, group {}: at entry {index}, {state}",
+                        shared.config.id,
+                        self.id
+                    );
+                }
+            }
+        }
+    }
+
+    pub(super) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: GroupMessage) {
+        match message {
+            GroupMessage::Raft(message) => self.receive_raft(shared, from, message),
+            GroupMessage::Read(message) => self.driver.receive_read(shared.now, from, message),
+            GroupMessage::File(message) => self.receive_file(shared, from, message),
+            GroupMessage::Health(message) => self.driver.receive_health(from, message),
+            GroupMessage::Forward(id, operation) => {
+                self.submit(shared, Origin::Peer(from, id), *operation)
+            }
+            GroupMessage::Answer(id, result) => self.receive_answer(shared, from, id, *result),
+            GroupMessage::Create(_) => {}
+            GroupMessage::Wake => self.receive_wake(shared, from),
+            GroupMessage::Resign => self.lose_leader(shared, from, shared.election_timeout / 2),
+            GroupMessage::Removed(at) => self.receive_removal(shared, at),
+            GroupMessage::Deleted => self.remove(shared, Removal::Group),
+            GroupMessage::Conflict => {
+                self.conflict = Some(from);
+                shared.peers.warn(self.describe_conflict(from));
+            }
+        }
+    }
+
+    fn receive_raft(&mut self, shared: &mut Shared, from: NodeId, message: raft_log::Message) {
+        let is_from_leader = match &message.body {
+            _ if self.applier.is_draining => return,
+            // The leader repeats the entries. Its first one must pass, so that it can commit.
+            Body::Append { entries, .. }
+                if (shared.is_disk_full() || self.is_log_full(shared))
+                    && entries
+                        .iter()
+                        .any(|entry| matches!(entry.payload, Payload::Command(_))) =>
+            {
+                return;
+            }
+            Body::RequestVote {
+                transfer: false, ..
+            } if self.trusted_leader().is_some() => return,
+            body => matches!(body, Body::Append { .. } | Body::Heartbeat { .. }),
+        };
+        let term = message.term;
+        match self.driver.raft_mut().receive(shared.now, from, message) {
+            Ok(()) if is_from_leader => self.trust(from, term),
+            Ok(()) => {}
+            Err(error) => shared.peers.warn(format!(
+                "group {}: invalid message from node {from}: {error}",
+                self.id
+            )),
+        }
+    }
+
+    fn send(&self, shared: &mut Shared, to: NodeId, message: GroupMessage) {
+        shared
+            .peers
+            .send(to, &Message::Group(self.id, self.meta.origin, message));
+    }
+
+    fn write(&mut self, shared: &mut Shared, mut write: Write) {
+        if self.is_repairing && (write.snapshot.is_some() || !write.entries.is_empty()) {
+            let raft = self.driver.raft();
+            write
+                .snapshot
+                .get_or_insert_with(|| Boot::joining().snapshot);
+            write.hard_state.get_or_insert_with(|| raft.hard_state());
+            (write.discard_log, self.is_repairing) = (true, false);
+        }
+        for entry in &write.entries {
+            self.log_bytes += entry.size();
+            shared.log_bytes += entry.size();
+            shared.have_members_changed |= matches!(entry.payload, Payload::Membership(_));
+        }
+        if write.snapshot.is_some() {
+            shared.have_members_changed |= write.discard_log;
+            self.measure_log(shared);
+        }
+        self.unstored += 1;
+        shared.log.push(Change::Write(self.id, write));
+    }
+
+    fn store_meta(&self, shared: &mut Shared) {
+        shared.log.push(Change::Meta(self.id, self.meta));
+    }
+
+    /// Stores the first state of a replica, or its tombstone.
+    pub(super) fn replace_log(
+        &mut self,
+        shared: &mut Shared,
+        hard_state: HardState,
+        snapshot: Snapshot,
+    ) {
+        self.store_meta(shared);
+        self.write(
+            shared,
+            Write {
+                hard_state: Some(hard_state),
+                snapshot: Some(snapshot),
+                discard_log: true,
+                ..Write::default()
+            },
+        );
+    }
+
+    pub(super) fn stored(&mut self, shared: &Shared, ticket: Ticket) {
+        self.unstored -= 1;
+        self.driver.raft_mut().stored(shared.now, ticket);
+    }
+
+    fn measure_log(&mut self, shared: &mut Shared) {
+        let log = self.driver.raft().log();
+        let entries =
+            (self.snapshot_index() + 1..=log.last().index).filter_map(|index| log.entry(index));
+        let bytes = entries
+            .filter(|_| self.meta.removal.is_none())
+            .map(Entry::size)
+            .sum::<u64>();
+        shared.log_bytes = shared.log_bytes - self.log_bytes + bytes;
+        self.log_bytes = bytes;
+    }
+
+    /// The hard state of a replica that drops its log. The entries still count when it votes.
+    pub(super) fn hard_state_with_floor(&self) -> HardState {
+        let (hard_state, last) = (
+            self.driver.raft().hard_state(),
+            self.driver.raft().log().last(),
+        );
+        HardState {
+            floor: hard_state.floor.max(last),
+            ..hard_state
+        }
+    }
+
+    pub(super) fn finish(&mut self, shared: &mut Shared, job: GroupJob) {
+        match job {
+            GroupJob::Executed(replica, last, results) => {
+                self.finish_batch(shared, replica, last, results)
+            }
+            GroupJob::Saved(saved) => self.finish_snapshot(shared, saved),
+            GroupJob::Cleaned => self.snapshots.is_busy = false,
+            GroupJob::Destroyed(_, Ok(())) => {
+                self.meta.is_destroyed = true;
+                self.store_meta(shared);
+            }
+            GroupJob::Destroyed(replica, Err(error)) => {
+                self.applier.replica = Some(replica);
+                self.fail(shared, format!("cannot remove the replica's data: {error}"));
+            }
+        }
+    }
+
+    fn snapshot_index(&self) -> Index {
+        self.driver.raft().log().snapshot().last().index
+    }
+
+    /// Whether this replica leads, and has applied the commands of all earlier terms.
+    fn is_ready_leader(&self) -> bool {
+        self.driver.is_leader()
+            && self.driver.is_serving()
+            && self.applier.state.applied.term == self.driver.raft().term()
+    }
+
+    fn announce_leadership(&mut self, shared: &mut Shared) {
+        let (raft, is_active) = (
+            self.driver.raft(),
+            self.meta.removal.is_none() && !shared.is_stopping,
+        );
+        let leader = raft
+            .leader()
+            .filter(|id| is_active && (*id != raft.id() || self.is_ready_leader()));
+        let leadership = Leadership {
+            term: raft.term(),
+            leader,
+        };
+        if std::mem::replace(&mut self.leadership, leadership) != leadership {
+            shared.outputs.push(Output::Leadership(self.id, leadership));
+        }
+    }
+
+    fn outage(&self) -> Option<&str> {
+        let raft = self.driver.raft();
+        let lost = "this replica lacks entries that it once had: they are fetched from the leader; without one, restore a backup";
+        let lost = (raft.log().last() < raft.hard_state().floor).then_some(lost);
+        self.meta
+            .has_diverged
+            .then_some(DIVERGED)
+            .or(self.applier.failure.as_deref())
+            .or(lost)
+    }
+
+    fn describe_conflict(&self, node: NodeId) -> String {
+        format!(
+            "node {node} has another group with the ID {}: create a group once, or with the same members everywhere",
+            self.id
+        )
+    }
+
+    pub(super) fn status(&self, shared: &Shared) -> Status {
+        let (raft, state) = (self.driver.raft(), self.applier.state);
+        let members = raft.log().membership();
+        Status {
+            leadership: self.leadership,
+            voters: &members.voters | &members.outgoing,
+            learners: &members.learners - &members.outgoing,
+            unreachable: self
+                .members()
+                .into_iter()
+                .filter(|node| !shared.peers.is_up(*node))
+                .collect(),
+            commit: raft.commit().max(state.applied.index),
+            applied: state.applied.index,
+            snapshot: self.snapshot_index(),
+            verified: self.meta.verified.map_or(0, |digest| digest.index),
+            version: state.agreed.unwrap_or_default().version,
+            outage: self.outage().map(str::to_owned),
+        }
+    }
+}
+
+fn new_driver(
+    shared: &mut Shared,
+    meta: &GroupMeta,
+    boot: &Boot,
+) -> Result<GroupDriver, BootError> {
+    let options = Options {
+        election_timeout: shared.election_timeout,
+        heartbeat_interval: shared.heartbeat_interval(),
+        in_flight_bytes: 4 << 20,
+        // Only manifests pass through memory.
+        snapshot_bytes: 1 << 10,
+        ..Options::new(shared.config.id, shared.random())
+    };
+    let mut driver = Driver::new(options, boot, shared.now)?;
+    driver.set_diverged(meta.has_diverged);
+    Ok(driver)
+}

@@ -1,0 +1,244 @@
+//! Schedules the state machine's batches, digests and rebuilds.
+
+use std::mem;
+
+use raft_log::{Boot, Entry, Index, Membership, Time};
+
+use super::{Group, Origin, new_driver};
+use crate::config::micros;
+use crate::host::job::GroupJob;
+use crate::host::request::Operation;
+use crate::host::{Response, Shared};
+use crate::replica::{Batch, Execute, Failure, Replicated, Results};
+use crate::shared_log::Removal;
+
+/// The time between digests is at least this many times as long as one takes.
+const INTERVAL_PER_DIGEST: Time = 20;
+/// After a batch of this size, a follower is catching up, and does not wait for more entries.
+const LARGE_BATCH_BYTES: u64 = 256 << 10;
+/// The delay between rebuilds doubles this often.
+const BACKOFF_STEPS: u32 = 6;
+
+#[derive(Default)]
+pub(super) struct Applier {
+    /// `None` during a batch.
+    pub(super) replica: Option<Box<dyn Execute>>,
+    pub(super) state: Replicated,
+    /// The applied index that Raft knows. An engine that has resumed can be ahead of it.
+    pub(super) index: Index,
+    started_at: Time,
+    /// Until then a follower collects entries, unless a read waits for them.
+    collect_until: Time,
+    is_saving: bool,
+    /// When the last digest ended, and how long it took.
+    last_digest: Option<(Time, Time)>,
+    pub(super) failure: Option<String>,
+    failures: u32,
+    /// Raft gets no input, so that its writes end and a repair can start.
+    pub(super) is_draining: bool,
+    pub(super) retry_at: Option<Time>,
+}
+
+impl Applier {
+    pub(super) fn new(replica: Box<dyn Execute>) -> Self {
+        Self {
+            replica: Some(replica),
+            ..Self::default()
+        }
+    }
+}
+
+impl Group {
+    /// Starts a batch if one is due. Otherwise returns when one may be.
+    pub(super) fn start_batch(&mut self, shared: &mut Shared) -> Option<Time> {
+        self.applier.replica.as_ref()?;
+        if let Some(retry_at) = self.applier.retry_at {
+            if shared.now < retry_at || shared.is_stopping {
+                return Some(retry_at);
+            }
+            self.applier.retry_at = None;
+            self.driver.replay();
+        }
+        let snapshot_at = self.next_snapshot(shared);
+        let is_urgent = self.driver.is_leader() || self.driver.has_reads() || shared.is_stopping;
+        let work_at = self.driver.has_work().then_some(if is_urgent {
+            0
+        } else {
+            self.applier.collect_until
+        });
+        let due_at = snapshot_at.into_iter().chain(work_at).min()?;
+        if shared.now < due_at {
+            return Some(due_at);
+        }
+
+        let work = self.driver.take_work();
+        let restored = work.snapshot.as_ref().map(|snapshot| snapshot.last().index);
+        let last = work
+            .entries
+            .last()
+            .map(|entry| entry.at.index)
+            .or(restored)
+            .unwrap_or(self.applier.index);
+        let save = snapshot_at
+            .filter(|at| *at <= shared.now)
+            .map(|_| self.begin_snapshot(shared, last));
+        let is_large = work.entries.iter().map(Entry::size).sum::<u64>() >= LARGE_BATCH_BYTES;
+        let applier = &mut self.applier;
+        applier.collect_until = if is_large {
+            0
+        } else {
+            shared.now + shared.batch_delay()
+        };
+        (applier.started_at, applier.is_saving) = (shared.now, save.is_some());
+        let batch = Batch {
+            snapshot: work.snapshot,
+            entries: work.entries,
+            proposals: work.proposals,
+            reads: work.reads,
+            save,
+        };
+        let mut replica = applier.replica.take()?;
+        shared.spawn_for(self.id, move || {
+            let results = replica.execute(batch);
+            GroupJob::Executed(replica, last, results)
+        });
+        None
+    }
+
+    pub(super) fn finish_batch(
+        &mut self,
+        shared: &mut Shared,
+        replica: Box<dyn Execute>,
+        last: Index,
+        mut results: Results,
+    ) {
+        (self.applier.replica, self.applier.is_draining) = (Some(replica), false);
+        if let Some(save) = results.save.take() {
+            shared.spawn_for(self.id, move || GroupJob::Saved(save()));
+        } else if self.applier.is_saving {
+            self.snapshots.is_busy = false;
+        }
+        if self.meta.removal.is_some() {
+            return;
+        }
+        for digest in results.digests {
+            self.applier.last_digest = Some((shared.now, shared.now - self.applier.started_at));
+            self.driver.record_digest(digest);
+        }
+        for (key, result) in results.responses {
+            let index = results.state.applied.index;
+            match self.driver.has_diverged() {
+                true => self.requests.retry(key),
+                false => self.complete(
+                    shared,
+                    key,
+                    result.map(|bytes| Response {
+                        index,
+                        bytes,
+                        snapshot: None,
+                    }),
+                ),
+            }
+        }
+        if let Some(failure) = results.failure {
+            self.fail(shared, failure.to_string());
+            if matches!(failure, Failure::Damaged) {
+                self.repair(shared);
+            }
+            return;
+        }
+        if self.applier.failure.take().is_some() {
+            log::warn!(
+                "node {}, group {}: the state is rebuilt",
+                shared.config.id,
+                self.id
+            );
+            self.applier.failures = 0;
+            self.driver.set_failed(false);
+        }
+        (self.applier.state, self.applier.index) = (results.state, last);
+        self.driver.applied(shared.now, last);
+        self.record_state_size(results.state_bytes, results.has_freed_space);
+        if results.state.is_deleted {
+            self.remove(shared, Removal::Group);
+        }
+    }
+
+    /// Takes the replica out of service, and schedules its rebuild.
+    pub(super) fn fail(&mut self, shared: &Shared, cause: String) {
+        log::error!("node {}, group {}: {cause}", shared.config.id, self.id);
+        let applier = &mut self.applier;
+        applier.retry_at = Some(shared.now + (shared.election_timeout << applier.failures));
+        (applier.failure, applier.failures) =
+            (Some(cause), BACKOFF_STEPS.min(applier.failures + 1));
+        self.driver.set_failed(true);
+        self.requests.retry_running();
+    }
+
+    /// Restarts Raft without a log, so that the leader sends its snapshot.
+    fn repair(&mut self, shared: &mut Shared) {
+        self.handle_events(shared);
+        // A new Raft takes its hard state for durable, so writes postpone this to the next attempt.
+        self.applier.is_draining = self.unstored > 0;
+        if self.applier.is_draining || self.members().len() < 2 {
+            return;
+        }
+        let members = Membership::clone(self.driver.raft().log().membership());
+        let boot = Boot {
+            hard_state: self.hard_state_with_floor(),
+            ..Boot::first(members)
+        };
+        self.resign(shared);
+        let driver =
+            new_driver(shared, &self.meta, &boot).expect("a log without entries is consistent");
+        let damaged = mem::replace(&mut self.driver, driver);
+        self.snapshots.mark_damaged(damaged.raft().log().snapshot());
+        self.driver.set_failed(true);
+        (self.applier.retry_at, self.applier.index, self.is_repairing) = (None, 0, true);
+        self.measure_log(shared);
+        self.wake_leader(shared);
+    }
+
+    /// Proposes the entries that the group needs itself. Returns when the next digest is due.
+    pub(super) fn propose_maintenance(&mut self, shared: &mut Shared) -> Option<Time> {
+        if self.requests.has_internal {
+            return None;
+        }
+        // A new snapshot needs a new entry.
+        if self.snapshots.needs_file
+            && self.snapshot_index() == self.driver.raft().log().last().index
+        {
+            self.submit(shared, Origin::Internal, Operation::Digest);
+            return None;
+        }
+        if !self.is_ready_leader() {
+            return None;
+        }
+        let state = self.applier.state;
+        let followers = self
+            .driver
+            .raft()
+            .progress()
+            .map(|(node, _)| shared.peers.release(node));
+        // A new group must not wait for a member that has never started.
+        let followers = followers.filter(|release| release.is_some() || state.agreed.is_some());
+        if let Some(release) = shared.release.next_record(state.agreed, followers) {
+            self.submit(shared, Origin::Internal, Operation::Release(release));
+            return None;
+        }
+        let interval = micros(shared.config.digest_interval);
+        let interval = match self.driver.latest_digest() {
+            _ if self.driver.needs_digest() => interval.min(2 * shared.election_timeout),
+            Some(digest) if digest.index > state.last_command => return None,
+            _ => interval,
+        };
+        let due_at = self.applier.last_digest.map_or(0, |(at, took)| {
+            at + interval.max(took * INTERVAL_PER_DIGEST)
+        });
+        if shared.now < due_at {
+            return Some(due_at);
+        }
+        self.submit(shared, Origin::Internal, Operation::Digest);
+        None
+    }
+}

@@ -1,0 +1,569 @@
+//! Carries each request to its end: here, or at the leader, across elections and lost messages.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
+
+use raft_log::{Index, ReadMode, Term, Time};
+
+use super::Group;
+use crate::host::message::{ForwardId, GroupMessage};
+use crate::host::request::{Operation, Proposal};
+use crate::host::{Output, Response, Shared};
+use crate::release::{Release, Support};
+use crate::replica::{CommandId, EntryBody};
+use crate::{Error, NodeId, codec};
+
+/// Maximum number of open requests of a group.
+const REQUESTS_MAX: usize = 1 << 16;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::host) enum Origin {
+    Local {
+        token: u64,
+        is_remote: bool,
+    },
+    Peer(NodeId, ForwardId),
+    /// The group itself, which has at most one such request.
+    Internal,
+}
+
+#[derive(PartialEq, Eq)]
+enum State {
+    Queued,
+    /// With the cause, for the error.
+    Waiting(String),
+    /// The driver or a job has the request.
+    Running,
+    /// That node answers, unless the link to it is reset.
+    Forwarded(NodeId),
+}
+
+pub(super) struct Pending {
+    origin: Origin,
+    pub(super) operation: Operation,
+    state: State,
+    pub(super) deadline: Time,
+    /// The number of attempts that may have had an effect.
+    pub(super) attempts: u32,
+    has_failed_locally: bool,
+    /// The applied index when the request arrived.
+    pub(super) index: Index,
+    /// How far a new member had come at the last attempt, or the index that a snapshot needs.
+    pub(super) progress: u64,
+}
+
+/// The result of an attempt.
+pub(super) enum Attempt {
+    Running,
+    /// The request succeeds once a quorum confirms this leader.
+    Confirm,
+    Forward,
+    Wait(String),
+    Done(Result<Response, Error>),
+}
+
+/// A change of any of these can end a wait.
+#[derive(Default, PartialEq, Eq)]
+struct Conditions {
+    leader: (Term, Option<NodeId>),
+    agreed: Option<Release>,
+    snapshot: Index,
+    flags: [bool; 5],
+}
+
+pub(super) struct Requests {
+    /// The session of local commands, whose sequence numbers are their keys.
+    session: u64,
+    last_key: u64,
+    pub(super) pending: BTreeMap<u64, Box<Pending>>,
+    queued: Vec<u64>,
+    /// Set while a request waits or is forwarded.
+    conditions: Option<Conditions>,
+    entries: Vec<(Arc<[u8]>, u64)>,
+    pub(super) has_internal: bool,
+    pub(super) sweep_at: Option<Time>,
+}
+
+impl Requests {
+    pub(super) fn new(session: u64) -> Self {
+        Self {
+            session,
+            last_key: 0,
+            pending: BTreeMap::new(),
+            queued: Vec::new(),
+            conditions: None,
+            entries: Vec::new(),
+            has_internal: false,
+            sweep_at: None,
+        }
+    }
+
+    pub(super) fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    pub(super) fn retry(&mut self, key: u64) {
+        if let Some(request) = self
+            .pending
+            .get_mut(&key)
+            .filter(|it| it.state == State::Running)
+        {
+            request.state = State::Queued;
+            self.queued.push(key);
+        }
+    }
+
+    pub(super) fn retry_read(&mut self, key: u64) {
+        self.pending
+            .entry(key)
+            .and_modify(|request| request.has_failed_locally = true);
+        self.retry(key);
+    }
+
+    pub(super) fn retry_running(&mut self) {
+        self.retry_all(|state| *state == State::Running);
+    }
+
+    /// Whether `node` waits for the answer to a membership change.
+    pub(super) fn has_change_from(&self, node: NodeId) -> bool {
+        self.pending.values().any(|it| matches!((it.origin, &it.operation), (Origin::Peer(from, _), Operation::Change(_)) if from == node))
+    }
+
+    /// Returns whether any request is queued.
+    pub(super) fn retry_forwarded(&mut self, peer: NodeId) -> bool {
+        self.retry_all(|state| {
+            matches!(state, State::Waiting(_)) || *state == State::Forwarded(peer)
+        });
+        self.has_queued()
+    }
+
+    fn retry_all(&mut self, should_retry: impl Fn(&State) -> bool) {
+        for (key, request) in self
+            .pending
+            .iter_mut()
+            .filter(|(_, it)| should_retry(&it.state))
+        {
+            request.state = State::Queued;
+            self.queued.push(*key);
+        }
+    }
+}
+
+impl Group {
+    pub(in crate::host) fn submit(
+        &mut self,
+        shared: &mut Shared,
+        origin: Origin,
+        operation: Operation,
+    ) {
+        let requests = &mut self.requests;
+        if requests.pending.len() >= REQUESTS_MAX && origin != Origin::Internal {
+            let error = Error::Unavailable(format!(
+                "the group has {REQUESTS_MAX} open requests: wait for some"
+            ));
+            return self.respond(shared, origin, Err(error));
+        }
+        requests.last_key += 1;
+        requests.has_internal |= origin == Origin::Internal;
+        requests
+            .sweep_at
+            .get_or_insert_with(|| shared.now + shared.heartbeat_interval());
+        requests.queued.push(requests.last_key);
+        let timeout = match origin {
+            Origin::Local {
+                is_remote: true, ..
+            } => shared.request_timeout.min(2 * shared.election_timeout),
+            _ => shared.request_timeout,
+        };
+        let request = Pending {
+            origin,
+            operation,
+            state: State::Queued,
+            deadline: shared.now + timeout,
+            attempts: 0,
+            has_failed_locally: false,
+            index: self.applier.index,
+            progress: 0,
+        };
+        requests
+            .pending
+            .insert(requests.last_key, Box::new(request));
+    }
+
+    /// Ends a request, unless it has ended before.
+    pub(super) fn complete(
+        &mut self,
+        shared: &mut Shared,
+        key: u64,
+        mut result: Result<Response, Error>,
+    ) {
+        let Some(request) = self.requests.pending.remove(&key) else {
+            return;
+        };
+        if request.attempts > 0 && request.operation.is_write() {
+            result = result.map_err(Error::into_unknown);
+        }
+        if self.requests.pending.is_empty() {
+            (self.requests.sweep_at, self.requests.conditions) = (None, None);
+        }
+        self.respond(shared, request.origin, result);
+    }
+
+    fn respond(&mut self, shared: &mut Shared, origin: Origin, result: Result<Response, Error>) {
+        match origin {
+            Origin::Local { token, .. } => shared.outputs.push(Output::Response(token, result)),
+            Origin::Peer(node, id) => {
+                self.send(shared, node, GroupMessage::Answer(id, Box::new(result)))
+            }
+            Origin::Internal => self.requests.has_internal = false,
+        }
+    }
+
+    pub(super) fn fail_requests(&mut self, shared: &mut Shared, error: &Error) {
+        while let Some(&key) = self.requests.pending.keys().next() {
+            self.complete(shared, key, Err(error.clone()));
+        }
+    }
+
+    pub(super) fn receive_answer(
+        &mut self,
+        shared: &mut Shared,
+        from: NodeId,
+        (session, key): ForwardId,
+        result: Result<Response, Error>,
+    ) {
+        let requests = &mut self.requests;
+        let Some(request) = requests
+            .pending
+            .get_mut(&key)
+            .filter(|_| session == requests.session)
+        else {
+            return;
+        };
+        if result.as_ref().is_err_and(Error::is_definite) {
+            request.attempts = request.attempts.saturating_sub(1);
+        }
+        match result {
+            Err(error) if error.is_transient() => {
+                if request.state == State::Forwarded(from) {
+                    request.state = State::Waiting(match error {
+                        Error::Unknown(cause) => cause,
+                        error => error.to_string(),
+                    });
+                }
+            }
+            result => self.complete(shared, key, result),
+        }
+    }
+
+    /// Makes an attempt at each request that is new, or whose wait may have ended.
+    pub(super) fn dispatch(&mut self, shared: &mut Shared) {
+        if self.requests.sweep_at.is_some_and(|at| at <= shared.now) {
+            self.sweep(shared);
+        }
+        if let Some(before) = self.requests.conditions.take() {
+            let now = self.conditions();
+            if before != now {
+                self.requests.retry_all(|state| match state {
+                    State::Forwarded(_) => before.leader != now.leader,
+                    state => matches!(state, State::Waiting(_)),
+                });
+            }
+            self.requests.conditions = Some(now);
+        }
+        if !self.requests.has_queued() {
+            return;
+        }
+        // The map is taken, so that an attempt can use the group and its request at once.
+        let (mut queued, mut pending) = (
+            mem::take(&mut self.requests.queued),
+            mem::take(&mut self.requests.pending),
+        );
+        let first_command = pending
+            .iter()
+            .find(|(_, it)| matches!(it.operation, Operation::Propose(_)));
+        let (first_pending, mut ended) = (first_command.map_or(0, |(key, _)| *key), Vec::new());
+        for key in queued.drain(..) {
+            if let Some(request) = pending.get_mut(&key) {
+                let attempt = self.attempt(shared, key, first_pending, request);
+                ended.extend(
+                    self.advance(shared, key, request, attempt)
+                        .map(|result| (key, result)),
+                );
+            }
+        }
+        (self.requests.queued, self.requests.pending) = (queued, pending);
+        ended
+            .into_iter()
+            .for_each(|(key, result)| self.complete(shared, key, result));
+        self.propose_entries(shared);
+    }
+
+    fn conditions(&self) -> Conditions {
+        let raft = self.driver.raft();
+        Conditions {
+            leader: (raft.term(), raft.leader()),
+            agreed: self.applier.state.agreed,
+            snapshot: self.snapshot_index(),
+            flags: [
+                self.is_ready_leader(),
+                self.knows_commit(),
+                self.driver.is_verified(),
+                self.is_membership_settled(),
+                raft.is_snapshot_durable(),
+            ],
+        }
+    }
+
+    /// Ends the requests that have made no progress, and retries the waiting ones.
+    fn sweep(&mut self, shared: &mut Shared) {
+        self.requests.sweep_at = Some(shared.now + shared.heartbeat_interval());
+        let raft = self.driver.raft();
+        let is_progressing = self.applier.replica.is_none()
+            || self.driver.has_work() && self.driver.is_serving()
+            || raft
+                .progress()
+                .any(|(node, _)| shared.peers.is_transferring(node));
+        let mut expired = Vec::new();
+        for (key, request) in &mut self.requests.pending {
+            match &request.state {
+                State::Running if is_progressing => {
+                    request.deadline = shared.now + shared.request_timeout
+                }
+                _ if shared.now < request.deadline => {}
+                State::Running => expired.push((*key, "no quorum has answered in time".to_owned())),
+                State::Waiting(cause) => expired.push((*key, cause.clone())),
+                State::Queued | State::Forwarded(_) => {}
+            }
+        }
+        for (key, cause) in expired {
+            self.complete(shared, key, Err(Error::Unavailable(cause)));
+        }
+        self.requests
+            .retry_all(|state| matches!(state, State::Waiting(_)));
+    }
+
+    /// Records an attempt. Returns the result if the request has ended.
+    fn advance(
+        &mut self,
+        shared: &mut Shared,
+        key: u64,
+        request: &mut Pending,
+        attempt: Attempt,
+    ) -> Option<Result<Response, Error>> {
+        request.state = match (attempt, self.driver.raft().leader()) {
+            (Attempt::Done(result), _) => return Some(result),
+            (Attempt::Running, _) => State::Running,
+            (Attempt::Confirm, _) if self.driver.is_serving() => {
+                self.driver.read((key, None), ReadMode::Quorum);
+                State::Running
+            }
+            (Attempt::Confirm, _) => State::Waiting(self.describe_wait(shared)),
+            (Attempt::Wait(cause), _) => State::Waiting(cause),
+            // Forwarding twice could make a cycle.
+            (Attempt::Forward, _) if matches!(request.origin, Origin::Peer(..)) => {
+                return Some(Err(Error::Unavailable("the leader has changed".to_owned())));
+            }
+            (Attempt::Forward, Some(leader)) => {
+                request.attempts += 1;
+                let operation = Box::new(request.operation.clone());
+                self.send(
+                    shared,
+                    leader,
+                    GroupMessage::Forward((self.requests.session, key), operation),
+                );
+                State::Forwarded(leader)
+            }
+            (Attempt::Forward, None) => State::Waiting(self.describe_wait(shared)),
+        };
+        if request.state != State::Running && self.requests.conditions.is_none() {
+            self.requests.conditions = Some(self.conditions());
+        }
+        None
+    }
+
+    fn attempt(
+        &mut self,
+        shared: &mut Shared,
+        key: u64,
+        first_pending: u64,
+        request: &mut Pending,
+    ) -> Attempt {
+        let (commit, is_serving) = (self.driver.raft().commit(), self.driver.is_serving());
+        // After a start or a snapshot, a follower's state counts once a quorum has had its digest.
+        let is_trusted =
+            self.driver.is_leader() || self.driver.is_verified() && self.trusted_leader().is_some();
+        let may_read = !mem::take(&mut request.has_failed_locally) && is_serving && is_trusted;
+        if let Operation::Propose(Proposal { id: id @ None, .. }) = &mut request.operation
+            && self.knows_commit()
+        {
+            *id = Some(CommandId {
+                session: self.requests.session,
+                sequence: key,
+                first_pending,
+                committed_before: commit,
+            });
+        }
+        match &request.operation {
+            Operation::Query(query) if may_read => self
+                .driver
+                .read((key, Some(query.clone())), ReadMode::Quorum),
+            Operation::ReadIndex if may_read => self.driver.read((key, None), ReadMode::Quorum),
+            Operation::QueryStale(query) if is_serving => {
+                self.driver.read_stale((key, Some(query.clone())), 0)
+            }
+            Operation::CommitIndex if self.knows_commit() => {
+                return Attempt::Done(Ok(Response {
+                    index: commit,
+                    ..Response::default()
+                }));
+            }
+            Operation::Snapshot if is_serving => return self.attempt_snapshot(shared, request),
+            Operation::Propose(Proposal { id: None, .. })
+            | Operation::ReadIndex
+            | Operation::Snapshot => {
+                return self.wait(shared, request);
+            }
+            // Only the leader that has heard the members may propose this.
+            Operation::Release(_) if !self.driver.is_leader() => {
+                return Attempt::Done(Ok(Response::default()));
+            }
+            _ if !self.driver.is_leader() => return Attempt::Forward,
+            // These are the remedies for a failed state machine, so they do not wait for it.
+            Operation::Change(change) => {
+                return self.attempt_change(shared, &change.clone(), request);
+            }
+            Operation::Transfer(to) => return self.attempt_transfer(shared, *to),
+            _ if !self.is_ready_leader() => return self.wait(shared, request),
+            _ => return self.attempt_entry(shared, key, request),
+        }
+        Attempt::Running
+    }
+
+    fn attempt_entry(&mut self, shared: &Shared, key: u64, request: &mut Pending) -> Attempt {
+        let body = match &request.operation {
+            Operation::Propose(
+                proposal @ Proposal {
+                    id: Some(id),
+                    bytes,
+                    ..
+                },
+            ) => {
+                if let Some(obstacle) = self.obstacle(shared, proposal) {
+                    return obstacle;
+                }
+                EntryBody::Command {
+                    id: *id,
+                    unix_millis: shared.unix_millis,
+                    bytes,
+                }
+            }
+            Operation::Release(release) => EntryBody::Release(*release),
+            Operation::Digest => EntryBody::Digest,
+            Operation::Delete => EntryBody::Delete,
+            _ => return Attempt::Wait("too many reads are waiting".to_owned()),
+        };
+        let mut bytes = Vec::with_capacity(256);
+        codec::append(&body, &mut bytes);
+        self.requests.entries.push((bytes.into(), key));
+        request.attempts += 1;
+        Attempt::Running
+    }
+
+    /// What keeps the leader from accepting a command.
+    fn obstacle(&self, shared: &Shared, proposal: &Proposal) -> Option<Attempt> {
+        let followers = self
+            .driver
+            .raft()
+            .progress()
+            .filter_map(|(node, _)| Some((node, shared.peers.release(node)?)));
+        let (agreed, members) = (
+            self.applier.state.agreed,
+            followers.chain([(shared.config.id, shared.release)]),
+        );
+        match proposal.required.support(agreed, members) {
+            Support::Agreed if agreed.is_some() => {}
+            Support::LackingAt(node) => {
+                return Some(Attempt::Done(Err(Error::Refused(format!(
+                    "the version of node {node} lacks this command: upgrade all members first, or correct `StateMachine::required_version`"
+                )))));
+            }
+            _ => {
+                return Some(Attempt::Wait(
+                    "not all members have confirmed this command's version: start or remove them"
+                        .to_owned(),
+                ));
+            }
+        }
+        if let Some(node) = self
+            .driver
+            .full_server()
+            .filter(|_| !proposal.frees_space || shared.is_disk_full())
+        {
+            return Some(Attempt::Wait(format!(
+                "the disk of node {node} is nearly full: delete data"
+            )));
+        }
+        (self.is_log_full(shared) && !proposal.frees_space).then(|| {
+            let cause = self
+                .snapshots
+                .error
+                .as_deref()
+                .unwrap_or("writes arrive faster than snapshots are stored");
+            Attempt::Wait(format!("the log is full: {cause}"))
+        })
+    }
+
+    fn propose_entries(&mut self, shared: &Shared) {
+        let requests = &mut self.requests;
+        if !requests.entries.is_empty()
+            && let Err(error) = self.driver.propose(shared.now, &mut requests.entries)
+        {
+            for (_, key) in requests.entries.drain(..) {
+                requests.pending.entry(key).and_modify(|request| {
+                    request.state = State::Waiting(error.to_string());
+                    request.attempts -= 1;
+                });
+            }
+            self.requests.conditions = Some(self.conditions());
+            self.quiescence.awake_until = shared.now + 2 * shared.election_timeout;
+        }
+    }
+
+    /// Whether the commit index is from the current term, and so is recent.
+    pub(super) fn knows_commit(&self) -> bool {
+        let raft = self.driver.raft();
+        raft.leader().is_some() && raft.log().term(raft.commit()) == Some(raft.term())
+    }
+
+    /// Waits for the leader or the state machine. A slow state machine counts as progress.
+    fn wait(&self, shared: &Shared, request: &mut Pending) -> Attempt {
+        if self.applier.replica.is_none()
+            && self.applier.index <= request.index
+            && self.outage().is_none()
+        {
+            request.deadline = shared.now + shared.request_timeout;
+        }
+        Attempt::Wait(self.describe_wait(shared))
+    }
+
+    pub(super) fn describe_wait(&self, shared: &Shared) -> String {
+        let down: Vec<_> = self
+            .members()
+            .into_iter()
+            .filter(|node| !shared.peers.is_up(*node))
+            .collect();
+        match (self.outage(), self.driver.raft().leader(), self.conflict) {
+            (Some(outage), ..) => format!("node {}: {outage}", shared.config.id),
+            _ if shared.is_disk_full() => format!(
+                "the disk of node {} is full: free some space",
+                shared.config.id
+            ),
+            (_, Some(_), _) => "this replica has not caught up with the group yet".to_owned(),
+            (.., Some(node)) => self.describe_conflict(node),
+            _ if down.is_empty() => "the group has no leader".to_owned(),
+            _ => format!("the group has no leader, and the nodes {down:?} are unreachable"),
+        }
+    }
+}

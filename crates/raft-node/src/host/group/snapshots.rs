@@ -1,0 +1,311 @@
+//! Decides when to compact the log, transfers snapshots, and removes their files.
+
+use std::sync::Arc;
+
+use raft_log::snapshot_files::{FileError, FileMessage, SnapshotFile, SnapshotFiles};
+use raft_log::{Index, Message, Snapshot, Time};
+
+use super::Group;
+use super::requests::{Attempt, Pending};
+use crate::NodeId;
+use crate::backup::PinnedSnapshot;
+use crate::disk::{Prefixed, Storage};
+use crate::host::job::GroupJob;
+use crate::host::message::GroupMessage;
+use crate::host::{Response, Shared};
+use crate::replica::{Save, Saved, SnapshotStore, file_of};
+
+/// A transfer counts as active for this many election timeouts after a block.
+const TRANSFER_TIMEOUTS: Time = 10;
+/// Less garbage is not worth a snapshot.
+const RECLAIM_BYTES_MIN: u64 = 1 << 20;
+
+pub(super) struct Snapshots {
+    files: Box<SnapshotFiles<Prefixed>>,
+    /// Whether a job writes or removes files.
+    pub(super) is_busy: bool,
+    /// Whether a follower or a request waits for a snapshot file.
+    pub(super) needs_file: bool,
+    /// Whether the snapshot and the log are much larger than the state.
+    has_garbage: bool,
+    has_freed_space: bool,
+    /// The size of the latest snapshot that this replica has written.
+    bytes: u64,
+    pub(super) error: Option<String>,
+    retry_at: Time,
+    /// A new snapshot would restart the transfer, so it waits until then.
+    transfer_until: Time,
+    pub(super) blocks_sent: u64,
+    damaged: Option<SnapshotFile>,
+    /// The snapshot index at the last cleanup.
+    cleaned: Index,
+    pins: Arc<()>,
+}
+
+impl Snapshots {
+    pub(super) fn new(store: &SnapshotStore) -> Self {
+        Self {
+            files: Box::new(SnapshotFiles::new(store.files())),
+            is_busy: false,
+            needs_file: false,
+            has_garbage: false,
+            has_freed_space: false,
+            bytes: 0,
+            error: None,
+            retry_at: 0,
+            transfer_until: 0,
+            blocks_sent: 0,
+            damaged: None,
+            cleaned: 0,
+            pins: Arc::default(),
+        }
+    }
+
+    pub(super) fn mark_damaged(&mut self, snapshot: &Snapshot) {
+        self.damaged = file_of(snapshot.data());
+    }
+}
+
+impl Group {
+    /// Whether all logs exceed `factor` times their budget, and this one is among the longer ones.
+    pub(in crate::host) fn exceeds_budget(&self, shared: &Shared, factor: u64) -> bool {
+        shared.log_bytes / factor > shared.config.log_bytes
+            && self.log_bytes >= shared.log_bytes / shared.group_count
+    }
+
+    /// Whether commands must wait for a compaction. Uncommitted entries cannot be compacted.
+    pub(super) fn is_log_full(&self, shared: &Shared) -> bool {
+        self.exceeds_budget(shared, 2) && self.driver.raft().commit() > self.snapshot_index()
+    }
+
+    fn snapshot_file(&self) -> Option<SnapshotFile> {
+        file_of(self.driver.raft().log().snapshot().data())
+            .filter(|file| Some(*file) != self.snapshots.damaged)
+    }
+
+    pub(super) fn record_state_size(&mut self, state_bytes: Option<u64>, has_freed_space: bool) {
+        self.snapshots.has_freed_space |= has_freed_space;
+        if let Some(state_bytes) = state_bytes {
+            let stored = self.log_bytes + self.snapshot_file().map_or(0, |file| file.size());
+            self.snapshots.has_garbage = stored > 3 * state_bytes + RECLAIM_BYTES_MIN;
+        }
+    }
+
+    /// When the next snapshot may start, if one is needed.
+    pub(super) fn next_snapshot(&self, shared: &Shared) -> Option<Time> {
+        let (snapshots, applier) = (&self.snapshots, &self.applier);
+        let is_urgent = self.exceeds_budget(shared, 1);
+        let is_wanted = match shared.is_stopping {
+            // Before its version is agreed, a node must be able to return to the earlier one.
+            true => {
+                applier.state.last_command > self.snapshot_index()
+                    && applier
+                        .state
+                        .agreed
+                        .is_some_and(|agreed| agreed.version == shared.release.version)
+                    && !self.driver.has_work()
+            }
+            false => {
+                snapshots.needs_file
+                    || snapshots.has_garbage
+                    || snapshots.has_freed_space && shared.is_disk_low()
+                    || self.log_bytes >= shared.config.snapshot_bytes.max(snapshots.bytes)
+            }
+        };
+        // The snapshot of a diverged replica may be its last good state.
+        let is_possible = (is_urgent || is_wanted && !self.meta.has_diverged)
+            && !snapshots.is_busy
+            && applier.failure.is_none()
+            && applier.index == applier.state.applied.index
+            && applier.index > self.snapshot_index();
+        let transfer_until = if shared.is_stopping {
+            0
+        } else {
+            snapshots.transfer_until
+        };
+        is_possible.then_some(snapshots.retry_at.max(transfer_until))
+    }
+
+    pub(super) fn begin_snapshot(&mut self, shared: &mut Shared, index: Index) -> Save {
+        (self.snapshots.is_busy, self.snapshots.has_freed_space) = (true, false);
+        Save {
+            index,
+            file_id: shared.random(),
+            needs_file: self.snapshots.needs_file,
+        }
+    }
+
+    pub(super) fn finish_snapshot(&mut self, shared: &Shared, saved: Saved) {
+        let snapshots = &mut self.snapshots;
+        snapshots.is_busy = false;
+        snapshots.error = saved
+            .as_ref()
+            .err()
+            .map(|error| format!("cannot write a snapshot: {error}"));
+        snapshots.has_garbage = saved.is_err();
+        if let Some(error) = &snapshots.error {
+            log::warn!("node {}, group {}: {error}", shared.config.id, self.id);
+            snapshots.retry_at = shared.now + shared.election_timeout;
+        }
+        if let Ok((last, data)) = saved
+            && self.meta.removal.is_none()
+            && last.index <= self.applier.index
+        {
+            let file = file_of(&data);
+            snapshots.bytes = file.map_or(0, |file| file.size());
+            snapshots.needs_file &= file.is_none();
+            let catch_up_bytes = shared
+                .config
+                .snapshot_bytes
+                .min(shared.config.log_bytes / shared.group_count)
+                / 4;
+            self.driver
+                .compact(shared.now, last, data, catch_up_bytes)
+                .expect("a manifest of one file is short");
+        }
+    }
+
+    pub(super) fn attempt_snapshot(&mut self, shared: &Shared, request: &mut Pending) -> Attempt {
+        // An earlier file is not reused, because it may have become corrupt.
+        if request.progress == 0 {
+            request.progress = request.index.max(self.snapshot_index() + 1);
+        }
+        match self
+            .snapshot_file()
+            .filter(|file| file.last().index >= request.progress)
+        {
+            None => self.wait_for_snapshot(shared, request),
+            Some(_) if !self.driver.raft().is_snapshot_durable() => {
+                Attempt::Wait("the log cannot be written".to_owned())
+            }
+            Some(file) => {
+                let snapshot = PinnedSnapshot {
+                    store: shared.snapshot_store(self.id),
+                    file,
+                    _pin: self.snapshots.pins.clone(),
+                };
+                Attempt::Done(Ok(Response {
+                    index: file.last().index,
+                    bytes: Vec::new(),
+                    snapshot: Some(Box::new(snapshot)),
+                }))
+            }
+        }
+    }
+
+    pub(super) fn wait_for_snapshot(&mut self, shared: &Shared, request: &mut Pending) -> Attempt {
+        let snapshots = &mut self.snapshots;
+        snapshots.needs_file = true;
+        let is_working = snapshots.is_busy
+            || self.applier.replica.is_none()
+            || shared.now < snapshots.transfer_until;
+        if is_working && snapshots.error.is_none() && self.driver.is_serving() {
+            request.deadline = shared.now + shared.request_timeout;
+        }
+        Attempt::Wait(
+            snapshots
+                .error
+                .clone()
+                .unwrap_or_else(|| self.describe_wait(shared)),
+        )
+    }
+
+    /// Sends Raft's snapshot message as an offer. Raft repeats it after each heartbeat.
+    pub(super) fn offer_snapshot(&mut self, shared: &mut Shared, to: NodeId, message: &Message) {
+        // A state that no quorum has confirmed is offered too, because the quorum may need `to`.
+        let Some(release) = shared.peers.release(to).filter(|_| !self.meta.has_diverged) else {
+            return;
+        };
+        if release.version < shared.release.version {
+            return shared.peers.warn(format!(
+                "node {to} needs a snapshot of version {}: upgrade it",
+                shared.release.version
+            ));
+        }
+        match (self.snapshot_file(), FileMessage::offer(message)) {
+            (None, _) => (self.snapshots.needs_file, self.snapshots.transfer_until) = (true, 0),
+            (_, None) => self.driver.raft_mut().restart_snapshot(to),
+            (_, Some(offer)) => self.send(shared, to, GroupMessage::File(offer)),
+        }
+    }
+
+    pub(super) fn receive_file(&mut self, shared: &mut Shared, from: NodeId, message: FileMessage) {
+        let snapshots = &mut self.snapshots;
+        if !matches!(message, FileMessage::Request { .. }) {
+            if snapshots.is_busy || shared.is_disk_full() || self.applier.is_draining {
+                return;
+            }
+            // The leader may offer the same file, which would then not be fetched.
+            if let Some(damaged) = snapshots.damaged.take_if(|_| self.is_repairing) {
+                let _missing = snapshots.files.storage_mut().remove(&damaged.name());
+            }
+            snapshots.cleaned = Index::MAX;
+        }
+        match snapshots
+            .files
+            .receive(self.driver.raft_mut(), shared.now, from, message)
+        {
+            Ok(None) => {}
+            Ok(Some((to, message))) => {
+                if let FileMessage::Block { block, .. } = message {
+                    let file = file_of(self.driver.raft().log().snapshot().data());
+                    let is_last = file.is_some_and(|file| block + 1 == file.blocks());
+                    let timeouts = if is_last { 1 } else { TRANSFER_TIMEOUTS };
+                    snapshots.blocks_sent += 1;
+                    snapshots.transfer_until = shared.now + timeouts * shared.election_timeout;
+                }
+                self.send(shared, to, GroupMessage::File(message));
+            }
+            Err(error) => {
+                shared.peers.warn(format!(
+                    "group {}: cannot transfer a snapshot: {error}",
+                    self.id
+                ));
+                if matches!(error, FileError::Damaged(_)) {
+                    snapshots.mark_damaged(self.driver.raft().log().snapshot());
+                    (snapshots.needs_file, snapshots.transfer_until) = (true, 0);
+                }
+            }
+        }
+    }
+
+    /// Removes the files of earlier snapshots, once nothing reads or writes any. Returns when to
+    /// try again.
+    pub(super) fn clean_up(&mut self, shared: &mut Shared) -> Option<Time> {
+        let (index, raft) = (self.snapshot_index(), self.driver.raft());
+        // Until it has caught up, a replica may resume a download from before its start.
+        if self.snapshots.cleaned == index
+            || self.snapshots.is_busy
+            || self.applier.index < index
+            || self.applier.failure.is_some()
+            || !raft.is_snapshot_durable()
+            || !self.knows_commit()
+            || self.snapshots.files.downloading(raft).is_some()
+        {
+            return None;
+        }
+        if Arc::strong_count(&self.snapshots.pins) > 1 {
+            return Some(shared.now + shared.heartbeat_interval());
+        }
+        let (store, kept) = (
+            shared.snapshot_store(self.id),
+            file_of(raft.log().snapshot().data()),
+        );
+        // This closes the files of abandoned downloads.
+        *self.snapshots.files.storage_mut() = store.files();
+        (self.snapshots.cleaned, self.snapshots.is_busy) = (index, true);
+        shared.spawn_for(self.id, move || {
+            if let Err(error) = store
+                .files()
+                .remove_all_except(kept.map(|file| file.name()).as_deref())
+            {
+                log::warn!(
+                    "group {}: cannot remove old snapshots: {error}",
+                    store.group
+                );
+            }
+            GroupJob::Cleaned
+        });
+        None
+    }
+}

@@ -1,0 +1,82 @@
+//! Work that may block. A job owns the log or the replica that it uses, so nothing is locked.
+
+use std::{fmt, io};
+
+use raft_log::Index;
+use raft_log::wal::WalError;
+
+use super::{Output, Shared};
+use crate::GroupId;
+use crate::replica::{Execute, Results, Saved};
+use crate::shared_log::SharedLog;
+
+/// Work that may block. Jobs may run in parallel and in any order.
+pub struct Job {
+    group: Option<GroupId>,
+    run: Box<dyn FnOnce() -> Finished + Send>,
+}
+
+/// The result of a [`Job`].
+pub struct Done(pub(super) Finished);
+
+pub(super) enum Finished {
+    /// With the result of `SharedLog::commit`, and the free space.
+    Log(Box<SharedLog>, Result<bool, WalError>, u64),
+    Group(GroupId, Box<GroupJob>),
+}
+
+pub(super) enum GroupJob {
+    /// With the batch's last index.
+    Executed(Box<dyn Execute>, Index, Results),
+    Saved(Saved),
+    Cleaned,
+    Destroyed(Box<dyn Execute>, io::Result<()>),
+}
+
+impl Job {
+    /// The job's group, or `None` if it writes the log. That must not wait for state machines.
+    pub fn group(&self) -> Option<GroupId> {
+        self.group
+    }
+
+    /// Does the work.
+    pub fn run(self) -> Done {
+        Done((self.run)())
+    }
+}
+
+impl Shared {
+    pub(super) fn spawn(
+        &mut self,
+        group: Option<GroupId>,
+        run: impl FnOnce() -> Finished + Send + 'static,
+    ) {
+        self.running_jobs += 1;
+        self.outputs.push(Output::Run(Job {
+            group,
+            run: Box::new(run),
+        }));
+    }
+
+    pub(super) fn spawn_for(
+        &mut self,
+        group: GroupId,
+        run: impl FnOnce() -> GroupJob + Send + 'static,
+    ) {
+        self.spawn(Some(group), move || Finished::Group(group, Box::new(run())));
+    }
+}
+
+impl fmt::Debug for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Job")
+            .field("group", &self.group)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Done {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Done").finish_non_exhaustive()
+    }
+}

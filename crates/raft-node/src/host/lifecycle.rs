@@ -1,0 +1,192 @@
+//! Creates replicas: on request, and when another member addresses this node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use raft_log::{Body, Boot, BootError, Membership, Snapshot};
+use twox_hash::XxHash3_64;
+
+use super::group::Group;
+use super::message::{GroupMessage, Message};
+use super::{Host, Output};
+use crate::backup::Imported;
+use crate::config::ADDRESS_MAX;
+use crate::disk::Storage;
+use crate::replica::file_of;
+use crate::shared_log::{GroupMeta, Removal};
+use crate::{Error, GroupId, NodeId, codec};
+
+impl Host {
+    /// Creates a group with these voters and their addresses, empty or from a backup, unless it
+    /// exists. The [`Output::Response`] with `token` follows once that is durable.
+    pub fn create_group(
+        &mut self,
+        token: u64,
+        id: GroupId,
+        members: &BTreeMap<NodeId, String>,
+        backup: Option<Imported>,
+    ) {
+        let created = self.try_create(id, members, backup.as_ref());
+        if created != Ok(true)
+            && let Some(file) = backup.and_then(|backup| file_of(&backup.data))
+        {
+            let _already_removed = self.shared.snapshot_store(id).files().remove(&file.name());
+        }
+        match created {
+            Ok(_) => {
+                members.iter().for_each(|(node, address)| {
+                    self.shared.peers.suggest(self.shared.now, *node, address)
+                });
+                self.shared.log.respond_when_durable(token);
+            }
+            Err(cause) => {
+                let error = Error::Refused(format!("cannot create group {id}: {cause}"));
+                self.shared
+                    .outputs
+                    .push(Output::Response(token, Err(error)));
+            }
+        }
+    }
+
+    /// Returns whether the group is new.
+    fn try_create(
+        &mut self,
+        id: GroupId,
+        members: &BTreeMap<NodeId, String>,
+        backup: Option<&Imported>,
+    ) -> Result<bool, String> {
+        let membership = Membership::of(members.keys().copied());
+        let mut identity = Vec::new();
+        codec::append(
+            &(&membership, backup.map(|backup| backup.checksum)),
+            &mut identity,
+        );
+        let origin = (XxHash3_64::oneshot(&identity) >> 32) as u32;
+        if members
+            .values()
+            .any(|address| !(1..=ADDRESS_MAX).contains(&address.len()))
+        {
+            return Err(format!("an address must have 1 to {ADDRESS_MAX} bytes"));
+        }
+        if let Some(meta) = self.meta(id) {
+            let is_current =
+                || backup.is_none() && self.groups[&id].members().iter().eq(members.keys());
+            return match meta.removal {
+                Some(Removal::Group) => Err("it was deleted: use a new ID".to_owned()),
+                Some(Removal::Member) => {
+                    Err("this node was removed from it: call `add_member` on a member".to_owned())
+                }
+                None if meta.origin == origin || is_current() => Ok(false),
+                None => Err(
+                    "it exists with other members or data: use it as it is, or a new ID".to_owned(),
+                ),
+            };
+        }
+        if !members.contains_key(&self.shared.config.id) {
+            return Err(
+                "this node is not among its members: to join it, call `add_member` on a member"
+                    .to_owned(),
+            );
+        }
+        membership.validate().map_err(|error| error.to_string())?;
+        let mut boot = Boot::first(membership);
+        if let Some(Imported { last, data, .. }) = backup {
+            boot.snapshot =
+                Snapshot::new(*last, Arc::clone(boot.snapshot.membership()), data.clone());
+            (boot.applied, boot.hard_state.term) = (last.index, last.term);
+        }
+        self.add_replica(id, origin, &boot).campaign_soon();
+        Ok(true)
+    }
+
+    fn meta(&self, id: GroupId) -> Option<GroupMeta> {
+        let live = self.groups.get(&id).map(|group| group.meta);
+        live.or_else(|| Some(self.tombstones.get(&id)?.0))
+    }
+
+    pub(super) fn start_group(
+        &mut self,
+        id: GroupId,
+        meta: GroupMeta,
+        boot: &Boot,
+    ) -> Result<(), BootError> {
+        self.groups
+            .insert(id, Box::new(Group::new(&mut self.shared, id, meta, boot)?));
+        self.shared.group_count += 1;
+        self.shared.have_members_changed = true;
+        self.touch(id);
+        Ok(())
+    }
+
+    fn add_replica(&mut self, id: GroupId, origin: u32, boot: &Boot) -> &mut Group {
+        let replica_id = self.shared.random();
+        let meta = GroupMeta {
+            origin,
+            replica_id,
+            has_diverged: false,
+            verified: None,
+            removal: None,
+            is_destroyed: false,
+        };
+        self.tombstones.remove(&id);
+        self.start_group(id, meta, boot)
+            .expect("a log without entries is consistent");
+        let (group, shared) = self.touch(id).expect("it was just added");
+        group.replace_log(shared, boot.hard_state, boot.snapshot.clone());
+        group
+    }
+
+    pub(super) fn receive_without_replica(
+        &mut self,
+        from: NodeId,
+        id: GroupId,
+        origin: u32,
+        message: GroupMessage,
+    ) {
+        let meta = self.meta(id);
+        let reply = match (&message, meta) {
+            (GroupMessage::Forward(request, _), _) => {
+                GroupMessage::Answer(*request, Box::new(Err(Error::NoGroup(id))))
+            }
+            (GroupMessage::Conflict | GroupMessage::Deleted | GroupMessage::Removed(_), _) => {
+                return;
+            }
+            (_, Some(meta)) if meta.origin != origin => GroupMessage::Conflict,
+            (_, Some(meta)) if meta.removal == Some(Removal::Group) => GroupMessage::Deleted,
+            (_, Some(meta)) if !meta.is_destroyed => return,
+            _ => return self.join(from, id, origin, message),
+        };
+        self.shared
+            .peers
+            .send(from, &Message::Group(id, origin, reply));
+    }
+
+    /// Creates the replica that a leader or candidate expects. It keeps the promises of a removed
+    /// one, because some member may not know of the removal.
+    fn join(&mut self, from: NodeId, id: GroupId, origin: u32, message: GroupMessage) {
+        let tombstone = self.tombstones.get(&id).map(|(_, hard_state)| *hard_state);
+        let hard_state = tombstone.unwrap_or_default();
+        let members = match &message {
+            GroupMessage::Create(members) if tombstone.is_none() && members.validate().is_ok() => {
+                Membership::clone(members)
+            }
+            GroupMessage::Raft(message) if message.term >= hard_state.term => match message.body {
+                Body::Append { .. } | Body::Heartbeat { .. } => Membership::default(),
+                Body::RequestVote { last, .. } if last >= hard_state.floor && last.index > 0 => {
+                    Membership::default()
+                }
+                _ => return,
+            },
+            _ => return,
+        };
+        self.add_replica(
+            id,
+            origin,
+            &Boot {
+                hard_state,
+                ..Boot::first(members)
+            },
+        );
+        self.handle_message(from, Message::Group(id, origin, message));
+    }
+}

@@ -1,0 +1,49 @@
+//! The messages between nodes.
+
+use raft_log::follower_reads::ReadMessage;
+use raft_log::snapshot_files::FileMessage;
+use raft_log::{Membership, Position};
+use serde::{Deserialize, Serialize};
+
+use super::Response;
+use super::request::Operation;
+use crate::driver::HealthMessage;
+use crate::{Error, GroupId, NodeId};
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Message {
+    /// The group, its origin, and the message.
+    Group(
+        GroupId,
+        #[serde(with = "postcard::fixint::le")] u32,
+        GroupMessage,
+    ),
+    /// Messages between the two nodes may have been lost.
+    Reset,
+    /// A node, and its address as in `PeerMeta`.
+    Address(NodeId, (u64, String)),
+}
+
+/// The session of the forwarding replica, and its key for the request.
+pub(super) type ForwardId = (u64, u64);
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum GroupMessage {
+    Raft(raft_log::Message),
+    Read(ReadMessage),
+    File(FileMessage),
+    Health(HealthMessage),
+    Forward(ForwardId, Box<Operation>),
+    Answer(ForwardId, Box<Result<Response, Error>>),
+    /// Precedes the first request for a vote, and names the initial members.
+    Create(Box<Membership>),
+    /// The sender follows no leader.
+    Wake,
+    /// The sender no longer leads.
+    Resign,
+    /// The receiver is no member as of this committed entry.
+    Removed(Position),
+    Deleted,
+    /// The sender has another group with this ID.
+    Conflict,
+}

@@ -1,0 +1,488 @@
+//! One link to each peer, shared by all groups: heartbeats, identities and addresses.
+//!
+//! Packets are numbered, and late ones are dropped. So messages arrive in order, and every loss is
+//! noticed by the next heartbeat. Groups rely on that to stay silent while nothing is lost.
+//!
+//! Long messages are split, and each packet counts as a heartbeat. A slow link therefore stays up
+//! as long as it makes progress.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::sync::Arc;
+
+use raft_log::Time;
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+use super::Output;
+use super::message::Message;
+use crate::config::ADDRESS_MAX;
+use crate::release::Release;
+use crate::shared_log::{NodeMeta, PeerMeta};
+use crate::{Config, NodeError, NodeId, codec, frame};
+
+const PROTOCOL: u8 = 1;
+const FRAGMENT_BYTES: usize = 32 << 10;
+/// A batch of messages ends with the first message beyond this size.
+const BATCH_BYTES: usize = 256 << 10;
+const PEERS_MAX: usize = 4_096;
+const ADDRESSES_MAX: usize = 4;
+const WARNINGS_MAX: usize = 64;
+
+#[derive(Serialize, Deserialize)]
+struct Packet<'a> {
+    protocol: u8,
+    from: NodeId,
+    /// Random at each start of the sender, and never 0.
+    incarnation: u64,
+    /// The receiver's incarnation if the sender hears it, otherwise 0.
+    echo: u64,
+    sequence: u64,
+    received: u64,
+    progress: u64,
+    #[serde(borrow)]
+    body: Body<'a>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Body<'a> {
+    /// `refused` names an incarnation of the receiver that must stop.
+    Heartbeat {
+        to: NodeId,
+        hello: Hello,
+        refused: Option<u64>,
+    },
+    /// A part of a batch of messages.
+    Fragment {
+        offset: usize,
+        is_last: bool,
+        #[serde(with = "serde_bytes")]
+        bytes: &'a [u8],
+    },
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Hello {
+    cluster: u64,
+    dir_id: u64,
+    starts: u64,
+    progress_at_start: u64,
+    address: String,
+    release: Release,
+}
+
+#[derive(Default)]
+struct Peer {
+    meta: PeerMeta,
+    /// The first is in use. They take turns while the peer is down.
+    addresses: VecDeque<Arc<str>>,
+    rotate_at: Time,
+    /// `None` until the first heartbeat.
+    release: Option<Release>,
+    heard_until: Time,
+    /// Whether each side hears the other.
+    is_up: bool,
+    wanted_until: Time,
+    needs_heartbeat: bool,
+    sent: u64,
+    acknowledged: u64,
+    /// The last packet of the latest batch that had to be split.
+    last_split: u64,
+    received: u64,
+    inbound: Vec<u8>,
+    outbound: Vec<Vec<u8>>,
+}
+
+pub(super) enum LinkEvent {
+    Down(NodeId),
+    /// The link is up, but messages may have been lost.
+    Reset(NodeId),
+    Messages(NodeId, Vec<u8>),
+}
+
+pub(super) struct Peers {
+    /// Without its `peers`.
+    node: NodeMeta,
+    hello: Hello,
+    incarnation: u64,
+    timeout: Time,
+    /// The durable value of `Contents::progress`.
+    pub(super) progress: u64,
+    peers: BTreeMap<NodeId, Peer>,
+    /// Whether an identity or address, or only some progress, has changed since `take_meta`.
+    pub(super) has_changed: bool,
+    pub(super) has_progressed: bool,
+    pub(super) events: VecDeque<LinkEvent>,
+    warnings: BTreeSet<String>,
+}
+
+impl Peers {
+    pub(super) fn new(
+        config: &Config,
+        mut node: NodeMeta,
+        progress: u64,
+        release: Release,
+        incarnation: u64,
+    ) -> Self {
+        let peers = mem::take(&mut node.peers).into_iter().map(|(id, meta)| {
+            (
+                id,
+                Peer {
+                    addresses: [meta.address.1.as_str().into()].into(),
+                    meta,
+                    ..Peer::default()
+                },
+            )
+        });
+        let mut this = Self {
+            hello: Hello {
+                cluster: XxHash3_64::oneshot(config.cluster.as_bytes()),
+                dir_id: node.dir_id,
+                starts: node.starts,
+                progress_at_start: progress,
+                address: config.address.clone(),
+                release,
+            },
+            node,
+            incarnation: incarnation | 1,
+            timeout: crate::config::micros(config.election_timeout),
+            progress,
+            peers: peers.collect(),
+            has_changed: false,
+            has_progressed: false,
+            events: VecDeque::new(),
+            warnings: BTreeSet::new(),
+        };
+        config
+            .peers
+            .iter()
+            .for_each(|(id, address)| this.suggest(0, *id, address));
+        this
+    }
+
+    pub(super) fn take_meta(&mut self) -> NodeMeta {
+        (self.has_changed, self.has_progressed) = (false, false);
+        let peers = self
+            .peers
+            .iter()
+            .map(|(id, peer)| (*id, peer.meta.clone()))
+            .collect();
+        NodeMeta {
+            peers,
+            ..self.node.clone()
+        }
+    }
+
+    /// The node itself counts as up.
+    pub(super) fn is_up(&self, id: NodeId) -> bool {
+        id == self.node.id || self.peers.get(&id).is_some_and(|peer| peer.is_up)
+    }
+
+    /// A peer that is down may come back with any release.
+    pub(super) fn release(&self, id: NodeId) -> Option<Release> {
+        self.peers.get(&id).filter(|peer| peer.is_up)?.release
+    }
+
+    /// Whether a long message to the peer is under way.
+    pub(super) fn is_transferring(&self, id: NodeId) -> bool {
+        self.peers
+            .get(&id)
+            .is_some_and(|peer| peer.is_up && peer.acknowledged < peer.last_split)
+    }
+
+    /// Tries an address that the application has supplied, also before the node is a member.
+    pub(super) fn suggest(&mut self, now: Time, id: NodeId, address: &str) {
+        self.learn_address(id, (0, address.to_owned()));
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.wanted_until = now + self.timeout;
+            peer.add_address(address, true);
+        }
+    }
+
+    /// Stores and spreads an address, if it is newer than the known one.
+    pub(super) fn learn_address(&mut self, id: NodeId, address: (u64, String)) {
+        let is_full = self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&id);
+        if id == self.node.id || is_full || !(1..=ADDRESS_MAX).contains(&address.1.len()) {
+            return;
+        }
+        let peer = self.peers.entry(id).or_default();
+        let (known_start, known) = &peer.meta.address;
+        if address.0 > *known_start || known.is_empty() {
+            // The application's address stays first, because it may be that of a proxy.
+            peer.add_address(&address.1, *known_start > 0 && *known != address.1);
+            (peer.meta.address, self.has_changed) = (address.clone(), true);
+            let message = Message::Address(id, address);
+            self.peers.values_mut().for_each(|peer| peer.push(&message));
+        }
+    }
+
+    /// Sends all addresses, so that they arrive before any membership that needs them.
+    pub(super) fn send_addresses(&mut self, to: NodeId) {
+        let all = self
+            .peers
+            .iter()
+            .map(|(id, peer)| Message::Address(*id, peer.meta.address.clone()));
+        all.collect::<Vec<_>>()
+            .iter()
+            .for_each(|message| self.send(to, message));
+    }
+
+    /// Queues a message, or drops it if the peer is down.
+    pub(super) fn send(&mut self, to: NodeId, message: &Message) {
+        if let Some(peer) = self.peers.get_mut(&to) {
+            peer.push(message);
+        }
+    }
+
+    /// Runs once per heartbeat interval.
+    pub(super) fn tick(&mut self, now: Time, members: &BTreeSet<NodeId>) {
+        for (id, peer) in &mut self.peers {
+            if peer.is_up && now >= peer.heard_until {
+                peer.is_up = false;
+                self.events.push_back(LinkEvent::Down(*id));
+            }
+            if peer.is_up || peer.rotate_at == 0 {
+                peer.rotate_at = now + self.timeout;
+            } else if now >= peer.rotate_at {
+                peer.rotate_at = now + self.timeout;
+                peer.addresses.rotate_left(1);
+            }
+            peer.needs_heartbeat |=
+                members.contains(id) || now < peer.wanted_until.max(peer.heard_until);
+        }
+    }
+
+    /// Tells the peers that this node no longer hears them, so that they need not wait for that.
+    pub(super) fn disconnect(&mut self) {
+        for peer in self.peers.values_mut() {
+            (peer.needs_heartbeat, peer.is_up, peer.heard_until) = (peer.is_up, false, 0);
+        }
+    }
+
+    pub(super) fn flush(&mut self, now: Time, outputs: &mut Vec<Output>) {
+        let sender = (self.node.id, self.incarnation, self.progress);
+        for (id, peer) in &mut self.peers {
+            if mem::take(&mut peer.needs_heartbeat) {
+                let body = Body::Heartbeat {
+                    to: *id,
+                    hello: self.hello.clone(),
+                    refused: None,
+                };
+                outputs.push(peer.packet(now, sender, body));
+            }
+            for batch in mem::take(&mut peer.outbound) {
+                for (offset, bytes) in (0..)
+                    .step_by(FRAGMENT_BYTES)
+                    .zip(batch.chunks(FRAGMENT_BYTES))
+                {
+                    let is_last = offset + bytes.len() == batch.len();
+                    outputs.push(peer.packet(
+                        now,
+                        sender,
+                        Body::Fragment {
+                            offset,
+                            is_last,
+                            bytes,
+                        },
+                    ));
+                }
+                if batch.len() > FRAGMENT_BYTES {
+                    peer.last_split = peer.sent;
+                }
+            }
+        }
+    }
+
+    pub(super) fn receive(
+        &mut self,
+        now: Time,
+        bytes: &[u8],
+        outputs: &mut Vec<Output>,
+    ) -> Result<(), NodeError> {
+        let packet = frame::first(bytes)
+            .ok()
+            .flatten()
+            .and_then(|(payload, _)| frame::decode(payload).ok());
+        let Some(packet) = packet.filter(|packet: &Packet<'_>| packet.protocol == PROTOCOL) else {
+            self.warn("dropped a packet that is corrupt or has another protocol".to_owned());
+            return Ok(());
+        };
+        let from = packet.from;
+        if let Body::Heartbeat { to, hello, refused } = &packet.body {
+            if hello.cluster != self.hello.cluster || *to != self.node.id || from == *to {
+                let address = hello.address.escape_debug();
+                self.warn(format!("refused node {from} at {address}, which expects node {to} of its cluster here: check names and addresses"));
+                return Ok(());
+            }
+            if !self.admit(from, packet.incarnation, hello) {
+                if refused.is_none() {
+                    outputs.push(self.refusal(now, from, packet.incarnation, &hello.address));
+                }
+                return Ok(());
+            }
+            if let Some(refused) = refused {
+                return (*refused != self.incarnation)
+                    .then_some(())
+                    .ok_or(NodeError::Superseded(from));
+            }
+        }
+        self.receive_in_order(now, &packet);
+        Ok(())
+    }
+
+    /// Raft requires that a node never forgets a vote or an entry (Raft paper, figure 2). So a new
+    /// incarnation must have the same directory, with all the writes that the last one reported.
+    fn admit(&mut self, from: NodeId, incarnation: u64, hello: &Hello) -> bool {
+        let known = self
+            .peers
+            .get(&from)
+            .map(|peer| &peer.meta)
+            .filter(|meta| meta.starts > 0);
+        if known.is_some_and(|known| {
+            let is_later = (hello.progress_at_start, hello.starts) > (known.progress, known.starts);
+            known.incarnation != incarnation && (known.dir_id != hello.dir_id || !is_later)
+        }) {
+            return false;
+        }
+        let is_new = known.is_none_or(|known| known.incarnation != incarnation);
+        if is_new
+            && self
+                .peers
+                .get_mut(&from)
+                .is_some_and(|peer| mem::take(&mut peer.is_up))
+        {
+            self.events.push_back(LinkEvent::Down(from));
+        }
+        self.learn_address(from, (hello.starts, hello.address.clone()));
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.release = Some(hello.release);
+            if is_new {
+                (peer.meta.dir_id, peer.meta.starts) = (hello.dir_id, hello.starts);
+                (peer.meta.incarnation, peer.meta.progress) =
+                    (incarnation, hello.progress_at_start);
+                (peer.received, peer.heard_until, self.has_changed) = (0, 0, true);
+                peer.outbound.clear();
+            }
+        }
+        true
+    }
+
+    fn refusal(&mut self, now: Time, to: NodeId, incarnation: u64, address: &str) -> Output {
+        self.warn(format!(
+            "refused node {to} at {}: its data directory was wiped, cloned or restored from a copy",
+            address.escape_debug()
+        ));
+        let body = Body::Heartbeat {
+            to,
+            hello: self.hello.clone(),
+            refused: Some(incarnation),
+        };
+        let mut refused = Peer {
+            addresses: [address.into()].into(),
+            ..Peer::default()
+        };
+        refused.packet(now, (self.node.id, self.incarnation, self.progress), body)
+    }
+
+    fn receive_in_order(&mut self, now: Time, packet: &Packet<'_>) {
+        let from = packet.from;
+        let Some(peer) = self.peers.get_mut(&from).filter(|peer| {
+            peer.release.is_some()
+                && peer.meta.incarnation == packet.incarnation
+                && packet.sequence > peer.received
+        }) else {
+            return;
+        };
+        let has_gap = mem::replace(&mut peer.received, packet.sequence) + 1 != packet.sequence;
+        peer.needs_heartbeat |= mem::replace(&mut peer.heard_until, now + self.timeout) <= now;
+        self.has_progressed |= packet.progress > peer.meta.progress;
+        (peer.meta.progress, peer.acknowledged) =
+            (peer.meta.progress.max(packet.progress), packet.received);
+        let was_up = mem::replace(&mut peer.is_up, packet.echo == self.incarnation);
+        if !peer.is_up {
+            return self.events.extend(was_up.then_some(LinkEvent::Down(from)));
+        }
+        if has_gap || !was_up {
+            peer.inbound.clear();
+            peer.push(&Message::Reset);
+            self.events.push_back(LinkEvent::Reset(from));
+        }
+        if let Body::Fragment {
+            offset,
+            is_last,
+            bytes,
+        } = packet.body
+            && offset == peer.inbound.len()
+            && offset <= BATCH_BYTES + frame::PAYLOAD_MAX
+        {
+            peer.inbound.extend_from_slice(bytes);
+            if is_last {
+                self.events
+                    .push_back(LinkEvent::Messages(from, mem::take(&mut peer.inbound)));
+            }
+        }
+    }
+
+    /// Logs a message once, because peers repeat their mistakes with each heartbeat.
+    pub(super) fn warn(&mut self, message: String) {
+        if self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&message) {
+            log::warn!("node {}: {message}", self.node.id);
+            self.warnings.insert(message);
+        }
+    }
+}
+
+impl Peer {
+    fn add_address(&mut self, address: &str, is_preferred: bool) {
+        if self.addresses.iter().any(|known| **known == *address) {
+            return;
+        }
+        self.addresses.truncate(ADDRESSES_MAX - 1);
+        if is_preferred && !self.is_up {
+            self.addresses.push_front(address.into());
+            self.rotate_at = 0;
+        } else {
+            self.addresses.push_back(address.into());
+        }
+        self.needs_heartbeat = true;
+    }
+
+    fn push(&mut self, message: &Message) {
+        if self.is_up {
+            let open = self.outbound.pop_if(|batch| batch.len() < BATCH_BYTES);
+            let mut batch = open.unwrap_or_else(|| Vec::with_capacity(1_000));
+            codec::append(message, &mut batch);
+            self.outbound.push(batch);
+        }
+    }
+
+    fn packet(
+        &mut self,
+        now: Time,
+        (from, incarnation, progress): (NodeId, u64, u64),
+        body: Body<'_>,
+    ) -> Output {
+        self.sent += 1;
+        let echo = if self.is_up || now < self.heard_until {
+            self.meta.incarnation
+        } else {
+            0
+        };
+        let (sequence, received, mut packet) = (self.sent, self.received, Vec::with_capacity(256));
+        let contents = Packet {
+            protocol: PROTOCOL,
+            from,
+            incarnation,
+            echo,
+            sequence,
+            received,
+            progress,
+            body,
+        };
+        frame::push(&contents, &mut packet).expect("fragments and addresses are short");
+        Output::Send {
+            address: self.addresses[0].clone(),
+            packet,
+        }
+    }
+}

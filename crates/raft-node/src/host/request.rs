@@ -1,0 +1,186 @@
+//! Requests to a group, and their responses.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::backup::PinnedSnapshot;
+use crate::release::Release;
+use crate::replica::CommandId;
+use crate::{Error, NodeId, StateMachine, codec};
+
+/// A request to a group. `Group` has a method for each, which describes it.
+#[derive(Clone, Debug)]
+pub struct Request(pub(crate) Operation);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Operation {
+    Propose(Proposal),
+    Query(#[serde(with = "serde_bytes")] Vec<u8>),
+    QueryStale(#[serde(with = "serde_bytes")] Vec<u8>),
+    ReadIndex,
+    /// Returns a recent commit index, for `CommandId::committed_before`.
+    CommitIndex,
+    Change(MemberChange),
+    Transfer(NodeId),
+    Snapshot,
+    Digest,
+    Release(Release),
+    Delete,
+}
+
+impl Operation {
+    pub(crate) fn is_write(&self) -> bool {
+        matches!(self, Self::Propose(_) | Self::Change(_) | Self::Delete)
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Proposal {
+    /// The first node assigns it, unless a remote client has.
+    pub(crate) id: Option<CommandId>,
+    pub(crate) required: Release,
+    pub(crate) frees_space: bool,
+    #[serde(with = "serde_bytes")]
+    pub(crate) bytes: Vec<u8>,
+}
+
+impl Proposal {
+    /// Describes `command`, whose encoding is `bytes`.
+    pub(crate) fn new<M: StateMachine>(command: &M::Command, bytes: Vec<u8>) -> Self {
+        // postcard starts an enum with the index of its variant. The node ignores this number for
+        // other types.
+        let mut start = [0; 3];
+        let _too_long = postcard::to_slice(command, &mut start);
+        let variants =
+            postcard::from_bytes::<u16>(&start).map_or(0, |index| index.saturating_add(1));
+        let required = Release {
+            version: M::required_version(command),
+            variants,
+        };
+        Self {
+            id: None,
+            required,
+            frees_space: M::frees_space(command),
+            bytes,
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct MemberChange {
+    pub(crate) add: Option<(NodeId, String)>,
+    pub(crate) as_learner: bool,
+    pub(crate) remove: Option<NodeId>,
+}
+
+impl Request {
+    /// Applies a command once. `M` must be the state machine of the host.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Refused`] if the command is too long or cannot be encoded.
+    pub fn propose<M: StateMachine>(command: &M::Command) -> Result<Self, Error> {
+        let bytes = codec::encode(command).map_err(Error::Refused)?;
+        Ok(Self(Operation::Propose(Proposal::new::<M>(command, bytes))))
+    }
+
+    /// A linearizable query.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose).
+    pub fn query<M: StateMachine>(query: &M::Query) -> Result<Self, Error> {
+        Ok(Self(Operation::Query(
+            codec::encode(query).map_err(Error::Refused)?,
+        )))
+    }
+
+    /// A query of the local state.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose).
+    pub fn query_stale<M: StateMachine>(query: &M::Query) -> Result<Self, Error> {
+        Ok(Self(Operation::QueryStale(
+            codec::encode(query).map_err(Error::Refused)?,
+        )))
+    }
+
+    /// Waits until the local state has all acknowledged commands.
+    pub fn read_index() -> Self {
+        Self(Operation::ReadIndex)
+    }
+
+    /// Adds a voter.
+    pub fn add_member(node: NodeId, address: &str) -> Self {
+        Self(Operation::Change(MemberChange {
+            add: Some((node, address.to_owned())),
+            ..MemberChange::default()
+        }))
+    }
+
+    /// Adds a member that does not vote.
+    pub fn add_learner(node: NodeId, address: &str) -> Self {
+        Self(Operation::Change(MemberChange {
+            add: Some((node, address.to_owned())),
+            as_learner: true,
+            remove: None,
+        }))
+    }
+
+    /// Removes a member.
+    pub fn remove_member(node: NodeId) -> Self {
+        Self(Operation::Change(MemberChange {
+            remove: Some(node),
+            ..MemberChange::default()
+        }))
+    }
+
+    /// Replaces the member `from` by the voter `to`.
+    pub fn move_member(from: NodeId, to: NodeId, address: &str) -> Self {
+        Self(Operation::Change(MemberChange {
+            add: Some((to, address.to_owned())),
+            as_learner: false,
+            remove: Some(from),
+        }))
+    }
+
+    /// Makes a voter the leader.
+    pub fn transfer_leadership(to: NodeId) -> Self {
+        Self(Operation::Transfer(to))
+    }
+
+    /// Writes a snapshot of the local state, and returns it in [`Response::snapshot`].
+    pub fn snapshot() -> Self {
+        Self(Operation::Snapshot)
+    }
+
+    /// Deletes the group on all members.
+    pub fn delete() -> Self {
+        Self(Operation::Delete)
+    }
+}
+
+/// The result of a [`Request`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Response {
+    /// The index that the answering replica had reached.
+    pub index: u64,
+    #[serde(with = "serde_bytes")]
+    pub(crate) bytes: Vec<u8>,
+    /// The result of [`Request::snapshot`].
+    #[serde(skip)]
+    pub snapshot: Option<Box<PinnedSnapshot>>,
+}
+
+impl Response {
+    /// Decodes a command's reply or a query's answer.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Failed`] if it cannot be migrated to this type.
+    pub fn value<T: Serialize + DeserializeOwned>(&self) -> Result<T, Error> {
+        codec::decode(&self.bytes)
+            .map_err(|cause| Error::Failed(format!("the request was executed, but {cause}")))
+    }
+}

@@ -1,0 +1,208 @@
+//! The tokio adapter: runs a [`Host`] on threads of its own.
+
+mod event_loop;
+mod group;
+mod transport;
+mod workers;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::marker::PhantomData;
+use std::path::Path;
+use std::sync::Arc;
+use std::{fmt, io, thread};
+
+use tokio::sync::{oneshot, watch};
+
+use crate::disk::Disk;
+use crate::error::concerning;
+use crate::host::Host;
+use crate::host::request::Proposal;
+use crate::tls::random;
+use crate::{Config, Error, GroupId, NodeError, NodeId, StateMachine, backup, codec};
+pub(crate) use event_loop::Responder;
+use event_loop::{EventLoop, Handle, Input};
+pub use group::Group;
+pub use transport::{Inbox, Transport};
+
+/// A running node: the replicas of any number of groups, each with a state machine `M`.
+///
+/// Raft and the transport have a thread and a runtime of their own, so a busy application delays
+/// no heartbeat. Dropping the node stops it as a crash would, and blocks until running calls of
+/// state machines have returned; prefer [`shutdown`](Self::shutdown).
+///
+/// The [crate's page](crate) has an example.
+pub struct Node<M> {
+    handle: Handle,
+    /// Set once the node has released its files and ports.
+    ended: watch::Receiver<Option<Result<(), Arc<NodeError>>>>,
+    thread: Option<thread::JoinHandle<()>>,
+    machine: PhantomData<fn() -> M>,
+}
+
+impl<M: StateMachine> Node<M> {
+    /// Recovers the node and all its groups from `disk`, or creates a node without groups. `open`
+    /// creates a group's state machine, on a worker thread: at each start, when the node joins the
+    /// group, and after a failure. Each group needs a storage of its own.
+    ///
+    /// # Errors
+    ///
+    /// If the settings are invalid, or the disk or the transport cannot be used.
+    pub async fn start(
+        config: Config,
+        disk: impl Disk,
+        transport: impl Transport,
+        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
+    ) -> Result<Self, NodeError> {
+        let ((handle, inputs), (end, ended)) = (Handle::new(), watch::channel(None));
+        let inbox = Inbox {
+            handle: handle.clone(),
+            cluster: config.cluster.as_str().into(),
+            describe: |bytes| Ok(Proposal::new::<M>(&codec::decode(&bytes)?, bytes)),
+        };
+        let (report_start, started) = oneshot::channel();
+        let run = move || {
+            let (disk, transport): (Arc<dyn Disk>, _) = (Arc::new(disk), Box::new(transport));
+            let start = move || {
+                let host = Host::open(config.clone(), disk.clone(), random()?, open)?;
+                EventLoop::new(config, host, disk, transport, inbox)
+            };
+            match start() {
+                Err(error) => drop(report_start.send(Err(error))),
+                Ok((event_loop, runtime)) => {
+                    drop(report_start.send(Ok(())));
+                    end.send_replace(Some(event_loop.run(runtime, inputs).map_err(Arc::new)));
+                }
+            }
+        };
+        let thread = Some(thread::Builder::new().name("raft".to_owned()).spawn(run)?);
+        let node = Self {
+            handle,
+            ended,
+            thread,
+            machine: PhantomData,
+        };
+        started.await.map_err(io::Error::other)?.map(|()| node)
+    }
+
+    /// Creates a group with these voters and their addresses, this node among them. The others
+    /// join by themselves, and requests wait for the first election.
+    ///
+    /// Any of the members may repeat the call, also at each start, with the same IDs.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Refused`] if the group exists with other members, was deleted, or has removed
+    /// this node.
+    pub async fn create_group(
+        &self,
+        id: GroupId,
+        members: &BTreeMap<NodeId, String>,
+    ) -> Result<Group<M>, Error> {
+        self.create(id, members.clone(), None).await
+    }
+
+    /// Like [`create_group`](Self::create_group), but the group starts with the state in the file
+    /// that [`Group::backup`] has written. Call it on one member, in a new cluster or with a new ID.
+    ///
+    /// # Errors
+    ///
+    /// Also [`Error::Failed`] if the file is no intact backup. If the state machine cannot load
+    /// it, the group's requests say so.
+    pub async fn restore_group(
+        &self,
+        id: GroupId,
+        members: &BTreeMap<NodeId, String>,
+        path: impl AsRef<Path>,
+    ) -> Result<Group<M>, Error> {
+        let path = path.as_ref().to_owned();
+        let (disk, reserve_bytes) = self
+            .handle
+            .call(|it| (it.disk.clone(), it.config.reserve_bytes))
+            .await?;
+        let imported = run_blocking(move || {
+            let import = |mut file| backup::import(disk, id, random()?, reserve_bytes, &mut file);
+            File::open(&path)
+                .and_then(import)
+                .map_err(concerning(path.display()))
+        });
+        self.create(id, members.clone(), Some(imported.await?))
+            .await
+    }
+
+    async fn create(
+        &self,
+        id: GroupId,
+        members: BTreeMap<NodeId, String>,
+        backup: Option<backup::Imported>,
+    ) -> Result<Group<M>, Error> {
+        let create = |responder| {
+            Input::Call(Box::new(move |it| {
+                let token = it.register(responder);
+                it.host.create_group(token, id, &members, backup);
+            }))
+        };
+        self.handle.request(create).await.map(|_| self.group(id))
+    }
+
+    /// A handle to a group. Its requests fail while this node has no replica of it.
+    pub fn group(&self, id: GroupId) -> Group<M> {
+        Group::new(id, self.handle.clone())
+    }
+
+    /// The groups of which this node has a replica, in ascending order.
+    ///
+    /// # Errors
+    ///
+    /// If the node has stopped.
+    pub async fn groups(&self) -> Result<Vec<GroupId>, Error> {
+        self.handle.call(|it| it.host.groups()).await
+    }
+
+    /// Ends all requests, saves each group's state, and releases the disk and the transport.
+    ///
+    /// # Errors
+    ///
+    /// As [`stopped`](Self::stopped).
+    pub async fn shutdown(&self) -> Result<(), Arc<NodeError>> {
+        let _stopped_before = self.handle.call(|it| it.host.stop()).await;
+        self.stopped().await
+    }
+
+    /// Waits until the node has stopped. A service should await this beside its own work.
+    ///
+    /// # Errors
+    ///
+    /// Why the node has stopped by itself, such as a failed disk.
+    pub async fn stopped(&self) -> Result<(), Arc<NodeError>> {
+        let mut ended = self.ended.clone();
+        let result = ended
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|result| result.clone());
+        result.unwrap_or_else(|| Err(Arc::new(io::Error::other("the node has panicked").into())))
+    }
+}
+
+impl<M> Drop for Node<M> {
+    fn drop(&mut self) {
+        let _stopped_before = self.handle.send(Input::Abort(None));
+        let _reported_by_the_hook = self.thread.take().map(thread::JoinHandle::join);
+    }
+}
+
+impl<M> fmt::Debug for Node<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node").finish_non_exhaustive()
+    }
+}
+
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Error> {
+    let result = tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or_else(|panic| Err(panic.into()));
+    result.map_err(|error| Error::Failed(error.to_string()))
+}

@@ -1,0 +1,269 @@
+//! Feeds a [`Host`] with time and inputs, and executes its outputs.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use tokio::runtime::{self, Runtime};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until};
+
+use super::workers::Workers;
+use super::{Inbox, Transport};
+use crate::disk::Disk;
+use crate::host::{Host, Output, Request, Response};
+use crate::{Config, Error, GroupId, Leadership, NodeError};
+
+/// A job that takes longer than this no longer delays the others.
+const SLOW_JOB: Duration = Duration::from_millis(2);
+/// Maximum number of inputs before a poll.
+const INPUTS_MAX: usize = 16_384;
+
+pub(super) enum Input {
+    Packet(Vec<u8>),
+    Request(GroupId, Request, Responder),
+    Call(Box<dyn FnOnce(&mut EventLoop) + Send>),
+    JobsDone,
+    Abort(Option<NodeError>),
+}
+
+pub(crate) enum Responder {
+    Local(oneshot::Sender<Result<Response, Error>>),
+    Remote(Box<dyn FnOnce(Result<Response, Error>) + Send>),
+}
+
+impl Responder {
+    pub(super) fn respond(self, result: Result<Response, Error>) {
+        match self {
+            Self::Local(sender) => drop(sender.send(result)),
+            Self::Remote(respond) => respond(result),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Handle {
+    inputs: mpsc::UnboundedSender<Input>,
+    failure: Arc<OnceLock<String>>,
+}
+
+impl Handle {
+    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<Input>) {
+        let (inputs, receiver) = mpsc::unbounded_channel();
+        (
+            Self {
+                inputs,
+                failure: Arc::default(),
+            },
+            receiver,
+        )
+    }
+
+    pub(super) fn send(&self, input: Input) -> Result<(), Error> {
+        self.inputs.send(input).map_err(|_| self.stopped())
+    }
+
+    pub(super) async fn request(
+        &self,
+        input: impl FnOnce(Responder) -> Input,
+    ) -> Result<Response, Error> {
+        let (sender, result) = oneshot::channel();
+        self.send(input(Responder::Local(sender)))?;
+        result.await.map_err(|_| self.stopped().into_unknown())?
+    }
+
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut EventLoop) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let (sender, result) = oneshot::channel();
+        self.send(Input::Call(Box::new(|it| drop(sender.send(call(it))))))?;
+        result.await.map_err(|_| self.stopped())
+    }
+
+    fn stopped(&self) -> Error {
+        let cause = self
+            .failure
+            .get()
+            .map_or_else(String::new, |cause| format!(": {cause}"));
+        Error::Unavailable(format!("the node has stopped{cause}"))
+    }
+}
+
+pub(super) struct EventLoop {
+    /// For the log, and for state machines. Dropped first, which waits for their jobs.
+    workers: [Workers; 2],
+    pub(super) config: Config,
+    pub(super) host: Host,
+    pub(super) disk: Arc<dyn Disk>,
+    transport: Box<dyn Transport>,
+    handle: Handle,
+    /// By token.
+    responders: Vec<Option<Responder>>,
+    free_tokens: Vec<usize>,
+    watchers: BTreeMap<GroupId, watch::Sender<Leadership>>,
+}
+
+impl EventLoop {
+    pub(super) fn new(
+        config: Config,
+        host: Host,
+        disk: Arc<dyn Disk>,
+        mut transport: Box<dyn Transport>,
+        inbox: Inbox,
+    ) -> Result<(Self, Runtime), NodeError> {
+        let (runtime, handle) = (
+            runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?,
+            inbox.handle.clone(),
+        );
+        runtime.block_on(async { transport.start(inbox) })?;
+        let workers = [
+            Workers::new("raft-log", 1, &handle)?,
+            Workers::new("raft-apply", config.workers, &handle)?,
+        ];
+        let (responders, free_tokens, watchers) = Default::default();
+        Ok((
+            Self {
+                workers,
+                config,
+                host,
+                disk,
+                transport,
+                handle,
+                responders,
+                free_tokens,
+                watchers,
+            },
+            runtime,
+        ))
+    }
+
+    pub(super) fn run(
+        mut self,
+        runtime: Runtime,
+        mut inputs: mpsc::UnboundedReceiver<Input>,
+    ) -> Result<(), NodeError> {
+        // As a task, the loop runs after the readers that became ready with it. So a node that was
+        // paused sees its peers' heartbeats before its own timers.
+        let task = runtime.spawn(async move {
+            let result = self.serve(&mut inputs).await;
+            if let Err(error) = &result {
+                log::error!("node {}: {error}", self.config.id);
+                self.handle.failure.get_or_init(|| error.to_string());
+            }
+            self.watchers
+                .values()
+                .for_each(|watcher| watcher.send_modify(|it| it.leader = None));
+            // A job may be waiting for the response to a request.
+            drop(inputs);
+            self.responders.clear();
+            tokio::task::yield_now().await;
+            // A state machine may own a runtime, which cannot be dropped inside this one.
+            (result, self)
+        });
+        let ended = runtime.block_on(task);
+        // This does not wait for DNS lookups.
+        runtime.shutdown_background();
+        ended.map_err(io::Error::from)?.0
+    }
+
+    async fn serve(
+        &mut self,
+        receiver: &mut mpsc::UnboundedReceiver<Input>,
+    ) -> Result<(), NodeError> {
+        let (started, mut inputs, mut outputs) = (Instant::now(), Vec::new(), Vec::new());
+        let mut timer = pin!(sleep_until(started));
+        while !self.host.is_stopped() {
+            tokio::select! {
+                biased;
+                _ = receiver.recv_many(&mut inputs, INPUTS_MAX) => {}
+                () = &mut timer => {}
+            }
+            let now = Instant::now();
+            self.host.set_time(now - started, SystemTime::now());
+            self.workers
+                .iter_mut()
+                .flat_map(Workers::take_done)
+                .for_each(|done| self.host.finish(done));
+            for input in inputs.drain(..) {
+                match input {
+                    Input::Packet(packet) => self.host.receive(&packet),
+                    Input::Request(group, request, responder) => {
+                        let is_remote = matches!(responder, Responder::Remote(_));
+                        let token = self.register(responder);
+                        self.host.submit_from(token, group, request, is_remote);
+                    }
+                    Input::Call(call) => call(self),
+                    Input::JobsDone => {}
+                    Input::Abort(error) => return error.map_or(Ok(()), Err),
+                }
+            }
+            self.host.poll(&mut outputs)?;
+            outputs.drain(..).for_each(|output| self.execute(output));
+
+            let mut deadline = started + self.host.next_deadline();
+            for workers in &mut self.workers {
+                if workers.dispatch(now, SLOW_JOB) {
+                    deadline = deadline.min(now + SLOW_JOB);
+                }
+            }
+            // An early wakeup is cheaper than moving the timer each time.
+            if deadline < timer.deadline() || timer.deadline() <= now {
+                timer.as_mut().reset(deadline);
+            }
+            if !receiver.is_empty() {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    fn execute(&mut self, output: Output) {
+        match output {
+            Output::Send { address, packet } => self.transport.send(&address, packet),
+            Output::Run(job) => self.workers[usize::from(job.group().is_some())].push(job),
+            Output::Response(token, result) => {
+                let token = usize::try_from(token).expect("tokens are indexes");
+                self.free_tokens.push(token);
+                self.responders[token]
+                    .take()
+                    .expect("a request ends once")
+                    .respond(result);
+            }
+            Output::Leadership(group, leadership) => {
+                if self
+                    .watchers
+                    .get(&group)
+                    .is_some_and(|watcher| watcher.send(leadership).is_err())
+                {
+                    self.watchers.remove(&group);
+                }
+            }
+        }
+    }
+
+    pub(super) fn register(&mut self, responder: Responder) -> u64 {
+        let token = self.free_tokens.pop().unwrap_or_else(|| {
+            self.responders.push(None);
+            self.responders.len() - 1
+        });
+        self.responders[token] = Some(responder);
+        token as u64
+    }
+
+    pub(super) fn watch(&mut self, group: GroupId) -> watch::Receiver<Leadership> {
+        let current = self
+            .host
+            .status(group)
+            .map(|status| status.leadership)
+            .unwrap_or_default();
+        self.watchers
+            .entry(group)
+            .or_insert_with(|| watch::Sender::new(current))
+            .subscribe()
+    }
+}

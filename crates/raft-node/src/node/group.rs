@@ -1,0 +1,165 @@
+//! The application's handle to a group.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::path::Path;
+
+use tokio::sync::watch;
+
+use super::event_loop::{Handle, Input};
+use super::run_blocking;
+use crate::host::{Request, Response};
+use crate::{Error, GroupId, Leadership, NodeId, StateMachine, Status};
+
+/// A cheap handle to a node's replica of a group.
+///
+/// Each method works on any member: the node forwards the request to the leader, and repeats it
+/// after an election. Concurrent requests have no order. Dropping a future does not cancel its
+/// request.
+///
+/// # Errors
+///
+/// A request fails once it has made no progress for
+/// [`request_timeout`](crate::Config::request_timeout). [`Error`] tells whether it may have had
+/// an effect.
+pub struct Group<M> {
+    id: GroupId,
+    handle: Handle,
+    machine: PhantomData<fn() -> M>,
+}
+
+impl<M> Group<M> {
+    pub(super) fn new(id: GroupId, handle: Handle) -> Self {
+        Self {
+            id,
+            handle,
+            machine: PhantomData,
+        }
+    }
+}
+
+impl<M: StateMachine> Group<M> {
+    /// The group's ID.
+    pub fn id(&self) -> GroupId {
+        self.id
+    }
+
+    /// Applies a command exactly once, and returns its reply. It is then durable on a quorum.
+    pub async fn propose(&self, command: &M::Command) -> Result<M::Reply, Error> {
+        self.submit(Request::propose::<M>(command)?).await?.value()
+    }
+
+    /// A linearizable query: it sees all commands that were acknowledged before the call. A
+    /// follower answers from its own state, unless it lags.
+    pub async fn query(&self, query: &M::Query) -> Result<M::Answer, Error> {
+        self.submit(Request::query::<M>(query)?).await?.value()
+    }
+
+    /// Queries the local state without a quorum. It can be arbitrarily old, and after a restart
+    /// older than before.
+    pub async fn query_stale(&self, query: &M::Query) -> Result<M::Answer, Error> {
+        self.submit(Request::query_stale::<M>(query)?)
+            .await?
+            .value()
+    }
+
+    /// Waits until the local state machine has applied all commands that were acknowledged before
+    /// the call, and returns its index. The application may then read its engine directly, unless
+    /// that is being rebuilt after a [`clear`](StateMachine::clear).
+    pub async fn read_index(&self) -> Result<u64, Error> {
+        Ok(self.submit(Request::read_index()).await?.index)
+    }
+
+    /// Adds the running node `node` as a voter, or promotes it. It gets the state first, and does
+    /// not need to know the group. After an error it may remain a learner.
+    pub async fn add_member(&self, node: NodeId, address: &str) -> Result<(), Error> {
+        self.submit(Request::add_member(node, address))
+            .await
+            .map(drop)
+    }
+
+    /// Adds a member that serves requests but does not vote, or demotes a voter.
+    pub async fn add_learner(&self, node: NodeId, address: &str) -> Result<(), Error> {
+        self.submit(Request::add_learner(node, address))
+            .await
+            .map(drop)
+    }
+
+    /// Ensures that `node` is no member, unless the rest would lack a reachable quorum. It may be
+    /// down, or the leader. It [destroys](StateMachine::destroy) its replica once it learns that.
+    pub async fn remove_member(&self, node: NodeId) -> Result<(), Error> {
+        self.submit(Request::remove_member(node)).await.map(drop)
+    }
+
+    /// Adds `to` as a voter, and removes `from` once `to` has caught up. To change only a node's
+    /// address, start it there.
+    pub async fn move_member(&self, from: NodeId, to: NodeId, address: &str) -> Result<(), Error> {
+        self.submit(Request::move_member(from, to, address))
+            .await
+            .map(drop)
+    }
+
+    /// Makes a voter the leader.
+    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), Error> {
+        self.submit(Request::transfer_leadership(to))
+            .await
+            .map(drop)
+    }
+
+    /// Compacts this replica's log now.
+    pub async fn snapshot(&self) -> Result<(), Error> {
+        self.submit(Request::snapshot()).await.map(drop)
+    }
+
+    /// Writes the state to a file for [`restore_group`](crate::Node::restore_group), with all
+    /// commands that were acknowledged before the call, and returns its index. An existing file is
+    /// replaced atomically.
+    pub async fn backup(&self, path: impl AsRef<Path>) -> Result<u64, Error> {
+        let path = path.as_ref().to_owned();
+        self.read_index().await?;
+        let Response {
+            index, snapshot, ..
+        } = self.submit(Request::snapshot()).await?;
+        let snapshot =
+            snapshot.ok_or_else(|| Error::Failed("the node has no snapshot".to_owned()))?;
+        run_blocking(move || snapshot.write_backup_file(&path).map(|()| index)).await
+    }
+
+    /// Deletes the group. Each member destroys its replica, a stopped one when it returns.
+    pub async fn delete(&self) -> Result<(), Error> {
+        self.submit(Request::delete()).await.map(drop)
+    }
+
+    /// Watches the group's leader. The channel closes when the node stops.
+    pub async fn leadership(&self) -> Result<watch::Receiver<Leadership>, Error> {
+        let id = self.id;
+        self.handle.call(move |it| it.watch(id)).await
+    }
+
+    /// The state of this replica.
+    pub async fn status(&self) -> Result<Status, Error> {
+        let id = self.id;
+        self.handle
+            .call(move |it| it.host.status(id))
+            .await?
+            .ok_or(Error::NoGroup(id))
+    }
+
+    async fn submit(&self, request: Request) -> Result<Response, Error> {
+        self.handle
+            .request(|responder| Input::Request(self.id, request, responder))
+            .await
+    }
+}
+
+impl<M> Clone for Group<M> {
+    fn clone(&self) -> Self {
+        Self::new(self.id, self.handle.clone())
+    }
+}
+
+impl<M> fmt::Debug for Group<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Group").field(&self.id).finish()
+    }
+}

@@ -1,0 +1,77 @@
+//! The interface between a node and its network.
+
+use std::io;
+use std::sync::Arc;
+
+use super::event_loop::{Handle, Input, Responder};
+use crate::host::Request;
+use crate::host::request::{Operation, Proposal};
+use crate::replica::catch_panic;
+use crate::{Error, GroupId, VALUE_MAX};
+
+/// Carries packets between nodes. [`Tcp`](crate::Tcp) is the default.
+///
+/// Packets have checksums and at most 33 KiB. Loss, repetition and reordering are safe, but each
+/// gap makes all groups of the two nodes resynchronize, so use an ordered stream for each peer.
+/// The transport must authenticate its peers.
+pub trait Transport: Send + 'static {
+    /// Starts to pass received packets to `inbox`. Tasks that either method spawns run on the
+    /// node's own runtime, and end with it.
+    ///
+    /// # Errors
+    ///
+    /// An error becomes that of [`Node::start`](crate::Node::start).
+    fn start(&mut self, inbox: Inbox) -> io::Result<()>;
+
+    /// Queues a packet for the node with this [address](crate::Config::address), or drops it.
+    /// This must not block.
+    fn send(&mut self, address: &str, packet: Vec<u8>);
+}
+
+/// Passes packets to a node, from any thread.
+#[derive(Clone, Debug)]
+pub struct Inbox {
+    pub(super) handle: Handle,
+    pub(crate) cluster: Arc<str>,
+    /// Decodes a command with the node's types.
+    pub(super) describe: fn(Vec<u8>) -> Result<Proposal, String>,
+}
+
+impl Inbox {
+    /// Delivers a packet, unless the node has stopped.
+    pub fn deliver(&self, packet: Vec<u8>) {
+        let _stopped = self.handle.send(Input::Packet(packet));
+    }
+
+    /// Submits a remote client's request.
+    pub(crate) fn submit(&self, group: GroupId, operation: Operation, responder: Responder) {
+        match self.validate(operation) {
+            Ok(operation) => drop(self.handle.send(Input::Request(
+                group,
+                Request(operation),
+                responder,
+            ))),
+            Err(cause) => responder.respond(Err(Error::Refused(cause))),
+        }
+    }
+
+    /// A command that no replica can decode would stop them all.
+    fn validate(&self, operation: Operation) -> Result<Operation, String> {
+        match operation {
+            Operation::Propose(Proposal {
+                id: id @ Some(_),
+                required,
+                bytes,
+                ..
+            }) if bytes.len() <= VALUE_MAX => {
+                let own = catch_panic(|| (self.describe)(bytes).map_err(io::Error::other));
+                let mut own = own.map_err(|error| error.to_string())?;
+                own.required.version = own.required.version.max(required.version);
+                Ok(Operation::Propose(Proposal { id, ..own }))
+            }
+            Operation::Query(ref query) if query.len() <= VALUE_MAX => Ok(operation),
+            Operation::CommitIndex => Ok(operation),
+            _ => Err("not a request of a client".to_owned()),
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! Runs a state machine with its sessions, outside the Raft loop.
+
+mod checkpoint;
+mod entry;
+mod file;
+mod sessions;
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use raft_log::{Entries, Entry, Index, Payload, Position, Snapshot};
+use serde::{Deserialize, Serialize};
+
+use crate::driver::Digest;
+use crate::release::Release;
+use crate::{Context, Error, GroupId, StateMachine, codec, frame};
+pub(crate) use entry::EntryBody;
+pub(crate) use file::{SnapshotStore, file_of};
+pub(crate) use sessions::CommandId;
+use sessions::Sessions;
+
+/// Creates the state machine of a group.
+pub(crate) type Open<M> = Arc<dyn Fn(GroupId) -> io::Result<M> + Send + Sync>;
+/// A snapshot's last entry, and its data for Raft.
+pub(crate) type Saved = io::Result<(Position, Arc<[u8]>)>;
+
+/// A [`Replica`] of any state machine.
+pub(crate) trait Execute: Send {
+    fn execute(&mut self, batch: Batch) -> Results;
+    fn destroy(&mut self) -> io::Result<()>;
+}
+
+/// The steps of one job, in their order. Requests have the keys that their group gave them.
+#[derive(Default)]
+pub(crate) struct Batch {
+    pub(crate) snapshot: Option<Snapshot>,
+    pub(crate) entries: Entries,
+    pub(crate) proposals: Vec<(Index, u64)>,
+    /// A read without a query only waits for its index.
+    pub(crate) reads: Vec<(u64, Option<Vec<u8>>)>,
+    pub(crate) save: Option<Save>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Save {
+    /// The last entry of the batch. An engine that has resumed beyond it cannot save yet.
+    pub(crate) index: Index,
+    pub(crate) file_id: u64,
+    /// Whether a checkpoint in the engine is not enough.
+    pub(crate) needs_file: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Results {
+    pub(crate) state: Replicated,
+    pub(crate) responses: Vec<(u64, Result<Vec<u8>, Error>)>,
+    pub(crate) digests: Vec<Digest>,
+    /// The size of the state, if a digest has measured it.
+    pub(crate) state_bytes: Option<u64>,
+    pub(crate) has_freed_space: bool,
+    /// Finishes the snapshot without the state machine.
+    pub(crate) save: Option<Box<dyn FnOnce() -> Saved + Send>>,
+    pub(crate) failure: Option<Failure>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error(
+        "neither the snapshot nor the storage engine has an intact state: it is fetched from the leader; without one, restore a backup"
+    )]
+    Damaged,
+    #[error("this node cannot apply the log ({0}): upgrade it")]
+    Outdated(String),
+    #[error("the state machine has failed: {0}")]
+    Machine(#[from] io::Error),
+}
+
+/// The replicated state besides the application's and the sessions.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct Replicated {
+    pub(crate) applied: Position,
+    pub(crate) agreed: Option<Release>,
+    pub(crate) last_command: Index,
+    pub(crate) is_deleted: bool,
+    unix_millis: u64,
+}
+
+pub(crate) struct Replica<M: StateMachine> {
+    open: Open<M>,
+    store: SnapshotStore,
+    replica_id: u64,
+    /// A digest from before this start.
+    expected: Option<Digest>,
+    /// `None` before the first batch and after a failure.
+    machine: Option<M>,
+    state: Replicated,
+    sessions: Sessions<M::Reply>,
+    /// The latest digest, if no command was applied since.
+    digest: Option<u64>,
+}
+
+impl<M: StateMachine> Replica<M> {
+    pub(crate) fn new(
+        open: Open<M>,
+        store: SnapshotStore,
+        replica_id: u64,
+        expected: Option<Digest>,
+    ) -> Self {
+        Self {
+            open,
+            store,
+            replica_id,
+            expected,
+            machine: None,
+            state: Replicated::default(),
+            sessions: Sessions::default(),
+            digest: None,
+        }
+    }
+
+    /// A failure drops the state machine, whose state is then unknown.
+    fn run(&mut self, batch: Batch, results: &mut Results) -> Result<(), Failure> {
+        let is_open = self.machine.is_some();
+        let mut machine = self
+            .machine
+            .take()
+            .map_or_else(|| (self.open)(self.store.group), Ok)?;
+        let snapshot = batch.snapshot.as_ref();
+        let is_current = match is_open {
+            true => snapshot.is_none(),
+            false => self.resume(&machine, snapshot.map_or(0, |it| it.last().index)),
+        };
+        if !is_current {
+            self.restore(&mut machine, snapshot)?;
+        }
+        let mut proposals = batch.proposals.into_iter().peekable();
+        for entry in &batch.entries {
+            // An engine that has resumed from its checkpoint is ahead of the snapshot.
+            if entry.at.index > self.state.applied.index && !self.state.is_deleted {
+                let waiting = proposals.next_if(|(index, _)| *index == entry.at.index);
+                self.apply(&mut machine, entry, waiting.map(|(_, key)| key), results)?;
+            }
+        }
+        for (key, query) in batch.reads {
+            let answer = query.map_or_else(|| Ok(Vec::new()), |query| answer(&machine, &query));
+            results.responses.push((key, answer));
+        }
+        if let Some(save) = batch
+            .save
+            .filter(|save| save.index == self.state.applied.index)
+        {
+            results.save = Some(self.save(&mut machine, save)?);
+        }
+        self.machine = Some(machine);
+        Ok(())
+    }
+
+    fn apply(
+        &mut self,
+        machine: &mut M,
+        entry: &Entry,
+        waiting: Option<u64>,
+        results: &mut Results,
+    ) -> Result<(), Failure> {
+        let (state, index) = (&mut self.state, entry.at.index);
+        state.applied = entry.at;
+        let Payload::Command(bytes) = &entry.payload else {
+            return Ok(());
+        };
+        let outdated = |cause: String| Failure::Outdated(format!("entry {index}: {cause}"));
+        let mut response = Ok(Vec::new());
+        match frame::decode(bytes).map_err(|_| outdated("unknown kind".to_owned()))? {
+            EntryBody::Command {
+                id,
+                unix_millis,
+                bytes,
+            } => {
+                (state.unix_millis, state.last_command) =
+                    (state.unix_millis.max(unix_millis), index);
+                let time = UNIX_EPOCH + Duration::from_millis(state.unix_millis);
+                let context = Context::new(index, time, state.agreed.unwrap_or_default().version);
+                self.digest = None;
+                let reply = self
+                    .sessions
+                    .apply_once(id, (index, state.unix_millis), || {
+                        let command = codec::decode(bytes).map_err(outdated)?;
+                        results.has_freed_space |= M::frees_space(&command);
+                        Ok::<_, Failure>(machine.apply(command, &context)?)
+                    })?;
+                if waiting.is_some() {
+                    response = match reply.map(codec::encode) {
+                        Some(reply) => reply.map_err(|cause| {
+                            Error::Failed(format!("the command was applied, but {cause}"))
+                        }),
+                        None => Err(Error::Unknown("the session has expired".to_owned())),
+                    };
+                }
+            }
+            EntryBody::Release(release) if release.version > M::VERSION => {
+                return Err(outdated(format!(
+                    "the group has version {}",
+                    release.version
+                )));
+            }
+            EntryBody::Release(release) => {
+                state.agreed = Some(release.union(state.agreed.unwrap_or_default()))
+            }
+            EntryBody::Digest => self.take_digest(machine, results)?,
+            EntryBody::Delete => state.is_deleted = true,
+        }
+        results.responses.extend(waiting.map(|key| (key, response)));
+        Ok(())
+    }
+}
+
+impl<M: StateMachine> Execute for Replica<M> {
+    fn execute(&mut self, batch: Batch) -> Results {
+        let mut results = Results::default();
+        results.failure = catch_panic(|| self.run(batch, &mut results)).err();
+        results.state = self.state;
+        results
+    }
+
+    fn destroy(&mut self) -> io::Result<()> {
+        catch_panic(|| {
+            self.machine
+                .take()
+                .map_or_else(|| (self.open)(self.store.group), Ok)?
+                .destroy()
+        })?;
+        self.store
+            .files()
+            .remove_all_except(None)
+            .map_err(io::Error::other)
+    }
+}
+
+fn answer<M: StateMachine>(machine: &M, query: &[u8]) -> Result<Vec<u8>, Error> {
+    let query = codec::decode(query).map_err(Error::Refused)?;
+    let answer = catch_panic(|| machine.query(query));
+    let answer = answer.map_err(|error| Error::Failed(format!("the query has failed: {error}")))?;
+    codec::encode(&answer).map_err(Error::Failed)
+}
+
+/// Turns a panic of the application into an error, so that other groups continue.
+pub(crate) fn catch_panic<T, E: From<io::Error>>(
+    run: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text
+            .or_else(|| panic.downcast_ref().copied())
+            .unwrap_or_default();
+        Err(io::Error::other(format!("panic: {text}")).into())
+    })
+}

@@ -1,0 +1,78 @@
+//! The snapshot files of one group.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+
+use raft_log::Position;
+use raft_log::snapshot_files::{FileWriter, Manifest, SnapshotFile};
+
+use crate::GroupId;
+use crate::disk::{Disk, Prefixed, Storage};
+
+/// The unit of checksums and transfers.
+const BLOCK_BYTES: usize = 256 << 10;
+
+#[derive(Clone)]
+pub(crate) struct SnapshotStore {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) group: GroupId,
+    /// The space that must remain for the log.
+    pub(crate) reserve_bytes: u64,
+}
+
+impl SnapshotStore {
+    pub(crate) fn files(&self) -> Prefixed {
+        Prefixed::snapshots(&*self.disk, self.group)
+    }
+
+    /// Writes a file durably, and returns the data of its snapshot. A failure leaves no file.
+    pub(crate) fn write(
+        &self,
+        id: u64,
+        last: Position,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<Arc<[u8]>> {
+        let mut files = self.files();
+        let writer = FileWriter::new(&mut files, id, last, BLOCK_BYTES);
+        let mut output = BufWriter::with_capacity(
+            BLOCK_BYTES,
+            Guarded {
+                writer,
+                store: self,
+            },
+        );
+        let written = write(&mut output).and_then(|()| output.flush());
+        let (Guarded { writer, .. }, _) = output.into_parts();
+        let file = written.and_then(|()| writer.finish().map_err(io::Error::other));
+        if file.is_err() {
+            let _never_created = files.remove(&SnapshotFile::name_of(id));
+        }
+        Ok(Manifest { files: vec![file?] }.encode())
+    }
+}
+
+/// The file that a snapshot's data names. There is none for an engine's checkpoint.
+pub(crate) fn file_of(data: &[u8]) -> Option<SnapshotFile> {
+    Manifest::decode(data).ok()??.files.pop()
+}
+
+struct Guarded<'a> {
+    writer: FileWriter<'a, Prefixed>,
+    store: &'a SnapshotStore,
+}
+
+impl Write for Guarded<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.store.disk.free_bytes() < self.store.reserve_bytes + bytes.len() as u64 {
+            return Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "the disk is nearly full: delete data",
+            ));
+        }
+        self.writer.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.writer.flush()
+    }
+}

@@ -1,0 +1,150 @@
+//! Keeps a retried command from being applied twice (Raft dissertation, section 6.3).
+//!
+//! A session starts with its first command. An evicted session must not start again with a retry,
+//! so each command names an index that was committed before its first attempt. An earlier attempt
+//! would have been applied after that index. If no session that was used since has been evicted,
+//! the command is therefore new. No clock is involved.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use raft_log::Index;
+use serde::{Deserialize, Serialize};
+
+/// These two determine the replicated state, so they must not change.
+const SESSIONS_MAX: usize = 16_384;
+const IDLE_MILLIS_MAX: u64 = 3_600_000;
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct CommandId {
+    #[serde(with = "postcard::fixint::le")]
+    pub(crate) session: u64,
+    pub(crate) sequence: u64,
+    /// The client no longer waits for lower sequence numbers.
+    pub(crate) first_pending: u64,
+    pub(crate) committed_before: Index,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Session<R> {
+    last_used: (Index, u64),
+    first_pending: u64,
+    /// By ascending sequence number. A reply is `None` if a snapshot could not carry it.
+    replies: VecDeque<(u64, Option<R>)>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Sessions<R> {
+    sessions: BTreeMap<u64, Session<R>>,
+    /// The latest index at which an evicted session was used.
+    evicted: Index,
+}
+
+impl<R> Default for Sessions<R> {
+    fn default() -> Self {
+        Self {
+            sessions: BTreeMap::new(),
+            evicted: 0,
+        }
+    }
+}
+
+impl<R> Sessions<R> {
+    /// Calls `apply` if the command is new. Returns its reply, unless that is no longer known.
+    pub(super) fn apply_once<E>(
+        &mut self,
+        id: CommandId,
+        last_used: (Index, u64),
+        apply: impl FnOnce() -> Result<R, E>,
+    ) -> Result<Option<&R>, E> {
+        if self.sessions.len() >= SESSIONS_MAX {
+            let mut uses: Vec<_> = self.sessions.values().map(|it| it.last_used).collect();
+            let (_, &mut first_kept, _) = uses.select_nth_unstable(SESSIONS_MAX / 4);
+            self.evict(|used| used < first_kept);
+        }
+        let session = self.sessions.entry(id.session).or_insert_with(|| Session {
+            last_used,
+            first_pending: 0,
+            replies: VecDeque::new(),
+        });
+        session.last_used = last_used;
+        session.first_pending = session.first_pending.max(id.first_pending);
+        let replies = &mut session.replies;
+        while replies
+            .front()
+            .is_some_and(|(sequence, _)| *sequence < session.first_pending)
+        {
+            replies.pop_front();
+        }
+        let at = match replies.binary_search_by_key(&id.sequence, |(sequence, _)| *sequence) {
+            Ok(at) => at,
+            // A newer command may have started the session again after its eviction.
+            Err(_) if id.sequence < session.first_pending || id.committed_before < self.evicted => {
+                return Ok(None);
+            }
+            Err(at) => {
+                replies.insert(at, (id.sequence, Some(apply()?)));
+                at
+            }
+        };
+        Ok(replies[at].1.as_ref())
+    }
+
+    pub(super) fn evict_idle(&mut self, unix_millis: u64) {
+        self.evict(|(_, used)| unix_millis.saturating_sub(used) > IDLE_MILLIS_MAX);
+    }
+
+    fn evict(&mut self, is_old: impl Fn((Index, u64)) -> bool) {
+        self.sessions.retain(|_, session| {
+            if is_old(session.last_used) {
+                self.evicted = self.evicted.max(session.last_used.0);
+            }
+            !is_old(session.last_used)
+        });
+    }
+
+    pub(super) fn map_replies<T>(&self, map: impl Fn(&R) -> Option<T>) -> Sessions<T> {
+        let map = |(sequence, reply): &(u64, Option<R>)| (*sequence, reply.as_ref().and_then(&map));
+        let sessions = self.sessions.iter().map(|(id, session)| {
+            let Session {
+                last_used,
+                first_pending,
+                ..
+            } = *session;
+            (
+                *id,
+                Session {
+                    last_used,
+                    first_pending,
+                    replies: session.replies.iter().map(map).collect(),
+                },
+            )
+        });
+        Sessions {
+            sessions: sessions.collect(),
+            evicted: self.evicted,
+        }
+    }
+}
+
+#[test]
+fn retry_after_eviction_is_not_applied_again() {
+    let mut sessions = Sessions::default();
+    let mut run = |session, sequence, committed_before, index| {
+        let id = CommandId {
+            session,
+            sequence,
+            first_pending: 1,
+            committed_before,
+        };
+        sessions
+            .apply_once(id, (index, 0), || Ok::<_, ()>(index))
+            .unwrap()
+            .copied()
+    };
+    assert_eq!([run(0, 1, 0, 1), run(0, 1, 0, 2)], [Some(1); 2]);
+    for index in 3..20_000 {
+        assert_eq!(run(index, 1, index - 1, index), Some(index));
+    }
+    assert_eq!(run(0, 2, 19_999, 20_000), Some(20_000));
+    assert_eq!(run(0, 1, 0, 20_001), None);
+}

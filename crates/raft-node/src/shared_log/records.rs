@@ -1,0 +1,182 @@
+//! The records of the shared log, and the state of one group that they describe.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use raft_log::{Boot, Entry, HardState, Index, Membership, Position, Snapshot};
+use serde::{Deserialize, Serialize};
+
+use crate::driver::Digest;
+use crate::{GroupId, NodeId};
+
+pub(super) const MAGIC: &[u8] = b"RAFTMUX\x01";
+
+/// In the first copy, the entries of each `Record::Append` follow.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Commit {
+    /// The commit with the oldest image.
+    pub(super) first_needed: u64,
+    pub(super) progress: u64,
+    pub(super) records: Vec<Record>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Record {
+    Node(Box<NodeMeta>),
+    /// Replaces all earlier records of the group. An `Append` with its entries follows.
+    Image(GroupId, Box<Image>),
+    Meta(GroupId, GroupMeta),
+    HardState(GroupId, HardState),
+    /// Replaces the entries from `first` on.
+    Append {
+        group: GroupId,
+        first: Index,
+        last: Position,
+    },
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct NodeMeta {
+    pub(crate) cluster: String,
+    pub(crate) id: NodeId,
+    pub(crate) dir_id: u64,
+    pub(crate) starts: u64,
+    pub(crate) peers: BTreeMap<NodeId, PeerMeta>,
+}
+
+/// What a node remembers of a peer. The numbers are 0 until they have met.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct PeerMeta {
+    pub(crate) dir_id: u64,
+    pub(crate) incarnation: u64,
+    pub(crate) starts: u64,
+    pub(crate) progress: u64,
+    /// The start at which the peer advertised the address, or 0 if the application supplied it.
+    pub(crate) address: (u64, String),
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct GroupMeta {
+    /// A hash of the initial members and state. It keeps groups with the same ID from merging.
+    pub(crate) origin: u32,
+    /// Random. It tells this replica's checkpoints from those that an earlier one has left.
+    pub(crate) replica_id: u64,
+    pub(crate) has_diverged: bool,
+    /// The latest digest that a quorum shared. Replaying the log must yield it again.
+    pub(crate) verified: Option<Digest>,
+    /// A removed replica leaves a tombstone, which keeps its vote and the end of its log.
+    pub(crate) removal: Option<Removal>,
+    pub(crate) is_destroyed: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Removal {
+    Member,
+    Group,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Image {
+    meta: GroupMeta,
+    hard_state: HardState,
+    snapshot: (Position, Membership, Vec<u8>),
+}
+
+pub(crate) struct GroupLog {
+    pub(crate) meta: GroupMeta,
+    pub(crate) boot: Boot,
+    /// The acknowledged end of the log. It lies beyond the entries if some are lost.
+    pub(super) end: Position,
+    entry_bytes: u64,
+}
+
+impl GroupLog {
+    pub(super) fn new(meta: GroupMeta, boot: Boot) -> Self {
+        Self {
+            meta,
+            end: boot.snapshot.last(),
+            boot,
+            entry_bytes: 0,
+        }
+    }
+
+    pub(super) fn from_image(
+        Image {
+            meta,
+            hard_state,
+            snapshot: (last, members, data),
+        }: Image,
+    ) -> Self {
+        let snapshot = Snapshot::new(last, Arc::new(members), data.into());
+        Self::new(
+            meta,
+            Boot {
+                hard_state,
+                snapshot,
+                applied: last.index,
+                ..Boot::joining()
+            },
+        )
+    }
+
+    pub(super) fn image(&self) -> Image {
+        let Boot {
+            hard_state,
+            snapshot,
+            ..
+        } = &self.boot;
+        let snapshot = (
+            snapshot.last(),
+            Membership::clone(snapshot.membership()),
+            snapshot.data().to_vec(),
+        );
+        Image {
+            meta: self.meta,
+            hard_state: *hard_state,
+            snapshot,
+        }
+    }
+
+    /// An upper bound for the size of an image with its entries.
+    pub(super) fn bytes(&self) -> u64 {
+        let members = self.boot.snapshot.membership();
+        self.entry_bytes + 512 + 32 * (members.voters.len() + members.learners.len()) as u64
+    }
+
+    pub(crate) fn last(&self) -> Position {
+        self.boot
+            .entries
+            .last()
+            .map_or_else(|| self.boot.snapshot.last(), |entry| entry.at)
+    }
+
+    pub(super) fn compact(&mut self, snapshot: Snapshot, discards_log: bool) {
+        let (boot, last) = (&mut self.boot, snapshot.last().index);
+        boot.entries
+            .retain(|entry| !discards_log && entry.at.index > last);
+        boot.entries.shrink_to_fit();
+        (boot.snapshot, boot.applied) = (snapshot, last);
+        self.entry_bytes = boot.entries.iter().map(Entry::size).sum();
+        self.end = self.last();
+    }
+
+    /// `entries` is empty if they are corrupt. Entries after such a gap are dropped.
+    pub(super) fn append(
+        &mut self,
+        first: Index,
+        last: Position,
+        entries: impl IntoIterator<Item = Entry>,
+    ) {
+        while let Some(replaced) = self.boot.entries.pop_if(|entry| entry.at.index >= first) {
+            self.entry_bytes -= replaced.size();
+        }
+        self.end = last;
+        if first.checked_sub(1) == Some(self.last().index) {
+            self.boot.entries.extend(
+                entries
+                    .into_iter()
+                    .inspect(|entry| self.entry_bytes += entry.size()),
+            );
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! The application's part of a replica.
+
+use std::io;
+use std::time::SystemTime;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::{SnapshotReader, SnapshotWriter};
+
+/// Writes a frozen view of the state; see [`StateMachine::save_in_background`].
+pub type SaveFn = Box<dyn FnOnce(&mut SnapshotWriter<'_>) -> io::Result<()> + Send>;
+
+/// The state of one group, in memory or in a storage engine of your choice.
+///
+/// Its methods run on worker threads, one at a time, and may block. The engine need not sync or
+/// verify its files: at each start, the node calls [`clear`](Self::clear) and rebuilds the state
+/// from its own snapshot and log. [`persist`](Self::persist) avoids that.
+///
+/// # Errors
+///
+/// An error or a panic takes this replica out of service until a rebuild succeeds. Return errors
+/// only for failures of the storage, and put all others into the reply.
+pub trait StateMachine: Send + 'static {
+    /// A request that changes the state.
+    type Command: Serialize + DeserializeOwned;
+    /// The result of a command. It is kept for a while to answer retries.
+    type Reply: Serialize + DeserializeOwned + Send;
+    /// A request that only reads the state.
+    type Query: Serialize + DeserializeOwned;
+    /// The result of a query.
+    type Answer: Serialize + DeserializeOwned;
+
+    /// The version of the replicated behaviour. Raise it when `apply`, the commands or the saved
+    /// types change, and keep the old behaviour while [`Context::version`] is lower.
+    const VERSION: u32 = 0;
+
+    /// Applies a committed command. The result may depend only on the state and the arguments,
+    /// not on clocks, random numbers or the order of a `HashMap`.
+    fn apply(&mut self, command: Self::Command, context: &Context) -> io::Result<Self::Reply>;
+
+    /// Answers a query. An error or a panic fails only this query.
+    fn query(&self, query: Self::Query) -> io::Result<Self::Answer>;
+
+    /// Writes the whole state.
+    fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()>;
+
+    /// Reads all that [`save`](Self::save) has written, perhaps on another node or in an earlier
+    /// version. [`clear`](Self::clear) was called before.
+    fn load(&mut self, input: &mut SnapshotReader<'_>) -> io::Result<()>;
+
+    /// Returns to the state of a new group.
+    fn clear(&mut self) -> io::Result<()>;
+
+    /// Frees the storage, because the replica was removed. A crash can repeat this call.
+    fn destroy(mut self) -> io::Result<()>
+    where
+        Self: Sized,
+    {
+        self.clear()
+    }
+
+    /// The first [`VERSION`](Self::VERSION) that understands all of this command. It is refused
+    /// until all members run that. Implement this to keep writing during a rolling upgrade.
+    fn required_version(_command: &Self::Command) -> u32 {
+        Self::VERSION
+    }
+
+    /// Whether a command only deletes. Such commands are accepted when the disk is nearly full.
+    fn frees_space(_command: &Self::Command) -> bool {
+        false
+    }
+
+    /// A hash of the whole state, equal on all replicas of one version. With `None`, the node
+    /// hashes the output of [`save`](Self::save) while commands wait. For a large state, keep the
+    /// wrapping sum of a hash of each record instead.
+    fn digest(&self) -> io::Result<Option<u64>> {
+        Ok(None)
+    }
+
+    /// Freezes the state, for example in a read transaction, so that commands need not wait for
+    /// a snapshot. The function replaces [`save`](Self::save), and runs on another thread.
+    fn save_in_background(&self) -> io::Result<Option<SaveFn>> {
+        Ok(None)
+    }
+
+    /// Makes the state durable together with `checkpoint`, atomically, and returns `true`. After a
+    /// crash, the engine must have **exactly the state of the last such call**, and no later write.
+    ///
+    /// The node then starts from the engine, and compacts its log without copying the state. An
+    /// engine that does not match its checkpoint is rebuilt, if necessary from the leader.
+    fn persist(&mut self, _checkpoint: &[u8]) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    /// The argument of the last [`persist`](Self::persist), if there was one.
+    fn checkpoint(&self) -> io::Result<Option<Vec<u8>>> {
+        Ok(None)
+    }
+}
+
+/// What all replicas agree on when they apply a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Context {
+    /// The command's log index. It grows with each command, so it can be a fencing token.
+    pub index: u64,
+    /// The leader's wall clock when it accepted the command, in whole milliseconds. It never
+    /// decreases.
+    pub time: SystemTime,
+    /// The highest [`StateMachine::VERSION`] that all members have run.
+    pub version: u32,
+}
+
+impl Context {
+    /// A context for the unit tests of a state machine.
+    pub fn new(index: u64, time: SystemTime, version: u32) -> Self {
+        Self {
+            index,
+            time,
+            version,
+        }
+    }
+}

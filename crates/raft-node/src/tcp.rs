@@ -1,0 +1,132 @@
+//! The default transport: one TCP connection to each peer, and one port for peers and clients.
+
+mod client;
+mod listener;
+mod stream;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use crate::error::concerning;
+use crate::tls::Tls;
+use crate::{Inbox, Transport};
+pub use client::Client;
+use stream::{Connection, Role, write_frames};
+
+/// Maximum number of unsent bytes for one peer.
+const QUEUE_BYTES: usize = 256 << 20;
+
+/// A packet, with its share of the queue.
+type Queued = (Vec<u8>, OwnedSemaphorePermit);
+
+/// TCP, with or without mutual TLS. Addresses have the form `HOST:PORT`.
+#[derive(Debug)]
+pub struct Tcp {
+    listener: Option<TcpListener>,
+    address: SocketAddr,
+    tls: Option<Tls>,
+    cluster: Arc<str>,
+    queues: BTreeMap<String, (mpsc::UnboundedSender<Queued>, Arc<Semaphore>)>,
+}
+
+impl Tcp {
+    /// Listens for peers and [clients](Client). Without `tls`, anyone who can reach the port can
+    /// read and change all data.
+    ///
+    /// # Errors
+    ///
+    /// If the address is invalid or in use.
+    pub fn bind(address: impl ToSocketAddrs + Display, tls: Option<Tls>) -> io::Result<Self> {
+        let listener = TcpListener::bind(&address)
+            .map_err(concerning(format!("cannot listen on {address}")))?;
+        listener.set_nonblocking(true)?;
+        Ok(Self {
+            address: listener.local_addr()?,
+            listener: Some(listener),
+            tls,
+            cluster: Arc::default(),
+            queues: BTreeMap::new(),
+        })
+    }
+
+    /// The address on which the transport listens, with the port that the system has chosen.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.address
+    }
+}
+
+impl Transport for Tcp {
+    fn start(&mut self, inbox: Inbox) -> io::Result<()> {
+        let listener = self
+            .listener
+            .take()
+            .ok_or(io::ErrorKind::AddrInUse)?
+            .try_into()?;
+        self.cluster = inbox.cluster.clone();
+        tokio::spawn(listener::accept(listener, self.tls.clone(), inbox));
+        Ok(())
+    }
+
+    fn send(&mut self, address: &str, packet: Vec<u8>) {
+        if self
+            .queues
+            .get(address)
+            .is_none_or(|(queue, _)| queue.is_closed())
+        {
+            self.queues.retain(|_, (queue, _)| !queue.is_closed());
+            let (queue, packets) = mpsc::unbounded_channel();
+            self.queues.insert(
+                address.to_owned(),
+                (queue, Arc::new(Semaphore::new(QUEUE_BYTES))),
+            );
+            tokio::spawn(send_packets(
+                address.to_owned(),
+                self.tls.clone(),
+                self.cluster.clone(),
+                packets,
+            ));
+        }
+        let (queue, space) = &self.queues[address];
+        if let Ok(share) = space
+            .clone()
+            .try_acquire_many_owned(packet.len().try_into().unwrap_or(u32::MAX))
+        {
+            drop(queue.send((packet, share)));
+        }
+    }
+}
+
+/// Connects whenever a packet waits. Ends once the address is no longer used.
+async fn send_packets(
+    address: String,
+    tls: Option<Tls>,
+    cluster: Arc<str>,
+    mut packets: mpsc::UnboundedReceiver<Queued>,
+) {
+    let mut reported = None;
+    while let Ok(Some((first, _))) =
+        tokio::time::timeout(Duration::from_secs(60), packets.recv()).await
+    {
+        match Connection::open(&address, tls.as_ref(), &cluster, Role::Peer).await {
+            Ok(Connection { mut reader, writer }) => {
+                reported = None;
+                // The peer sends nothing here, so reading notices at once when it closes.
+                tokio::select! {
+                    _ = write_frames(writer, first, &mut packets) => {}
+                    _ = reader.next() => {}
+                }
+            }
+            Err(error) if reported.replace(error.kind()) != Some(error.kind()) => {
+                log::warn!("cannot connect to {error}")
+            }
+            Err(_) => {}
+        }
+        while packets.try_recv().is_ok() {}
+    }
+}

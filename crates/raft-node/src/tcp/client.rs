@@ -1,0 +1,358 @@
+//! A client for programs that embed no node.
+
+use std::collections::BTreeSet;
+use std::marker::PhantomData;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{fmt, io};
+
+use rustc_hash::FxHashMap;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep};
+
+use super::listener::Answer;
+use super::stream::{Connection, Role, encode, write_frames};
+use crate::host::request::Operation;
+use crate::host::{Request, Response};
+use crate::replica::CommandId;
+use crate::tls::{Tls, random};
+use crate::{Error, GroupId, StateMachine};
+
+/// An older index could predate the eviction of some session.
+const INDEX_AGE_MAX: Duration = Duration::from_secs(10);
+/// The pause after all nodes have been tried.
+const BACKOFF: Duration = Duration::from_millis(100);
+
+/// An async client of a cluster that uses [`Tcp`](crate::Tcp).
+///
+/// All its clones, tasks and groups share one connection to a node. If that node fails or lacks a
+/// group, the client repeats the request at the next one; a command is still applied only once.
+///
+/// ```no_run
+/// # use raft_node::{Client, StateMachine};
+/// # async fn vote<Votes: StateMachine<Command = String>>() -> Result<(), raft_node::Error> {
+/// let client = Client::<Votes>::new("poll", ["db1:7000", "db2:7000", "db3:7000"], None);
+/// let count = client.propose(1, &"Ada".to_owned()).await?;
+/// # Ok(()) }
+/// ```
+pub struct Client<M> {
+    inner: Arc<Inner>,
+    timeout: Duration,
+    machine: PhantomData<fn() -> M>,
+}
+
+struct Inner {
+    cluster: Arc<str>,
+    addresses: Vec<String>,
+    tls: Option<Tls>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Numbers both commands and attempts.
+    last_id: u64,
+    session: Option<u64>,
+    links: FxHashMap<usize, Link>,
+    /// The node that has answered last, for new groups.
+    node: usize,
+    groups: FxHashMap<GroupId, GroupState>,
+}
+
+#[derive(Default)]
+struct GroupState {
+    node: Option<usize>,
+    pending: BTreeSet<u64>,
+    committed: Option<(u64, Instant)>,
+}
+
+/// The open requests of a connection. `None` once it has ended.
+type Waiting = Arc<Mutex<Option<FxHashMap<u64, oneshot::Sender<Result<Response, Error>>>>>>;
+
+struct Link {
+    frames: mpsc::UnboundedSender<(Vec<u8>, ())>,
+    waiting: Waiting,
+}
+
+impl<M: StateMachine> Client<M> {
+    /// Creates a client of the nodes at `addresses`, which it tries in this order. It connects at
+    /// the first request.
+    pub fn new(
+        cluster: &str,
+        addresses: impl IntoIterator<Item: Into<String>>,
+        tls: Option<Tls>,
+    ) -> Self {
+        let addresses = addresses.into_iter().map(Into::into).collect();
+        let inner = Arc::new(Inner {
+            cluster: cluster.into(),
+            addresses,
+            tls,
+            state: Mutex::default(),
+        });
+        Self {
+            inner,
+            timeout: Duration::from_secs(20),
+            machine: PhantomData,
+        }
+    }
+
+    /// Sets the time after which a request starts no further attempt. Default: 20 s. An attempt
+    /// lasts as long as its node makes progress; for a fixed limit, use `tokio::time::timeout`.
+    #[must_use]
+    pub fn with_retry_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Like [`Group::propose`](crate::Group::propose).
+    ///
+    /// # Errors
+    ///
+    /// That of the last attempt, or [`Error::Unknown`] if any attempt may have had an effect.
+    pub async fn propose(&self, group: GroupId, command: &M::Command) -> Result<M::Reply, Error> {
+        self.inner
+            .propose(group, Request::propose::<M>(command)?.0, self.timeout)
+            .await?
+            .value()
+    }
+
+    /// Like [`Group::query`](crate::Group::query).
+    ///
+    /// # Errors
+    ///
+    /// That of the last attempt.
+    pub async fn query(&self, group: GroupId, query: &M::Query) -> Result<M::Answer, Error> {
+        self.inner
+            .request(group, &Request::query::<M>(query)?.0, self.timeout)
+            .await?
+            .value()
+    }
+}
+
+impl Inner {
+    async fn propose(
+        &self,
+        group: GroupId,
+        mut operation: Operation,
+        timeout: Duration,
+    ) -> Result<Response, Error> {
+        let known = lock(&self.state)
+            .groups
+            .get(&group)
+            .and_then(|it| it.committed);
+        let committed_before = match known.filter(|(_, at)| at.elapsed() < INDEX_AGE_MAX) {
+            Some((index, _)) => index,
+            None => {
+                self.request(group, &Operation::CommitIndex, timeout)
+                    .await?
+                    .index
+            }
+        };
+        let id = self
+            .next_command(group, committed_before)
+            .map_err(|error| Error::Unavailable(error.to_string()))?;
+        let _pending = PendingCommand(self, group, id.sequence);
+        if let Operation::Propose(proposal) = &mut operation {
+            proposal.id = Some(id);
+        }
+        self.request(group, &operation, timeout).await
+    }
+
+    fn next_command(&self, group: GroupId, committed_before: u64) -> io::Result<CommandId> {
+        let mut state = lock(&self.state);
+        let (session, sequence) = (state.session.map_or_else(random, Ok)?, state.last_id + 1);
+        (state.session, state.last_id) = (Some(session), sequence);
+        let pending = &mut state.groups.entry(group).or_default().pending;
+        let first_pending = pending.first().copied().unwrap_or(sequence);
+        pending.insert(sequence);
+        Ok(CommandId {
+            session,
+            sequence,
+            first_pending,
+            committed_before,
+        })
+    }
+
+    async fn request(
+        &self,
+        group: GroupId,
+        operation: &Operation,
+        timeout: Duration,
+    ) -> Result<Response, Error> {
+        let (started, count) = (Instant::now(), self.addresses.len());
+        let first = {
+            let state = lock(&self.state);
+            state
+                .groups
+                .get(&group)
+                .and_then(|it| it.node)
+                .unwrap_or(state.node)
+        };
+        let (mut may_have_run, mut error) = (
+            false,
+            Error::Refused("the client has no addresses".to_owned()),
+        );
+        for node in (0..count).cycle().skip(first) {
+            let result = self.send(node, group, operation).await;
+            let result = result.unwrap_or_else(|_| {
+                Err(Error::Unknown(format!(
+                    "{}: the connection was lost",
+                    self.addresses[node]
+                )))
+            });
+            {
+                let state = &mut *lock(&self.state);
+                let known = state.groups.entry(group).or_default();
+                error = match result {
+                    Ok(response) => {
+                        (state.node, known.node, known.committed) =
+                            (node, Some(node), Some((response.index, started)));
+                        return Ok(response);
+                    }
+                    Err(Error::Unknown(cause)) => {
+                        may_have_run = operation.is_write();
+                        Error::Unavailable(cause)
+                    }
+                    Err(error) => error,
+                };
+                // If this request gives up, the next one does not start at the same node.
+                known.node = Some((node + usize::from(error.is_transient())) % count);
+            }
+            if !error.is_transient() || started.elapsed() >= timeout {
+                break;
+            }
+            if (node + 1) % count == first {
+                sleep(BACKOFF).await;
+            }
+        }
+        Err(if may_have_run {
+            error.into_unknown()
+        } else {
+            error
+        })
+    }
+
+    fn send(
+        &self,
+        node: usize,
+        group: GroupId,
+        operation: &Operation,
+    ) -> oneshot::Receiver<Result<Response, Error>> {
+        let (state, (sender, result)) = (&mut *lock(&self.state), oneshot::channel());
+        if state
+            .links
+            .get(&node)
+            .is_none_or(|link| link.frames.is_closed())
+        {
+            state.links.insert(node, self.connect(node));
+        }
+        state.last_id += 1;
+        let link = &state.links[&node];
+        match (
+            &mut *lock(&link.waiting),
+            encode(&(state.last_id, group, operation)),
+        ) {
+            (Some(waiting), Ok(frame)) => {
+                waiting.insert(state.last_id, sender);
+                drop(link.frames.send((frame, ())));
+            }
+            _ => drop(sender.send(Err(Error::Unavailable(format!(
+                "{}: cannot connect",
+                self.addresses[node]
+            ))))),
+        }
+        result
+    }
+
+    fn connect(&self, node: usize) -> Link {
+        let (frames, mut unsent) = mpsc::unbounded_channel();
+        let waiting = Arc::new(Mutex::new(Some(FxHashMap::default())));
+        let (address, tls, cluster) = (
+            self.addresses[node].clone(),
+            self.tls.clone(),
+            self.cluster.clone(),
+        );
+        let requests = OpenRequests(waiting.clone());
+        tokio::spawn(async move {
+            let Connection { mut reader, writer } =
+                match Connection::open(&address, tls.as_ref(), &cluster, Role::Client).await {
+                    Ok(connection) => connection,
+                    Err(error) => return requests.fail(&Error::Unavailable(error.to_string())),
+                };
+            reader.must_progress = true;
+            let read = async {
+                while let Ok(answer) = reader.decode().await {
+                    requests.complete(answer);
+                }
+            };
+            tokio::select! {
+                () = read => {}
+                _ = write_frames(writer, Vec::new(), &mut unsent) => {}
+            }
+        });
+        Link { frames, waiting }
+    }
+}
+
+/// Ends the requests of a connection with its task, also if the task's runtime is dropped.
+struct OpenRequests(Waiting);
+
+impl OpenRequests {
+    fn complete(&self, answer: Answer) {
+        if let Some((id, result)) = answer
+            && let Some(sender) = lock(&self.0)
+                .as_mut()
+                .and_then(|waiting| waiting.remove(&id))
+        {
+            drop(sender.send(result));
+        }
+    }
+
+    fn fail(&self, error: &Error) {
+        let waiting = lock(&self.0).take();
+        waiting
+            .into_iter()
+            .flatten()
+            .for_each(|(_, sender)| drop(sender.send(Err(error.clone()))));
+    }
+}
+
+impl Drop for OpenRequests {
+    fn drop(&mut self) {
+        lock(&self.0).take();
+    }
+}
+
+/// Lets the replicas drop a command's reply, also if its future is dropped.
+struct PendingCommand<'a>(&'a Inner, GroupId, u64);
+
+impl Drop for PendingCommand<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.state)
+            .groups
+            .entry(self.1)
+            .or_default()
+            .pending
+            .remove(&self.2);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl<M> Clone for Client<M> {
+    fn clone(&self) -> Self {
+        Self {
+            inner: self.inner.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<M> fmt::Debug for Client<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Client")
+            .field(&self.inner.addresses)
+            .finish()
+    }
+}

@@ -1,0 +1,107 @@
+//! Serves the connections of peers and clients.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::sleep;
+
+use super::stream::{Connection, Role, STALL_TIMEOUT, encode, write_frames};
+use crate::host::Response;
+use crate::node::Responder;
+use crate::tls::Tls;
+use crate::{Error, Inbox, frame};
+
+/// Each open request of a client takes one permit, and one more for each `PERMIT_BYTES`.
+const PERMITS: usize = 4_096;
+const PERMIT_BYTES: usize = 16 << 10;
+
+/// The ID of a request and its result, or `None` as a sign of life.
+pub(super) type Answer = Option<(u64, Result<Response, Error>)>;
+
+pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox) {
+    // The log needs descriptors too, and clients must not lock the peers out.
+    let descriptors = getrlimit(Resource::Nofile)
+        .current
+        .and_then(|limit| usize::try_from(limit).ok());
+    let limit = descriptors.unwrap_or(usize::MAX).min(1 << 16) / 2;
+    let [connections, clients] = [limit, limit / 2].map(|limit| Arc::new(Semaphore::new(limit)));
+    while let Ok(permit) = connections.clone().acquire_owned().await {
+        let Ok((socket, from)) = listener.accept().await else {
+            sleep(Duration::from_millis(50)).await;
+            continue;
+        };
+        let (tls, inbox, clients) = (tls.clone(), inbox.clone(), clients.clone());
+        tokio::spawn(async move {
+            if let Err(error) = serve(socket, tls.as_ref(), &inbox, &clients).await {
+                log::debug!("the connection from {from} has ended: {error}");
+            }
+            drop(permit);
+        });
+    }
+}
+
+async fn serve(
+    socket: TcpStream,
+    tls: Option<&Tls>,
+    inbox: &Inbox,
+    clients: &Semaphore,
+) -> io::Result<()> {
+    let (mut connection, role) = Connection::accept(socket, tls, &inbox.cluster).await?;
+    let client = role.and_then(|role| match role {
+        Role::Peer => Ok(None),
+        Role::Client => clients
+            .try_acquire()
+            .map(Some)
+            .map_err(|_| "too many clients: raise the limit of open files".to_owned()),
+    });
+    connection.send(&client.as_ref().map(drop)).await?;
+    match client.map_err(io::Error::other)? {
+        Some(_permit) => serve_client(connection, inbox).await,
+        None => loop {
+            inbox.deliver(connection.reader.next().await?.to_vec());
+        },
+    }
+}
+
+async fn serve_client(
+    Connection { mut reader, writer }: Connection,
+    inbox: &Inbox,
+) -> io::Result<()> {
+    let ((answers, mut unsent), permits) =
+        (mpsc::unbounded_channel(), Arc::new(Semaphore::new(PERMITS)));
+    let read = async {
+        loop {
+            let bytes = &reader.next().await?[frame::HEADER_BYTES..];
+            let (id, group, operation): (u64, _, _) =
+                frame::decode(bytes).map_err(io::Error::other)?;
+            let count = u32::try_from(1 + bytes.len() / PERMIT_BYTES).map_err(io::Error::other)?;
+            let (permit, answers) = (
+                permits.clone().acquire_many_owned(count).await.ok(),
+                answers.clone(),
+            );
+            let respond = move |result| {
+                let answer = |result| encode(&Answer::Some((id, result)));
+                let frame =
+                    answer(result).or_else(|error| answer(Err(Error::Failed(error.to_string()))));
+                drop(answers.send((frame.unwrap_or_default(), permit)));
+            };
+            inbox.submit(group, operation, Responder::Remote(Box::new(respond)));
+        }
+    };
+    // So a client can wait for a slow query, and still leave a frozen node.
+    let keep_alive = async {
+        loop {
+            sleep(STALL_TIMEOUT / 5).await;
+            drop(answers.send((encode(&Answer::None)?, None)));
+        }
+    };
+    tokio::select! {
+        result = read => result,
+        result = keep_alive => result,
+        result = write_frames(writer, Vec::new(), &mut unsent) => result,
+    }
+}

@@ -1,0 +1,205 @@
+//! A connection with its handshake, and frames on it.
+
+use std::io;
+use std::time::Duration;
+
+use rustix::net::sockopt;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+use crate::error::concerning;
+use crate::frame;
+use crate::tls::{Tls, describe_error, server_name};
+
+/// A connection ends after this time without progress.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+const BUFFER_BYTES: usize = 64 << 10;
+const PROTOCOL: &str = "raft-node 1";
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) enum Role {
+    Peer,
+    Client,
+}
+
+pub(super) type Writer = Box<dyn AsyncWrite + Send + Unpin>;
+
+pub(super) struct Connection {
+    pub(super) reader: Reader,
+    pub(super) writer: Writer,
+}
+
+impl Connection {
+    pub(super) async fn open(
+        address: &str,
+        tls: Option<&Tls>,
+        cluster: &str,
+        role: Role,
+    ) -> io::Result<Self> {
+        let open = async {
+            let socket = configure(TcpStream::connect(address).await?)?;
+            let mut connection = match tls {
+                Some(tls) => Self::new(
+                    TlsConnector::from(tls.client_config())
+                        .connect(server_name(address)?, socket)
+                        .await?,
+                ),
+                None => Self::new(socket),
+            };
+            connection.send(&(PROTOCOL, cluster, role)).await?;
+            let verdict: Result<(), String> = connection.reader.decode().await?;
+            verdict.map(|()| connection).map_err(io::Error::other)
+        };
+        handshake(open).await.map_err(concerning(address))
+    }
+
+    /// Returns once the other side has introduced itself. It then waits for a verdict.
+    pub(super) async fn accept(
+        socket: TcpStream,
+        tls: Option<&Tls>,
+        cluster: &str,
+    ) -> io::Result<(Self, Result<Role, String>)> {
+        handshake(async {
+            let mut connection = match tls {
+                Some(tls) => Self::new(
+                    TlsAcceptor::from(tls.server_config())
+                        .accept(configure(socket)?)
+                        .await?,
+                ),
+                None => Self::new(configure(socket)?),
+            };
+            let (protocol, theirs, role): (String, String, _) = connection.reader.decode().await?;
+            let role = Some(role).filter(|_| protocol == PROTOCOL && theirs == cluster);
+            Ok((
+                connection,
+                role.ok_or_else(|| {
+                    format!("this is cluster {cluster:?} ({PROTOCOL}): check names and addresses")
+                }),
+            ))
+        })
+        .await
+    }
+
+    fn new(stream: impl AsyncRead + AsyncWrite + Send + 'static) -> Self {
+        let (reader, writer) = tokio::io::split(stream);
+        Self {
+            reader: Reader {
+                stream: Box::new(reader),
+                buffer: Vec::new(),
+                start: 0,
+                must_progress: false,
+            },
+            writer: Box::new(writer),
+        }
+    }
+
+    pub(super) async fn send(&mut self, value: &impl Serialize) -> io::Result<()> {
+        self.writer.write_all(&encode(value)?).await?;
+        self.writer.flush().await
+    }
+}
+
+async fn handshake<T>(steps: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let result = timeout(STALL_TIMEOUT, steps)
+        .await
+        .map_err(|_| io::ErrorKind::TimedOut)?;
+    result.map_err(
+        |error| match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(tls) => io::Error::new(error.kind(), format!("TLS: {}", describe_error(tls))),
+            None if matches!(
+                error.kind(),
+                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
+            ) =>
+            {
+                io::Error::new(
+                    error.kind(),
+                    "the handshake has failed: check that both sides use TLS, or neither",
+                )
+            }
+            None => error,
+        },
+    )
+}
+
+/// After a partition, TCP's own backoff would delay the next packet by up to minutes.
+fn configure(socket: TcpStream) -> io::Result<TcpStream> {
+    socket.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(&socket, true)?;
+    sockopt::set_tcp_keepidle(&socket, 12 * STALL_TIMEOUT)?;
+    sockopt::set_tcp_user_timeout(&socket, 15_000)?;
+    Ok(socket)
+}
+
+pub(super) struct Reader {
+    stream: Box<dyn AsyncRead + Send + Unpin>,
+    buffer: Vec<u8>,
+    start: usize,
+    /// Whether silence is an error.
+    pub(super) must_progress: bool,
+}
+
+impl Reader {
+    /// Returns the next frame with its header.
+    pub(super) async fn next(&mut self) -> io::Result<&[u8]> {
+        loop {
+            if let Some((_, length)) = frame::first(&self.buffer[self.start..]).map_err(invalid)? {
+                self.start += length;
+                return Ok(&self.buffer[self.start - length..self.start]);
+            }
+            self.buffer.drain(..std::mem::take(&mut self.start));
+            if self.buffer.is_empty() {
+                self.buffer.shrink_to(2 * BUFFER_BYTES);
+            }
+            self.buffer.reserve(BUFFER_BYTES);
+            let read = self.stream.read_buf(&mut self.buffer);
+            let count = match self.must_progress {
+                true => timeout(STALL_TIMEOUT, read).await??,
+                false => read.await?,
+            };
+            if count == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+    }
+
+    pub(super) async fn decode<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        frame::decode(&self.next().await?[frame::HEADER_BYTES..]).map_err(invalid)
+    }
+}
+
+pub(super) fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(256);
+    frame::push(value, &mut bytes)
+        .map(|()| bytes)
+        .map_err(invalid)
+}
+
+/// Writes `buffer` and then each frame, several at a time. A frame's `T` is dropped with it.
+pub(super) async fn write_frames<T>(
+    mut writer: Writer,
+    mut buffer: Vec<u8>,
+    frames: &mut mpsc::UnboundedReceiver<(Vec<u8>, T)>,
+) -> io::Result<()> {
+    loop {
+        while buffer.len() < BUFFER_BYTES
+            && let Ok((frame, _)) = frames.try_recv()
+        {
+            buffer.extend(frame);
+        }
+        writer.write_all(&std::mem::take(&mut buffer)).await?;
+        writer.flush().await?;
+        let Some((frame, _)) = frames.recv().await else {
+            return Ok(());
+        };
+        buffer = frame;
+    }
+}
+
+fn invalid(error: frame::FrameError) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
+}
