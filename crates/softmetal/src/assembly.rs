@@ -17,6 +17,7 @@ use virtio_net::NetFeatures;
 use crate::config::{Check, Config, Forward, IommuArg, MachineArg};
 use crate::console::Console;
 use crate::media::Media;
+use crate::network_process::NetworkProcess;
 use crate::payload::{self, Payload};
 use crate::recording::{self, InputMode};
 use crate::session::stream_names::StreamNames;
@@ -61,20 +62,26 @@ fn check_chipset(config: &Config) -> anyhow::Result<Chipset> {
 }
 
 /// User networking through host sockets.
-fn user_network(config: &Config) -> anyhow::Result<linux_guests::outside::Outside> {
-    let mut network = linux_guests::outside::Outside::new().context("cannot watch sockets")?;
-    if let Some(qemu) = &config.qemu {
-        network = qemu.configure_network(network);
-    }
-    if config.network.net_outside {
-        network = network.allow_outbound();
-    }
-    if config.program.isolate {
-        network = network.deny_host();
-    }
-    for &Forward { from, to } in &config.network.forward {
-        let port = network.forward(from, to);
-        let port = port.with_context(|| format!("cannot listen at 127.0.0.1:{from}"))?;
+fn user_network(config: &Config) -> anyhow::Result<Box<dyn Wire>> {
+    let forwards = &config.network.forward;
+    let (network, ports): (Box<dyn Wire>, Vec<_>) = if config.network.net_outside
+        && config.program.isolate
+    {
+        let (network, ports) = NetworkProcess::start(forwards)?;
+        (Box::new(network), ports)
+    } else {
+        let mut network = linux_guests::outside::Outside::new().context("cannot watch sockets")?;
+        if let Some(qemu) = &config.qemu {
+            network = qemu.configure_network(network);
+        }
+        if config.network.net_outside {
+            network = network.allow_outbound();
+        }
+        let ports = forwards.iter().map(|forward| forward.listen(&mut network));
+        let ports = ports.collect::<Result<_, _>>()?;
+        (Box::new(network), ports)
+    };
+    for (Forward { to, .. }, port) in forwards.iter().zip(ports) {
         say(format_args!(
             "forward: 127.0.0.1:{port} leads to port {to} of the guest"
         ));
@@ -95,7 +102,7 @@ fn network(
         Ok(match &config.network.net_tap {
             Some(name) => Box::new(Tap::open(name)?) as Box<dyn Wire>,
             None if config.network.uses_host_sockets() || config.qemu.is_some() => {
-                Box::new(user_network(config)?)
+                user_network(config)?
             }
             None => Box::new(UserNetwork::new()),
         })

@@ -15,7 +15,7 @@ use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, ValueHint, arg, 
 use clap_complete::Shell;
 
 use crate::config::{Config, Mode, with_check_race};
-use crate::{docker, invocation};
+use crate::{docker, invocation, network_process};
 
 /// A parsed command line.
 #[derive(Debug)]
@@ -27,6 +27,7 @@ pub(crate) enum Request {
     Kvm(OsString, Vec<OsString>),
     Doctor,
     Kernels,
+    Network,
     Completions(Shell),
     Man(PathBuf),
 }
@@ -34,7 +35,7 @@ pub(crate) enum Request {
 /// Parses this process's arguments as those of `softmetal`.
 pub(crate) fn softmetal() -> Result<Request, clap::Error> {
     let line: Vec<_> = env::args_os().collect();
-    if let Some(request) = called_as_qemu(&line) {
+    if let Some(request) = by_program_name(&line) {
         return Ok(request);
     }
     if let Some(subcommand) = line.get(1) {
@@ -46,7 +47,7 @@ pub(crate) fn softmetal() -> Result<Request, clap::Error> {
 /// Parses this process's arguments as those of `boot`.
 pub(crate) fn boot() -> Result<Request, clap::Error> {
     let line: Vec<_> = env::args_os().collect();
-    if let Some(request) = called_as_qemu(&line) {
+    if let Some(request) = by_program_name(&line) {
         return Ok(request);
     }
     invocation::set_name("boot");
@@ -67,9 +68,12 @@ pub(crate) fn boot() -> Result<Request, clap::Error> {
     Ok(Request::Guest(Box::new(config)))
 }
 
-fn called_as_qemu(line: &[OsString]) -> Option<Request> {
+fn by_program_name(line: &[OsString]) -> Option<Request> {
     let (program, arguments) = line.split_first()?;
     let name = Path::new(program).file_name()?;
+    if name == network_process::NAME {
+        return Some(Request::Network);
+    }
     name.as_encoded_bytes().starts_with(b"qemu").then(|| {
         invocation::set_name("qemu-system-x86_64 (softmetal)");
         Request::Qemu(arguments.to_vec())

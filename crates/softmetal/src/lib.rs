@@ -21,6 +21,7 @@ mod kernels;
 mod keyboard;
 mod media;
 mod native;
+mod network_process;
 mod os_text;
 mod payload;
 mod perf_map;
@@ -77,6 +78,7 @@ fn execute(request: Result<Request, clap::Error>, kvm_library: Option<&[u8]>) ->
             kvm_library,
         )),
         Ok(Request::Kernels) => kernels::list(),
+        Ok(Request::Network) => network_process::serve(),
         Ok(Request::Doctor) => Ok(doctor::run(kvm_library)),
         Ok(Request::Completions(shell)) => Ok(cli::print_completions(shell)),
         Ok(Request::Man(dir)) => cli::write_man_pages(&dir),

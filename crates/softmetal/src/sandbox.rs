@@ -139,7 +139,7 @@ fn policy(config: &Config) -> Result<Sandbox> {
             .allow(Calls::Kvm)
             .allow_path("/dev/kvm", Access::Full);
     }
-    if config.network.net_outside {
+    if config.network.net_outside && !config.program.isolate {
         sandbox.allow(Calls::Connect);
     }
     allow_outputs(&mut sandbox, config)?;
@@ -227,7 +227,7 @@ mod tests {
         );
         let is_system = env::current_dir().unwrap().starts_with("/usr");
         assert_eq!(
-            rights("--engine dbt --isolate"),
+            rights("--engine dbt --isolate --net-outside"),
             [true, false, false, is_system, false]
         );
     }

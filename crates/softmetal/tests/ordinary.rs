@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -12,6 +12,7 @@ use linux_guests::{Flavour, cache, debian};
 use tempfile::TempDir;
 use test_support::require;
 
+use crate::common::account::link_cache;
 use crate::common::{BOOT, RunOutput, TempFile, boot, compile, run};
 
 const PROBE: &[u8] = include_bytes!("ordinary/probe.c");
@@ -46,7 +47,7 @@ impl Project {
         succeed(top, "git init -q; mkdir -m 755 work");
         let drops_root = is_root && !as_root;
         if drops_root {
-            link_cache(&top.join("softmetal/guests"));
+            link_cache(&cache::directory().unwrap(), &top.join("softmetal/guests"));
             succeed(top, "chown -R 65534:65534 .");
         }
         Some(Self {
@@ -117,27 +118,6 @@ fn succeed(directory: &Path, script: &str) {
         .current_dir(directory)
         .status();
     assert!(status.unwrap().success(), "{script}");
-}
-
-/// Gives another user a cache with this user's packages and indexes, to save the downloads.
-fn link_cache(to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    let from = cache::directory().unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let name = entry.file_name().into_string().unwrap();
-        if name.starts_with("linux-") || name.starts_with("busybox") || name == "modules" {
-            symlink(entry.path(), to.join(name)).unwrap();
-        } else if name == "answers" {
-            // A file that another test replaces meanwhile is made again.
-            Command::new("cp")
-                .arg("-a")
-                .arg(entry.path())
-                .arg(to)
-                .status()
-                .unwrap();
-        }
-    }
 }
 
 fn gives_the_hosts_results(as_root: bool, kernel: &str) {

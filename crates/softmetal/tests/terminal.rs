@@ -12,7 +12,7 @@ use rustix::termios::{LocalModes, tcgetattr};
 use test_support::require;
 
 /// Opens a pseudo-terminal, and returns both sides.
-fn terminal() -> (File, File) {
+pub(crate) fn terminal() -> (File, File) {
     let user = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&user).unwrap();
     unlockpt(&user).unwrap();

@@ -1,8 +1,10 @@
 //! The NIC and its backend.
 
+use anyhow::{Context, Result};
 use clap::Args;
 use linux_guests::Net;
 use linux_guests::initramfs::Addressing;
+use linux_guests::outside::Outside;
 
 use super::values::{Forward, address, forward};
 
@@ -61,5 +63,13 @@ impl NetworkArgs {
             Some(_) => Addressing::Manual,
             None => Addressing::Dhcp,
         }
+    }
+}
+
+impl Forward {
+    /// Starts forwarding, and returns the host's port.
+    pub(crate) fn listen(&self, network: &mut Outside) -> Result<u16> {
+        let port = network.forward(self.from, self.to);
+        port.with_context(|| format!("cannot listen at 127.0.0.1:{}", self.from))
     }
 }

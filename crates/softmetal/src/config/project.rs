@@ -43,14 +43,17 @@ pub(super) fn writable_dirs(
     let root = root(&ancestors.collect::<Vec<_>>()).unwrap_or(here);
 
     let program = here.join(&command[0]);
-    let build = program.ancestors().filter(|dir| is_build_dir(dir)).last();
+    let build = program
+        .ancestors()
+        .filter(|dir| program.is_file() && is_build_dir(dir));
     let variables = OUTPUT_VARIABLES.into_iter().filter_map(env::var_os);
     let options = command.iter().filter_map(|word| {
         GO_OPTIONS
             .iter()
             .find_map(|option| word.to_str()?.strip_prefix(option))
     });
-    let mut others: Vec<_> = (build.map(Path::to_owned).into_iter())
+    let mut others: Vec<_> = build
+        .map(Path::to_owned)
         .chain(git_dir(root))
         .chain(variables.map(PathBuf::from))
         .chain(options.map(PathBuf::from))
@@ -132,7 +135,7 @@ mod tests {
         ] {
             let home = tempfile::tempdir().unwrap();
             let home = home.path().canonicalize().unwrap();
-            for file in files.iter().chain(&["a/b/c/file"]) {
+            for file in files.iter().chain(&["a/b/c/file", "out/debug/test"]) {
                 let (path, content) = file.split_once('=').unwrap_or((file, ""));
                 fs::create_dir_all(home.join(path).parent().unwrap()).unwrap();
                 fs::write(home.join(path), content).unwrap();

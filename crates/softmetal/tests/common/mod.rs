@@ -1,6 +1,8 @@
 //! Helpers that run `boot`, and build small guests.
 #![allow(dead_code, reason = "each test file uses its part")]
 
+pub(crate) mod account;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 

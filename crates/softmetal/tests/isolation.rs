@@ -1,0 +1,116 @@
+//! What a guest and its VMM can reach, with and without `--isolate`. The file, the variable and the
+//! server are the test's own.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::net::{TcpListener, TcpStream};
+use std::process::Stdio;
+
+use test_support::require;
+use vmm_sandbox::Landlock;
+
+use crate::common::account::{Account, for_each_account};
+use crate::common::boot;
+
+/// Prints what it reaches, and waits. `host-files` is the export without the guest's mounts.
+const PROBE: &str = r#"
+exported=/proc/1/root/host-files
+cat "$exported$1/private" "$exported$2" 2> /dev/null
+find $exported/proc $exported/dev -mindepth 1 -maxdepth 1
+printenv PRIVATE NAMED
+(: < /dev/tcp/10.0.2.2/$3) 2> /dev/null && echo server
+: < /dev/net/tun && ls / /etc > written && echo works
+echo end; cat
+"#;
+
+/// Returns the probe's findings, and whether the VMM has the variable.
+fn probe(account: &Account, options: &str) -> (String, bool) {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let temporary = tempfile::tempdir_in("/tmp").unwrap();
+    fs::write(temporary.path().join("file"), "temporary\n").unwrap();
+    let mut vmm = account
+        .shell(&format!(
+            "echo file > ~/private; export PRIVATE=variable NAMED=named
+             exec $RUN --timeout=300 --net-outside --env NAMED {options} -- bash -c \"$0\" - ~ \"$@\""
+        ))
+        .arg(PROBE)
+        .arg(temporary.path().join("file"))
+        .arg(server.local_addr().unwrap().port().to_string())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut output = BufReader::new(vmm.stdout.take().unwrap());
+    let lines = (&mut output).lines().map(Result::unwrap);
+    let found: Vec<_> = lines.take_while(|line| line != "end").collect();
+    let filters = |status: String| {
+        let count = status
+            .lines()
+            .find_map(|line| line.strip_prefix("Seccomp_filters:"));
+        count.unwrap().trim().parse::<u32>().unwrap()
+    };
+    let own = filters(fs::read_to_string("/proc/self/status").unwrap());
+    for thread in fs::read_dir(format!("/proc/{}/task", vmm.id())).unwrap() {
+        let status = fs::read_to_string(thread.unwrap().path().join("status"));
+        assert_eq!(filters(status.unwrap()), own + 1);
+    }
+    let environment = fs::read_to_string(format!("/proc/{}/environ", vmm.id())).unwrap();
+    assert!(vmm.wait().unwrap().success());
+    (found.join(" "), environment.contains("PRIVATE"))
+}
+
+fn isolates(account: &Account) {
+    require!("landlock", Landlock::of_host() >= Landlock::TRUNCATION);
+    assert_eq!(
+        probe(account, ""),
+        ("file variable named server works".into(), true)
+    );
+    assert_eq!(
+        probe(account, "--isolate --share ."),
+        ("named works".into(), false)
+    );
+}
+
+for_each_account!(isolates);
+
+#[test]
+#[ignore = "system test"]
+fn warm_guest_is_isolated_over_9p() {
+    require!("landlock", Landlock::of_host() >= Landlock::TRUNCATION);
+    if let Some(account) = Account::new(false, "6.1") {
+        let found = probe(&account, "--isolate --share . --warm --share-protocol 9p");
+        assert_eq!(found, ("named works".into(), false));
+    }
+}
+
+#[test]
+#[ignore = "system test"]
+fn isolated_guest_serves_a_forwarded_port() {
+    require!("landlock", Landlock::of_host() >= Landlock::TRUNCATION);
+    require!(program "apt-get");
+    let script = "seq 200000 > /tmp/f; nc -l -p 80 -e cat /tmp/f &
+        until netstat -ltn | grep -q :80; do :; done; echo listens >&2; cat";
+    let mut vmm = boot(&[
+        "--isolate",
+        "--net-outside",
+        "--forward=0:80",
+        "--run",
+        script,
+    ]);
+    let mut vmm = vmm
+        .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(vmm.stderr.take().unwrap())
+        .lines()
+        .map(Result::unwrap);
+    let forward = lines.find(|line| line.starts_with("forward:")).unwrap();
+    lines.find(|line| line.ends_with("listens")).unwrap();
+    let client = TcpStream::connect(forward.split(' ').nth(1).unwrap()).unwrap();
+    let numbers = BufReader::new(client)
+        .lines()
+        .map(|line| line.unwrap().parse::<u32>().unwrap());
+    assert!(numbers.eq(1..=200_000));
+    assert!(vmm.wait().unwrap().success());
+}
