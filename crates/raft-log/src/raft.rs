@@ -213,6 +213,28 @@ impl Raft {
             return;
         }
         assert!(self.log.has(last), "entry {} has another term", last.index);
+        self.store_snapshot(last, data, keep);
+    }
+
+    /// Replaces the data of the latest snapshot by another encoding of the same state, for example
+    /// because its files are corrupt. Unlike a new snapshot, this needs no new entry, and so no
+    /// quorum.
+    pub fn replace_snapshot(&mut self, now: Time, data: Arc<[u8]>) {
+        self.advance(now);
+        self.store_snapshot(self.log.snapshot().last(), data, u64::MAX);
+    }
+
+    /// The state machine has applied `last` before this start, so that entry is committed. This is
+    /// for state machines that open after [`new`](Self::new); they must skip the entries up to it.
+    pub fn restore_commit(&mut self, now: Time, last: Position) {
+        self.advance(now);
+        if self.log.has(last) {
+            self.commit = self.commit.max(last.index);
+        }
+        self.flush();
+    }
+
+    fn store_snapshot(&mut self, last: Position, data: Arc<[u8]>, keep: u64) {
         let membership = self.log.membership_at(last.index).clone();
         let snapshot = Snapshot::new(last, membership, data);
         self.log.compact(snapshot.clone(), keep);

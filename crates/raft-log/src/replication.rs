@@ -245,12 +245,12 @@ impl Raft {
 
     /// If `to` is receiving an earlier snapshot, sends it the latest one instead.
     pub fn restart_snapshot(&mut self, to: NodeId) {
-        let latest = self.log.snapshot().last();
+        let latest = self.log.snapshot().id();
         let is_outdated = self.progress().any(|(node, progress)| {
             let Mode::Snapshot { snapshot, .. } = &progress.mode else {
                 return false;
             };
-            node == to && snapshot.last() != latest
+            node == to && snapshot.id() != latest
         });
         if is_outdated {
             self.begin_snapshot(to, self.log.membership().is_witness(to));

@@ -57,7 +57,8 @@ pub trait StateMachine: Send + 'static {
     where
         Self: Sized,
     {
-        self.clear()
+        self.clear()?;
+        self.persist(&[]).map(drop)
     }
 
     /// The first [`VERSION`](Self::VERSION) that understands all of this command. It is refused

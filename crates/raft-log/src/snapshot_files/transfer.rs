@@ -209,7 +209,11 @@ impl<S: Storage> SnapshotFiles<S> {
         if let Some(current) = &mut self.download {
             let timeout = raft.options.election_timeout;
             let should_keep = match leader == current.source {
-                true => offer.term == current.offer.term && last <= current.last,
+                // The source may have replaced the files of the same snapshot.
+                true => {
+                    offer == current.offer
+                        || offer.term == current.offer.term && last < current.last
+                }
                 false => now.saturating_sub(current.received_at) / SOURCE_TIMEOUTS < timeout,
             };
             if offer.term < current.offer.term {

@@ -68,7 +68,7 @@ impl Group {
             driver: new_driver(shared, &meta, boot)?,
             requests: Requests::new(shared.random()),
             quiescence: Quiescence::default(),
-            snapshots: Snapshots::new(&store),
+            snapshots: Snapshots::new(&store, boot.applied > 0),
             applier: Applier::new((shared.new_replica)(store, &meta)),
             unstored: 0,
             log_bytes: 0,

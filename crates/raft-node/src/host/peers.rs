@@ -173,9 +173,20 @@ impl Peers {
         }
     }
 
+    pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {
+        self.peers.keys().copied()
+    }
+
     /// The node itself counts as up.
     pub(super) fn is_up(&self, id: NodeId) -> bool {
         id == self.node.id || self.peers.get(&id).is_some_and(|peer| peer.is_up)
+    }
+
+    /// A peer counts as up for a while after it has stopped.
+    pub(super) fn was_heard_after(&self, id: NodeId, time: Time) -> bool {
+        self.peers
+            .get(&id)
+            .is_some_and(|peer| peer.is_up && peer.heard_until > time + self.timeout)
     }
 
     /// A peer that is down may come back with any release.

@@ -158,6 +158,11 @@ impl Group {
         }
         (self.applier.state, self.applier.index) = (results.state, last);
         self.driver.applied(shared.now, last);
+        if results.state.applied.index > last {
+            self.driver
+                .raft_mut()
+                .restore_commit(shared.now, results.state.applied);
+        }
         self.record_state_size(results.state_bytes, results.has_freed_space);
         if results.state.is_deleted {
             self.remove(shared, Removal::Group);
@@ -201,17 +206,7 @@ impl Group {
 
     /// Proposes the entries that the group needs itself. Returns when the next digest is due.
     pub(super) fn propose_maintenance(&mut self, shared: &mut Shared) -> Option<Time> {
-        if self.requests.has_internal {
-            return None;
-        }
-        // A new snapshot needs a new entry.
-        if self.snapshots.needs_file
-            && self.snapshot_index() == self.driver.raft().log().last().index
-        {
-            self.submit(shared, Origin::Internal, Operation::Digest);
-            return None;
-        }
-        if !self.is_ready_leader() {
+        if self.requests.has_internal || !self.is_ready_leader() {
             return None;
         }
         let state = self.applier.state;

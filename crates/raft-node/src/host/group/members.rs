@@ -84,10 +84,9 @@ impl Group {
                 return self.attempt_transfer(shared, successor);
             }
         }
-        match self
-            .driver
-            .change_membership(shared.now, &target, |node| shared.peers.is_up(node))
-        {
+        match self.driver.change_membership(shared.now, &target, |node| {
+            shared.peers.was_heard_after(node, request.arrived_at)
+        }) {
             Ok(()) => {
                 request.attempts += 1;
                 request.deadline = shared.now + shared.request_timeout;

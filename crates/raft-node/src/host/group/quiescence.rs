@@ -17,7 +17,7 @@ use crate::host::message::GroupMessage;
 #[derive(Default)]
 pub(super) struct Quiescence {
     trusted: Option<(NodeId, Term)>,
-    last_leader: Option<NodeId>,
+
     /// All nodes that may trust this leader, removed members included.
     pub(super) followers: Vec<NodeId>,
     /// Raft's deadline passes during quiescence, so the first tick is postponed to this time.
@@ -40,7 +40,6 @@ impl Group {
     pub(super) fn trust(&mut self, leader: NodeId, term: Term) {
         if term == self.driver.raft().term() {
             self.quiescence.trusted = Some((leader, term));
-            self.quiescence.last_leader = Some(leader);
         }
     }
 
@@ -124,10 +123,12 @@ impl Group {
         self.driver.raft_mut().tick(now);
     }
 
-    /// A replica without a log knows no members, so it also asks its last leader.
+    /// The members that a replica knows may all have left, so it sometimes asks all peers.
     pub(super) fn wake_leader(&self, shared: &mut Shared) {
         let mut nodes = self.members();
-        nodes.extend(self.quiescence.last_leader);
+        if nodes.is_empty() || shared.random().is_multiple_of(8) {
+            nodes.extend(shared.peers.ids());
+        }
         nodes
             .into_iter()
             .for_each(|node| self.send(shared, node, GroupMessage::Wake));

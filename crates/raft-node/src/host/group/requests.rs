@@ -47,9 +47,10 @@ pub(super) struct Pending {
     /// The number of attempts that may have had an effect.
     pub(super) attempts: u32,
     has_failed_locally: bool,
-    /// The applied index when the request arrived.
+    /// The time and the applied index when the request arrived.
+    pub(super) arrived_at: Time,
     pub(super) index: Index,
-    /// How far a new member had come at the last attempt, or the index that a snapshot needs.
+    /// How far a new member had come at the last attempt, or the number of the awaited snapshot.
     pub(super) progress: u64,
 }
 
@@ -183,6 +184,7 @@ impl Group {
             deadline: shared.now + timeout,
             attempts: 0,
             has_failed_locally: false,
+            arrived_at: shared.now,
             index: self.applier.index,
             progress: 0,
         };

@@ -37,13 +37,14 @@ pub(super) struct Snapshots {
     transfer_until: Time,
     pub(super) blocks_sent: u64,
     damaged: Option<SnapshotFile>,
-    /// The snapshot index at the last cleanup.
-    cleaned: Index,
+    /// The number of files that this replica has written since it started.
+    written: u64,
+    needs_cleanup: bool,
     pins: Arc<()>,
 }
 
 impl Snapshots {
-    pub(super) fn new(store: &SnapshotStore) -> Self {
+    pub(super) fn new(store: &SnapshotStore, needs_cleanup: bool) -> Self {
         Self {
             files: Box::new(SnapshotFiles::new(store.files())),
             is_busy: false,
@@ -56,7 +57,8 @@ impl Snapshots {
             transfer_until: 0,
             blocks_sent: 0,
             damaged: None,
-            cleaned: 0,
+            written: 0,
+            needs_cleanup,
             pins: Arc::default(),
         }
     }
@@ -117,7 +119,8 @@ impl Group {
             && !snapshots.is_busy
             && applier.failure.is_none()
             && applier.index == applier.state.applied.index
-            && applier.index > self.snapshot_index();
+            && (applier.index > self.snapshot_index()
+                || snapshots.needs_file && applier.index == self.snapshot_index().max(1));
         let transfer_until = if shared.is_stopping {
             0
         } else {
@@ -154,6 +157,11 @@ impl Group {
             let file = file_of(&data);
             snapshots.bytes = file.map_or(0, |file| file.size());
             snapshots.needs_file &= file.is_none();
+            snapshots.written += u64::from(file.is_some());
+            snapshots.needs_cleanup = true;
+            if last.index == self.snapshot_index() {
+                return self.driver.raft_mut().replace_snapshot(shared.now, data);
+            }
             let catch_up_bytes = shared
                 .config
                 .snapshot_bytes
@@ -168,12 +176,11 @@ impl Group {
     pub(super) fn attempt_snapshot(&mut self, shared: &Shared, request: &mut Pending) -> Attempt {
         // An earlier file is not reused, because it may have become corrupt.
         if request.progress == 0 {
-            request.progress = request.index.max(self.snapshot_index() + 1);
+            request.progress = self.snapshots.written + 1;
         }
-        match self
-            .snapshot_file()
-            .filter(|file| file.last().index >= request.progress)
-        {
+        match self.snapshot_file().filter(|file| {
+            file.last().index >= request.index && self.snapshots.written >= request.progress
+        }) {
             None => self.wait_for_snapshot(shared, request),
             Some(_) if !self.driver.raft().is_snapshot_durable() => {
                 Attempt::Wait("the log cannot be written".to_owned())
@@ -239,7 +246,7 @@ impl Group {
             if let Some(damaged) = snapshots.damaged.take_if(|_| self.is_repairing) {
                 let _missing = snapshots.files.storage_mut().remove(&damaged.name());
             }
-            snapshots.cleaned = Index::MAX;
+            snapshots.needs_cleanup = true;
         }
         match snapshots
             .files
@@ -274,12 +281,12 @@ impl Group {
     pub(super) fn clean_up(&mut self, shared: &mut Shared) -> Option<Time> {
         let (index, raft) = (self.snapshot_index(), self.driver.raft());
         // Until it has caught up, a replica may resume a download from before its start.
-        if self.snapshots.cleaned == index
+        if !self.snapshots.needs_cleanup
             || self.snapshots.is_busy
             || self.applier.index < index
             || self.applier.failure.is_some()
             || !raft.is_snapshot_durable()
-            || !self.knows_commit()
+            || self.snapshots.written == 0 && !self.knows_commit()
             || self.snapshots.files.downloading(raft).is_some()
         {
             return None;
@@ -293,7 +300,7 @@ impl Group {
         );
         // This closes the files of abandoned downloads.
         *self.snapshots.files.storage_mut() = store.files();
-        (self.snapshots.cleaned, self.snapshots.is_busy) = (index, true);
+        (self.snapshots.needs_cleanup, self.snapshots.is_busy) = (false, true);
         shared.spawn_for(self.id, move || {
             if let Err(error) = store
                 .files()

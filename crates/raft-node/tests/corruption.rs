@@ -1,0 +1,146 @@
+//! Damaged files and engines, and replicas that differ.
+
+use raft_node::disk::Storage;
+use raft_node::host::Request;
+
+use crate::sim::disk::{LOG, SNAPSHOTS};
+use crate::sim::{MS, SECOND, Sim, assert_error};
+
+/// Node 3 has missed the last writes, so only the damaged node's memory of them keeps the two from
+/// electing a leader without them.
+#[test]
+fn damage_to_any_file_is_repaired_or_refused() {
+    let mut refused = 0;
+    for seed in 0..test_support::cases(1_000) {
+        let mut sim = Sim::with_group(seed, 3, |node| {
+            node.config.snapshot_bytes = 600;
+            node.engine.lock().unwrap().is_durable = seed % 2 == 0;
+        });
+        let (victim, writes, truncates) =
+            (1 + sim.random(2), 5 + sim.random(15), sim.random(3) == 0);
+        for value in 1..=writes {
+            if value + 3 == writes {
+                sim.kill(3);
+            }
+            sim.swap(1, value);
+        }
+        sim.run_for(100 * MS);
+        (1..=2).for_each(|id| drop(sim.kill(id)));
+        sim.damage(victim, truncates);
+        [victim, 3].into_iter().for_each(|id| sim.start(id));
+        if let Ok(account) = sim.read(3, 1) {
+            assert_eq!(account, (writes, writes), "seed {seed}");
+        }
+        sim.start(3 - victim);
+        sim.run_for(8 * SECOND);
+        assert_eq!(
+            sim.read(3, 1),
+            Ok((writes, writes)),
+            "seed {seed}\n{}",
+            sim.describe()
+        );
+        if let Some(failure) = sim.node(victim).failure.take() {
+            assert!(
+                truncates && failure.to_string().contains("move_member"),
+                "seed {seed}: {failure}"
+            );
+            refused += 1;
+        } else {
+            assert_eq!(sim.outage(victim), "", "seed {seed}");
+            assert_eq!(
+                sim.read_stale(victim, 1),
+                Ok((writes, writes)),
+                "seed {seed}"
+            );
+        }
+    }
+    eprintln!("{refused} refused");
+}
+
+#[test]
+fn leader_replaces_its_corrupt_snapshot_from_the_state() {
+    let mut sim = Sim::with_group(0, 4, |_| {});
+    sim.swap(1, 7);
+    sim.call(1, 1, Request::snapshot()).unwrap();
+    {
+        let files = &mut sim.nodes[&1].disk.lock().areas[SNAPSHOTS];
+        files.flip(&files.list().unwrap()[0], 99);
+    }
+    sim.call(1, 1, Request::add_member(4, "node-4")).unwrap();
+    assert_eq!(sim.read_stale(4, 1), Ok((7, 1)));
+}
+
+#[test]
+fn diverged_replica_stops_serving_until_it_is_replaced() {
+    for odd in [1, 3] {
+        let mut sim = Sim::with_group(0, 3, |_| {});
+        sim.engine(odd).extra_fee = 5;
+        sim.swap(2, 7);
+        sim.run_for(13 * SECOND);
+        for _restart in 0..2 {
+            assert!(sim.outage(odd).contains("differs"), "{}", sim.describe());
+            assert_eq!(
+                [sim.read(odd, 1), sim.read_stale(odd, 1)],
+                [Ok((7, 1)), Ok((7, 1))]
+            );
+            sim.shut_down(odd);
+            sim.start(odd);
+        }
+        sim.call(2, 1, Request::remove_member(odd)).unwrap();
+        sim.call(2, 1, Request::add_member(odd, &format!("node-{odd}")))
+            .unwrap();
+        sim.run_for(5 * SECOND);
+        assert_eq!(
+            (sim.read_stale(odd, 1), sim.outage(odd)),
+            (Ok((7, 1)), String::new())
+        );
+    }
+}
+
+#[test]
+fn failed_engine_hands_over_and_is_rebuilt() {
+    let mut sim = Sim::with_group(0, 3, |_| {});
+    sim.engine(1).is_broken = true;
+    assert_eq!([sim.swap(1, 7), sim.swap(1, 8)], [(0, 0), (7, 1)]);
+    assert!(sim.outage(1).contains("the engine is broken"));
+    sim.engine(1).is_broken = false;
+    sim.run_for(5 * SECOND);
+    assert_eq!(
+        (sim.read_stale(1, 1), sim.outage(1)),
+        (Ok((8, 2)), String::new())
+    );
+}
+
+#[test]
+fn wiped_or_restored_directory_is_refused() {
+    for case in ["wiped", "restored", "log removed"] {
+        let mut sim = Sim::with_group(0, 3, |_| {});
+        let mut copy = sim.nodes[&2].disk.lock().clone();
+        sim.swap(1, 7);
+        sim.kill(2);
+        match case {
+            "wiped" => copy = Default::default(),
+            "log removed" => copy.areas[LOG] = Default::default(),
+            _ => {}
+        }
+        *sim.node(2).disk.lock() = copy;
+        for _restart in 0..5 {
+            sim.start(2);
+            sim.run_for(SECOND);
+            assert_error(sim.node(2).failure.take().map_or(Ok(case), Err), "new ID");
+        }
+        assert_eq!(sim.read(3, 1), Ok((7, 1)));
+    }
+}
+
+#[test]
+fn only_replica_reports_a_lost_state() {
+    let mut sim = Sim::new(0, 1);
+    sim.start(1);
+    sim.create(1, 1, &[1]).unwrap();
+    sim.swap(1, 7);
+    sim.shut_down(1);
+    sim.node(1).disk.lock().areas[SNAPSHOTS] = Default::default();
+    sim.start(1);
+    assert_error(sim.read(1, 1), "restore a backup");
+}

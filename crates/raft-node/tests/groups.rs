@@ -1,0 +1,169 @@
+//! Many groups, and their creation, deletion and backups.
+
+use std::sync::Arc;
+
+use raft_node::host::Request;
+use raft_node::{Error, backup};
+
+use crate::sim::disk::SNAPSHOTS;
+use crate::sim::machine::{Command, Machine};
+use crate::sim::{MS, SECOND, Sim, assert_error, propose};
+
+fn write_to_all(sim: &mut Sim, node: u64, groups: u64) {
+    let tokens: Vec<_> = (1..=groups)
+        .map(|group| sim.submit(node, group, propose(&Command::Swap(group))))
+        .collect();
+    tokens
+        .into_iter()
+        .for_each(|token| drop(sim.wait(token).unwrap()));
+}
+
+#[test]
+fn groups_share_syncs_packets_and_heartbeats() {
+    let (mut sim, groups) = (
+        Sim::with_group(0, 3, |node| node.config.segment_bytes = 64 << 10),
+        1_000,
+    );
+    let members = sim.addresses(&[1, 2, 3]);
+    for group in 2..=groups {
+        sim.request(1, |host, token| {
+            host.create_group(token, group, &members, None)
+        });
+    }
+    sim.run_for(25 * SECOND);
+    let counts = |sim: &Sim| {
+        [
+            sim.network.packets,
+            sim.nodes[&1].disk.lock().syncs,
+            sim.jobs,
+        ]
+    };
+    let [packets, syncs, jobs] = counts(&sim);
+    sim.run_for(10 * SECOND);
+    // Six links, with five heartbeats a second.
+    assert_eq!(counts(&sim), [packets + 300, syncs, jobs]);
+
+    let [packets, ..] = counts(&sim);
+    write_to_all(&mut sim, 1, groups);
+    assert!(counts(&sim)[0] - packets < 50 && counts(&sim)[1] - syncs < 20);
+
+    sim.run_for(25 * SECOND);
+    sim.kill(1);
+    write_to_all(&mut sim, 2, groups);
+    assert_eq!(sim.read(3, groups), Ok((groups, 2)));
+}
+
+#[test]
+fn follower_answers_linearizable_queries_itself() {
+    let mut sim = Sim::with_group(0, 3, |_| {});
+    sim.run_for(3 * SECOND);
+    for value in 1..=20 {
+        sim.swap(1, value);
+        assert_eq!(sim.read(3, 1), Ok((value, value)));
+    }
+    assert_eq!([1, 3].map(|id| sim.engine(id).queries), [0, 20]);
+}
+
+#[test]
+fn deleted_group_is_destroyed_everywhere_and_stays_deleted() {
+    let mut sim = Sim::with_group(0, 3, |_| {});
+    sim.swap(1, 7);
+    sim.run_for(200 * MS);
+    sim.shut_down(3);
+    sim.call(2, 1, Request::delete()).unwrap();
+    sim.run_for(SECOND);
+    for id in 1..=3 {
+        sim.lose_power(id);
+        sim.start(id);
+    }
+    sim.run_for(3 * SECOND);
+    for id in 1..=3 {
+        assert_eq!(sim.read(id, 1), Err(Error::NoGroup(1)));
+        assert_eq!(
+            (
+                &sim.engine(id).destroyed[..],
+                sim.nodes[&id].disk.lock().bytes(SNAPSHOTS)
+            ),
+            (&[1][..], 1)
+        );
+        assert_error(sim.create(id, 1, &[1, 2, 3]), "deleted");
+    }
+}
+
+#[test]
+fn groups_with_one_id_do_not_merge() {
+    let mut sim = Sim::with_group(0, 3, |_| {});
+    sim.create(2, 1, &[1, 2, 3]).unwrap();
+    assert_error(sim.create(2, 1, &[1, 2]), "other members");
+    for id in [1, 2] {
+        sim.create(id, 0, &[id]).unwrap();
+        sim.call(id, 0, propose(&Command::Swap(id))).unwrap();
+    }
+    assert_error(
+        sim.call(1, 0, Request::add_member(2, "node-2")),
+        "another group",
+    );
+    assert_eq!([sim.read(1, 0), sim.read(2, 0)], [Ok((1, 1)), Ok((2, 1))]);
+}
+
+fn restore(mut bytes: &[u8]) -> std::io::Result<Sim> {
+    let mut sim = Sim::new(1, 3);
+    let imported = backup::import(Arc::new(sim.node(2).disk.clone()), 1, 99, 0, &mut bytes)?;
+    (1..=3).for_each(|id| sim.start(id));
+    let members = sim.addresses(&[1, 2, 3]);
+    sim.request(2, |host, token| {
+        host.create_group(token, 1, &members, Some(imported))
+    });
+    Ok(sim)
+}
+
+#[test]
+fn backup_restores_a_new_cluster_unless_it_is_damaged() {
+    let mut sim = Sim::with_group(0, 3, |node| node.engine.lock().unwrap().is_durable = true);
+    sim.swap(1, 7);
+    sim.call(3, 1, Request::read_index()).unwrap();
+    let (snapshot, mut bytes) = (
+        sim.call(3, 1, Request::snapshot())
+            .unwrap()
+            .snapshot
+            .unwrap(),
+        Vec::new(),
+    );
+    sim.swap(1, 8);
+    sim.call(3, 1, Request::snapshot()).unwrap();
+    sim.run_for(SECOND);
+    snapshot.write_backup(&mut bytes).unwrap();
+
+    let mut restored = restore(&bytes).unwrap();
+    assert_eq!(restored.swap(2, 9), (7, 1));
+    restored.kill(2);
+    assert_eq!(restored.read(3, 1), Ok((9, 2)));
+    for at in 0..bytes.len() {
+        let mut flipped = bytes.clone();
+        flipped[at] ^= 1;
+        assert!(restore(&flipped).is_err() && restore(&bytes[..at]).is_err());
+    }
+}
+
+#[test]
+fn survivor_yields_a_backup_with_writes_that_it_had_not_applied() {
+    let (mut sim, file) = (
+        Sim::with_group(0, 3, |_| {}),
+        tempfile::NamedTempFile::new().unwrap(),
+    );
+    sim.kill(3);
+    sim.swap(1, 7);
+    sim.lose_power(2);
+    let node = sim.node(2);
+    backup::recover(
+        node.disk.clone(),
+        1,
+        Machine::<1>::opener(node.engine.clone()),
+        file.path(),
+    )
+    .unwrap();
+    assert_eq!(
+        restore(&std::fs::read(&file).unwrap()).unwrap().read(2, 1),
+        Ok((7, 1))
+    );
+}

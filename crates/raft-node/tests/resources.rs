@@ -1,0 +1,93 @@
+//! Full disks, slow links and slow state machines.
+
+use raft_node::Error;
+use raft_node::host::Request;
+
+use crate::sim::disk::SNAPSHOTS;
+use crate::sim::machine::Command;
+use crate::sim::{SECOND, Sim, propose, put};
+
+#[test]
+fn deleting_frees_a_full_disk() {
+    let mut sim = Sim::with_group(0, 3, |node| node.disk.lock().capacity = Some(6 << 20));
+    let error = (0..=255).find_map(|key| sim.call(2, 1, put(key, 50_000)).err());
+    assert!(
+        matches!(&error, Some(Error::Unavailable(cause)) if cause.contains("delete data")),
+        "{error:?}"
+    );
+    sim.call(2, 1, propose(&Command::DeleteAll)).unwrap();
+    sim.call(2, 1, put(0, 1_000)).unwrap();
+    sim.run_for(SECOND);
+    sim.nodes
+        .values()
+        .for_each(|node| assert!(node.disk.lock().used() < 200_000));
+}
+
+#[test]
+fn deleted_data_leaves_snapshots_and_the_log_of_an_idle_group_moves_on() {
+    let mut sim = Sim::with_group(0, 3, |node| node.config.snapshot_bytes = 500_000);
+    sim.create(1, 2, &[1, 2, 3]).unwrap();
+    sim.call(1, 2, propose(&Command::Swap(7))).unwrap();
+    (0..60).for_each(|key| drop(sim.call(1, 1, put(key, 50_000)).unwrap()));
+    sim.call(1, 1, propose(&Command::DeleteAll)).unwrap();
+    sim.run_for(12 * SECOND);
+    for id in 1..=3 {
+        assert!(sim.nodes[&id].disk.lock().used() < 200_000);
+        sim.lose_power(id);
+        sim.start(id);
+    }
+    assert_eq!(sim.read(1, 2), Ok((7, 1)));
+}
+
+#[test]
+fn full_leader_hands_over_to_a_voter() {
+    for free in [0, 800_000] {
+        let mut sim = Sim::with_group(0, 4, |_| {});
+        sim.call(1, 1, Request::add_learner(4, "node-4")).unwrap();
+        let used = sim.nodes[&1].disk.lock().used();
+        sim.node(1).disk.lock().capacity = Some(used + free);
+        sim.run_for(SECOND);
+        assert_eq!([sim.swap(4, 7), sim.swap(2, 8)], [(0, 0), (7, 1)]);
+    }
+}
+
+#[test]
+fn durable_engine_is_copied_only_for_a_new_member() {
+    let mut sim = Sim::with_group(0, 4, |node| {
+        node.config.snapshot_bytes = 1_000;
+        node.engine.lock().unwrap().is_durable = true;
+    });
+    (1..=50).for_each(|value| assert_eq!(sim.swap(1, value), (value - 1, value - 1)));
+    for id in 1..=3 {
+        assert!(sim.status(id, 1).unwrap().snapshot > 0);
+        assert_eq!(sim.nodes[&id].disk.lock().bytes(SNAPSHOTS), 1);
+        sim.lose_power(id);
+        sim.start(id);
+    }
+    sim.call(1, 1, Request::add_member(4, "node-4")).unwrap();
+    assert_eq!(sim.read_stale(4, 1), Ok((50, 50)));
+    assert_eq!([1, 2, 3, 4].map(|id| sim.engine(id).loads), [0, 0, 0, 1]);
+}
+
+#[test]
+fn slow_link_sends_nothing_twice_and_causes_no_election() {
+    let mut sim = Sim::with_group(0, 4, |_| {});
+    sim.network.bytes_per_second = Some(100_000);
+    // Each of these four transfers takes three times the request timeout.
+    sim.call(2, 1, put(0, 3_000_000)).unwrap();
+    sim.call(2, 1, Request::add_member(4, "node-4")).unwrap();
+    assert!(sim.network.bytes < 13_000_000, "{}", sim.network.bytes);
+    assert_eq!(sim.status(4, 1).unwrap().leadership.term, 1);
+}
+
+#[test]
+fn slow_query_runs_once_and_causes_no_election() {
+    let mut sim = Sim::with_group(0, 3, |_| {});
+    sim.run_for(3 * SECOND);
+    sim.nodes
+        .values_mut()
+        .for_each(|node| node.job_time = 30 * SECOND);
+    assert_eq!([sim.read(1, 1), sim.read(2, 1)], [Ok((0, 0)), Ok((0, 0))]);
+    assert_eq!([1, 2, 3].map(|id| sim.engine(id).queries), [1, 1, 0]);
+    assert_eq!(sim.status(1, 1).unwrap().leadership.term, 1);
+}

@@ -1,0 +1,224 @@
+//! The tokio adapter, with real files and sockets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Barrier, Mutex};
+use std::time::Duration;
+use std::{fs, io};
+
+use raft_node::tls::Tls;
+use raft_node::{
+    Client, Config, Context, DataDir, Inbox, Node, SnapshotReader, SnapshotWriter, StateMachine,
+    Tcp, Transport, VALUE_MAX,
+};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use tokio::task::JoinSet;
+
+use crate::sim::assert_error;
+
+static SLOW_QUERY: Barrier = Barrier::new(2);
+
+/// A counter in a file, whose snapshot is its directory.
+struct Counter(PathBuf);
+
+impl Counter {
+    fn get(&self) -> io::Result<u64> {
+        Ok(fs::metadata(self.0.join("data/count")).map_or(0, |file| file.len()))
+    }
+}
+
+impl StateMachine for Counter {
+    type Command = String;
+    type Reply = u64;
+    type Query = String;
+    type Answer = u64;
+
+    fn apply(&mut self, _: String, _: &Context) -> io::Result<u64> {
+        fs::create_dir_all(self.0.join("data"))?;
+        io::Write::write_all(
+            &mut fs::File::options()
+                .create(true)
+                .append(true)
+                .open(self.0.join("data/count"))?,
+            b"1",
+        )?;
+        self.get()
+    }
+
+    fn query(&self, query: String) -> io::Result<u64> {
+        assert_ne!(query, "panic");
+        if query == "slow" {
+            SLOW_QUERY.wait();
+            SLOW_QUERY.wait();
+        }
+        self.get()
+    }
+
+    fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()> {
+        output.write_directory(&self.0)
+    }
+
+    fn load(&mut self, input: &mut SnapshotReader<'_>) -> io::Result<()> {
+        input.read_directory(&self.0)
+    }
+
+    fn clear(&mut self) -> io::Result<()> {
+        fs::create_dir_all(self.0.join("data"))?;
+        fs::remove_dir_all(self.0.join("data"))
+    }
+
+    fn digest(&self) -> io::Result<Option<u64>> {
+        self.get().map(Some)
+    }
+}
+
+async fn start(root: &Path, id: u64, address: &str, transport: impl Transport) -> Node<Counter> {
+    let (mut config, directory) = (Config::new("test", id, address), root.join(id.to_string()));
+    (config.segment_bytes, config.request_timeout) = (1 << 16, Duration::from_secs(60));
+    let disk = DataDir::open(&directory).unwrap();
+    Node::start(config, disk, transport, move |group| {
+        Ok(Counter(directory.join(group.to_string())))
+    })
+    .await
+    .unwrap()
+}
+
+async fn cluster(
+    root: &Path,
+    count: u64,
+    tls: Option<&Tls>,
+) -> (Vec<Node<Counter>>, BTreeMap<u64, String>) {
+    let (mut nodes, mut members) = (Vec::new(), BTreeMap::new());
+    for id in 1..=count {
+        let transport = Tcp::bind("127.0.0.1:0", tls.cloned()).unwrap();
+        members.insert(id, transport.local_addr().to_string());
+        nodes.push(start(root, id, &members[&id], transport).await);
+    }
+    nodes[0].create_group(1, &members).await.unwrap();
+    (nodes, members)
+}
+
+fn credentials() -> Tls {
+    let mut authority = CertificateParams::default();
+    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ([authority_key, key], directory) = (
+        [(); 2].map(|()| KeyPair::generate().unwrap()),
+        tempfile::tempdir().unwrap(),
+    );
+    let paths = ["ca", "certificate", "key"].map(|name| directory.path().join(name));
+    fs::write(
+        &paths[0],
+        authority.self_signed(&authority_key).unwrap().pem(),
+    )
+    .unwrap();
+    let certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    fs::write(
+        &paths[1],
+        certificate
+            .signed_by(&key, &Issuer::new(authority, authority_key))
+            .unwrap()
+            .pem(),
+    )
+    .unwrap();
+    fs::write(&paths[2], key.serialize_pem()).unwrap();
+    Tls::from_pem(&paths[0], &paths[1], &paths[2]).unwrap()
+}
+
+#[tokio::test]
+async fn concurrent_commands_are_applied_once_across_a_crash_of_the_leader() {
+    let (root, tls) = (tempfile::tempdir().unwrap(), credentials());
+    let (mut nodes, members) = cluster(root.path(), 3, Some(&tls)).await;
+    let (client, mut tasks) = (
+        Client::<Counter>::new("test", members.values(), Some(tls)),
+        JoinSet::new(),
+    );
+    let mut leadership = nodes[1].group(1).leadership().await.unwrap();
+    let mut replies = BTreeSet::new();
+    for count in 1..=500 {
+        let client = client.clone();
+        tasks.spawn(async move { client.propose(1, &String::new()).await.unwrap() });
+        if count > 50 {
+            replies.insert(tasks.join_next().await.unwrap().unwrap());
+        }
+        if count == 200 {
+            nodes.remove(0);
+        }
+    }
+    replies.extend(tasks.join_all().await);
+    assert!(replies.into_iter().eq(1..=500));
+    leadership.wait_for(|it| it.leader > Some(1)).await.unwrap();
+    assert_eq!(
+        client.propose(1, &"x".repeat(VALUE_MAX - 100)).await,
+        Ok(501)
+    );
+    assert_error(
+        client.propose(1, &"x".repeat(VALUE_MAX)).await,
+        "exceeds the limit",
+    );
+}
+
+#[tokio::test]
+async fn strangers_are_refused_with_the_cause() {
+    let (root, tls) = (tempfile::tempdir().unwrap(), credentials());
+    let (_nodes, members) = cluster(root.path(), 1, Some(&tls)).await;
+    for (name, tls, cause) in [
+        ("test", None, "TLS"),
+        ("test", Some(credentials()), "certificate"),
+        ("other", Some(tls), "cluster \"test\""),
+    ] {
+        let client =
+            Client::<Counter>::new(name, members.values(), tls).with_retry_timeout(Duration::ZERO);
+        assert_error(client.query(1, &String::new()).await, cause);
+    }
+    assert_error(DataDir::open(root.path().join("1")), "another node");
+}
+
+#[tokio::test]
+async fn blocked_or_panicking_query_spares_the_rest() {
+    let root = tempfile::tempdir().unwrap();
+    let (nodes, members) = cluster(root.path(), 1, None).await;
+    let (slow, other) = (
+        nodes[0].group(1),
+        nodes[0].create_group(2, &members).await.unwrap(),
+    );
+    let slow = tokio::spawn(async move { slow.query(&"slow".to_owned()).await });
+    tokio::task::spawn_blocking(|| SLOW_QUERY.wait())
+        .await
+        .unwrap();
+    assert_error(other.query(&"panic".to_owned()).await, "panic");
+    assert_eq!(other.propose(&String::new()).await, Ok(1));
+    SLOW_QUERY.wait();
+    assert_eq!(slow.await.unwrap(), Ok(0));
+}
+
+struct InProcess(&'static str, Arc<Mutex<BTreeMap<&'static str, Inbox>>>);
+
+impl Transport for InProcess {
+    fn start(&mut self, inbox: Inbox) -> io::Result<()> {
+        self.1.lock().unwrap().insert(self.0, inbox);
+        Ok(())
+    }
+
+    fn send(&mut self, address: &str, packet: Vec<u8>) {
+        self.1.lock().unwrap()[address].deliver(packet);
+    }
+}
+
+#[tokio::test]
+async fn engine_files_are_restored_and_moved_over_an_own_transport() {
+    let (root, network, none) = (tempfile::tempdir().unwrap(), Arc::default(), String::new());
+    let start = |id, name| start(root.path(), id, name, InProcess(name, Arc::clone(&network)));
+    let (first, second) = (start(1, "a").await, start(2, "b").await);
+    let (members, file) = ([(1, "a".to_owned())].into(), root.path().join("backup"));
+    let original = first.create_group(1, &members).await.unwrap();
+    original.propose(&none).await.unwrap();
+    original.backup(&file).await.unwrap();
+    original.delete().await.unwrap();
+
+    let restored = first.restore_group(2, &members, &file).await.unwrap();
+    restored.move_member(1, 2, "b").await.unwrap();
+    assert_eq!(second.group(2).propose(&none).await, Ok(2));
+    second.shutdown().await.unwrap();
+    assert_error(second.groups().await, "stopped");
+    assert_eq!(start(2, "b").await.group(2).query(&none).await, Ok(2));
+}
