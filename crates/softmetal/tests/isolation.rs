@@ -8,9 +8,10 @@ use std::process::Stdio;
 
 use test_support::require;
 use vmm_sandbox::Landlock;
+use vmm_sandbox::bpf::Filter;
 
 use crate::common::account::{Account, for_each_account};
-use crate::common::boot;
+use crate::common::{TempFile, boot, kernel, run};
 
 /// Prints what it reaches, and waits. `host-files` is the export without the guest's mounts.
 const PROBE: &str = r#"
@@ -113,4 +114,31 @@ fn isolated_guest_serves_a_forwarded_port() {
         .map(|line| line.unwrap().parse::<u32>().unwrap());
     assert!(numbers.eq(1..=200_000));
     assert!(vmm.wait().unwrap().success());
+}
+
+#[test]
+fn only_isolation_is_refused_on_a_host_that_cannot_confine() {
+    for call in [libc::SYS_landlock_create_ruleset, libc::SYS_seccomp] {
+        let as_old_host = move || {
+            let mut filter = Filter::new(libc::SECCOMP_RET_ALLOW);
+            filter.add(
+                call,
+                &[],
+                libc::SECCOMP_RET_ERRNO | libc::ENOSYS.cast_unsigned(),
+            );
+            filter.install(0).unwrap();
+            let guest = TempFile::new("guest", &kernel(|_| {}));
+            [
+                run(&["-k", guest.path()]),
+                run(&["-k", guest.path(), "--isolate"]),
+            ]
+        };
+        let [default, isolated] = std::thread::spawn(as_old_host).join().unwrap();
+        assert_eq!(
+            (default.code, isolated.code),
+            (Some(0), Some(2)),
+            "{default:?} {isolated:?}"
+        );
+        assert!(isolated.errors.contains("cannot confine"), "{isolated:?}");
+    }
 }

@@ -78,6 +78,8 @@ fn home_is_writable_but_not_kept(account: &Account) {
     );
     assert_eq!(fs::read(account.path("kept")).unwrap(), b"one\ntwo\n");
     assert_eq!(fs::read(account.path("../old/file")).unwrap(), b"one\n");
+    let refused = account.run("$RUN --timeout=300 --warm --share .:ro -- touch new");
+    assert!(refused.errors.contains("add --share DIR"), "{refused:?}");
 }
 
 for_each_account!(recipes_work);

@@ -47,7 +47,7 @@ const COUNT: Spec = Spec {
     description: help::COUNT,
     example: "--results counts.json -- cargo bench",
     common: "command results baseline threshold env kernel memory timeout",
-    rare: "sample user timeout_code verbose share turns count_into count_in",
+    rare: "sample user timeout_code verbose share share_protocol turns count_into count_in",
 };
 
 const RACES: Spec = Spec {

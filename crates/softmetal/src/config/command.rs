@@ -78,8 +78,9 @@ impl Config {
 
     fn add_implied_shares(&mut self, here: &Path) -> Result<()> {
         let home = exports::home();
-        // A share that contains the current directory replaces the project's directories.
-        if self.mirrors_host() && !self.is_shared(here)? {
+        // A share that contains the current directory replaces the project's directories. A
+        // snapshot has none, because the user must name its shares again.
+        if self.mirrors_host() && self.state.save.is_none() && !self.is_shared(here)? {
             for dir in project::writable_dirs(here, home.as_deref(), &self.program.command) {
                 self.add_share(&dir, "")?;
             }

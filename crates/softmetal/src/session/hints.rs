@@ -31,6 +31,11 @@ impl Session {
     pub(super) fn print_hints(&self, config: &Config) {
         self.report_discarded();
         let code = self.status.code();
+        // Go writes the message in lower case.
+        let was_read_only = || self.console.has_printed("ead-only file system");
+        if config.storage.host_tools && code.is_some_and(|code| code != 0) && was_read_only() {
+            warn("the host's other directories are read-only: to write to one, add --share DIR");
+        }
         // A program may probe for memory and do with less.
         let was_refused = self.status.saw_refused_allocation() && code != Some(0);
         if was_refused
