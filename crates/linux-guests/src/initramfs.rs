@@ -260,8 +260,9 @@ impl<'a> RamDisk<'a> {
         Self { streams, ..self }
     }
 
-    /// Makes a guest with [`Streams`] send [`Streams::STARTED`], and then handle [`Streams::SIGNAL`]
-    /// and [`Streams::KILL`]. Any guest gets `/dev/stdin`, `/dev/stdout` and `/dev/stderr`.
+    /// Makes a guest with [`Streams`] send [`Streams::STARTED`], and then handle
+    /// [`Streams::SIGNAL`] and [`Streams::KILL`]. Any guest gets `/dev/stdin`, `/dev/stdout` and
+    /// `/dev/stderr`.
     ///
     /// This is off by default, because the digest of a run depends on each byte of the initramfs.
     #[must_use]

@@ -335,7 +335,8 @@ impl Wire for Outside {
     }
 }
 
-/// A socket can be bound only to the host's own addresses, and to those for broadcast and multicast.
+/// A socket can be bound only to the host's own addresses, and to those for broadcast and
+/// multicast.
 fn is_local(address: Ipv4Addr) -> bool {
     let is_remote = |error: io::Error| error.kind() == ErrorKind::AddrNotAvailable;
     address.is_loopback()

@@ -1,6 +1,6 @@
-//! User networking in a process of its own, for `--isolate`. Neither seccomp nor Landlock can filter
-//! by address, so a VMM that may connect at all could reach the host's loopback interface. This
-//! process has the sockets and no files; the VMM only exchanges frames with it.
+//! User networking in a process of its own, for `--isolate`. Neither seccomp nor Landlock can
+//! filter by address, so a VMM that may connect at all could reach the host's loopback interface.
+//! This process has the sockets and no files; the VMM only exchanges frames with it.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -314,7 +314,7 @@ impl Session {
                 return Some(ExitReason::Interrupted);
             }
             ConsoleInput::ForGuest(bytes) => {
-                self.type_in(&escape_sysrq(bytes, config.devices.console))
+                self.type_in(&escape_sysrq(bytes, config.devices.console));
             }
             ConsoleInput::Save => self.save(),
             ConsoleInput::Quit => return Some(ExitReason::Quit),

@@ -36,8 +36,8 @@ pub(crate) fn take(flag: &AtomicBool) -> bool {
     flag.swap(false, Ordering::Relaxed)
 }
 
-/// Returns a received termination signal. The caller then has [`CLEANUP_TIMEOUT`] from its arrival to
-/// clean up and call [`reraise`].
+/// Returns a received termination signal. The caller then has [`CLEANUP_TIMEOUT`] from its arrival
+/// to clean up and call [`reraise`].
 pub(crate) fn pending() -> Option<i32> {
     IS_POLLED.store(true, Ordering::Relaxed);
     watch();

@@ -49,8 +49,8 @@ impl SnapshotWriter {
         signals::take(&self.requested)
     }
 
-    /// Writes the snapshot, and replaces an older file atomically. `code` is the command's, if it has
-    /// ended: a restored guest does not report it again.
+    /// Writes the snapshot, and replaces an older file atomically. `code` is the command's, if it
+    /// has ended: a restored guest does not report it again.
     pub(crate) fn save(
         &self,
         engine: &mut Engine,

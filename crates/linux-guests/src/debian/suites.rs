@@ -78,7 +78,9 @@ pub(super) fn kernel_of(host: &Apt, version: &str, flavour: Flavour) -> Result<P
                 Some(directory) => return Ok(directory),
                 None => names += &apt.kernel_names()?,
             },
-            Err(error) => drop(failure.get_or_insert(format!(" (without {suite}: {error})"))),
+            Err(error) => {
+                failure.get_or_insert_with(|| format!(" (without {suite}: {error})"));
+            }
         }
     }
     let known = kernel_packages::versions(&names).join(", ");

@@ -24,7 +24,8 @@ pub(crate) struct ProgramArgs {
     pub(crate) user: Option<String>,
     /// Set an environment variable; repeatable.
     ///
-    /// NAME alone passes the current value. A program that is counted or isolated inherits no others.
+    /// NAME alone passes the current value. A program that is counted or isolated inherits no
+    /// others.
     #[arg(
         long,
         value_name = "NAME[=VALUE]",
@@ -38,7 +39,8 @@ pub(crate) struct ProgramArgs {
     /// confine the VMM.
     #[arg(long, conflicts_with_all = ["count", "races", "net_tap", "write_initrd"])]
     pub(crate) isolate: bool,
-    /// Do not confine the VMM with Landlock and seccomp, as a profiler or preloaded library may need.
+    /// Do not confine the VMM with Landlock and seccomp, as a profiler or preloaded library may
+    /// need.
     #[arg(long, conflicts_with = "isolate")]
     pub(crate) no_sandbox: bool,
     /// How the guest is set up: by default full, but minimal with --icount, --count, --races and
@@ -75,8 +77,8 @@ pub(crate) struct ProgramArgs {
     /// A host program and its arguments.
     ///
     /// It runs in the guest with the current directory, environment and standard streams, as root.
-    /// It can write to its project and to the directories of cargo and go. Changes elsewhere in your
-    /// home directory are discarded, unless you add --share.
+    /// It can write to its project and to the directories of cargo and go. Changes elsewhere in
+    /// your home directory are discarded, unless you add --share.
     #[arg(last = true, value_name = "PROGRAM", conflicts_with_all = ["run", "firmware", "restore", "replay", "write_initrd", "initrd"])]
     pub(crate) command: Vec<OsString>,
     /// How the command's streams are connected, if the VM has ports for them.

@@ -1,6 +1,6 @@
-//! Detects output to `/dev/stdout` and `/dev/stderr` in a deterministic guest that lacks them, where
-//! it would go to a new file. Adding the names would change all digests and counts, so the emulator
-//! watches the system calls instead.
+//! Detects output to `/dev/stdout` and `/dev/stderr` in a deterministic guest that lacks them,
+//! where it would go to a new file. Adding the names would change all digests and counts, so the
+//! emulator watches the system calls instead.
 
 use machine::DbtEngine;
 use machine::x86_dbt::{Cpu, StopReason};
