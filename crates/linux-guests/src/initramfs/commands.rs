@@ -67,7 +67,7 @@ impl RamDisk<'_> {
     fn streams_script(&self, streams: Streams) -> String {
         let virtio_fs = self.virtio_fs_mount_points();
         match self.supervisor {
-            true => supervisor::script(streams, &virtio_fs, self.overlay.is_some()),
+            true => supervisor::script(streams, &virtio_fs, self.overlay),
             false => streams.script(self.is_full(), &virtio_fs),
         }
     }

@@ -55,6 +55,8 @@ impl Streams {
     /// The prefix of the host's request to open a file, which drops its outdated pages. The shared
     /// directory's number, starting at 1, and a name in it follow.
     pub const REFRESH: &str = "refresh ";
+    /// The host's request to drop the names that an overlay has cached of its lower layer.
+    pub const REMOUNT: &str = "remount";
     /// Sent by a guest with virtio-fs before its commands. It then waits for a line with the
     /// seconds since 1970, or with [`NO_TIME`](Self::NO_TIME).
     pub const TIME_REQUEST: &str = "time-request";

@@ -14,7 +14,7 @@ use super::streams::{
 pub(super) const POWER_OFF: &str = "::wait:/bin/busybox poweroff -f\n";
 
 /// `virtio_fs` has the quoted mount points of the directories that use this protocol.
-pub(super) fn script(streams: Streams, virtio_fs: &[String], has_overlay: bool) -> String {
+pub(super) fn script(streams: Streams, virtio_fs: &[String], overlay: Option<&Overlay>) -> String {
     let (pipes, redirections, close) = match streams {
         Streams::Terminal => (String::new(), String::new(), DRAIN_CONSOLE.to_owned()),
         Streams::Apart {
@@ -27,6 +27,7 @@ pub(super) fn script(streams: Streams, virtio_fs: &[String], has_overlay: bool) 
             format!("exec {CLOSE_PIPES}\n"),
         ),
     };
+    let remount = overlay.map(Overlay::remount).unwrap_or_default();
     [
         "#!/bin/sh\n",
         if virtio_fs.is_empty() { "" } else { SET_TIME },
@@ -34,11 +35,11 @@ pub(super) fn script(streams: Streams, virtio_fs: &[String], has_overlay: bool) 
         SIGNAL_LEFTOVERS,
         &pipes,
         &format!("set -- {}\n", virtio_fs.join(" ")),
-        &AGENT.replace("@VIRTIO_FS@", VIRTIO_FS_REQUESTS),
+        &AGENT.replace("@VIRTIO_FS@", &(remount + VIRTIO_FS_REQUESTS)),
         &RUN.replace("@REDIRECTIONS@", &redirections),
         &close,
         REPORT_CAUSES,
-        &has_overlay.then(Overlay::report).unwrap_or_default(),
+        &overlay.map(|_| Overlay::report()).unwrap_or_default(),
         REPORT,
         "kill -PIPE $input $readers 2> /dev/null\n",
         &END.replace("@ROOT@", ROOT),

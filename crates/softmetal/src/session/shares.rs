@@ -25,6 +25,7 @@ pub(super) struct Checks {
     next_waiter: usize,
     /// The awaited refreshes that have been sent.
     requested: Vec<String>,
+    changed_names: u64,
     warnings: BTreeSet<String>,
 }
 
@@ -74,7 +75,8 @@ impl Session {
     pub(super) fn check_shares(&mut self, checks: &mut Checks) {
         self.print_share_warnings(checks);
         // The agent exits with the command.
-        if self.has_agent() && self.status.code().is_none() {
+        // Before it starts, the guest would take a request for the time of day.
+        if self.has_agent() && self.status.has_started() && self.status.code().is_none() {
             self.refresh_open_files(checks);
             self.interrupt_lock_waiters(checks);
         }
@@ -99,6 +101,7 @@ impl Session {
         if is_due {
             checks.refresh_at = self.board.now().saturating_add(REFRESH_INTERVAL_NS);
             checks.requested.clear();
+            self.refresh_overlay(checks);
         }
         let mut requests = Vec::new();
         for (number, directory) in (1..).zip(directories(&self.board)) {
@@ -120,6 +123,15 @@ impl Session {
             self.send_request(request);
         }
         checks.requested = requests;
+    }
+
+    /// Makes the overlay on the home directory drop names that the host has changed.
+    fn refresh_overlay(&mut self, checks: &mut Checks) {
+        let root = self.board.devices_of::<VirtioSlot<VirtioFiles>>().next();
+        let changed = root.map_or(0, |slot| slot.device().behind().changed_names());
+        if std::mem::replace(&mut checks.changed_names, changed) != changed && changed != 0 {
+            self.send_request(Streams::REMOUNT);
+        }
     }
 
     /// Ends the waits for locks of threads that have received a signal.

@@ -14,6 +14,7 @@ use rustix::io::{Errno, Result};
 use super::Directory;
 use super::nodes::{Name, ROOT};
 use super::open::{FOPEN_CACHE_DIR, FOPEN_KEEP_CACHE};
+use super::page_cache::current_stamp;
 use super::wire::{self, ENTRY_SIZE, Fields, put};
 use crate::Request;
 
@@ -67,6 +68,13 @@ impl Directory {
 
     fn look_up_name(&mut self, name: Name<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let directory = self.nodes.directory(name.0)?;
+        let parent = self.nodes.get(name.0)?;
+        if self.static_part != Static::Nothing
+            && parent.caching != Caching::Static
+            && parent.searched.is_none()
+        {
+            parent.searched = current_stamp(&directory);
+        }
         let file = self.nodes.export.look_up(&directory, name.1)?;
         let status = self.nodes.export.attributes(&file)?;
         let id = self.nodes.look_up(name, &status)?;

@@ -4,16 +4,17 @@
 //! process may keep open: the least recently used are closed, and found again by parent and name.
 
 use std::fs::File;
+use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use host_directory::{Export, host};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 use rustix::fs::{FileType, OFlags, Statx};
 use rustix::io::{Errno, Result};
 use rustix::process::{Resource, getrlimit};
 
 use super::lookup::Caching;
-use super::page_cache::{PageCache, Version, version};
+use super::page_cache::{PageCache, Stamp, Version, stamp, version};
 
 /// `FUSE_ROOT_ID`.
 pub(super) const ROOT: u64 = 1;
@@ -62,6 +63,8 @@ pub(super) struct Node {
     /// The version in the guest's inode.
     pub(super) reported: Option<Version>,
     pub(super) pages: PageCache,
+    /// A directory as it was before the first lookup in it, if the guest may have an overlay on it.
+    pub(super) searched: Option<Stamp>,
 }
 
 #[derive(Debug)]
@@ -85,6 +88,7 @@ impl Node {
             open: Vec::new(),
             reported: None,
             pages: PageCache::default(),
+            searched: None,
         }
     }
 
@@ -138,8 +142,42 @@ impl Nodes {
     pub(super) fn close_static_directories(&mut self) {
         self.held.retain(|id, _| {
             let node = &self.known[id];
-            !(node.kind.is_dir() && matches!(node.caching, Caching::Static | Caching::MountPoint))
+            !(node.kind.is_dir() && node.caching == Caching::Static)
         });
+    }
+
+    /// A hash of the searched directories that the host has changed, and of the closed files that
+    /// it has removed.
+    pub(super) fn changed_names(&self) -> u64 {
+        let change = |(id, node): (u64, &Node)| {
+            let file = match self.held.get(&id) {
+                Some(held) if node.caching != Caching::Static => Some(Arc::clone(&held.file)),
+                _ => node.searched.map(|_| self.walk(id))?,
+            };
+            let status = host::status(&*file?).ok()?;
+            let has_changed = match node.searched {
+                Some(old) => old != stamp(&status),
+                None => status.stx_nlink == 0 && node.opens == 0,
+            };
+            has_changed.then(|| FxBuildHasher.hash_one((id, stamp(&status))))
+        };
+        self.iter().filter_map(change).fold(0, u64::wrapping_add)
+    }
+
+    /// Opens the file that is now at a node's path.
+    fn walk(&self, id: u64) -> Option<Arc<File>> {
+        let step = |above: Arc<File>, name| self.export.look_up(&above, name).ok().map(Arc::new);
+        self.names(id)
+            .into_iter()
+            .try_fold(Arc::clone(self.export.root()), step)
+    }
+
+    fn names(&self, id: u64) -> Vec<&[u8]> {
+        let name = |id| self.peek(id)?.names.first();
+        let upwards = std::iter::successors(name(id), |below| name(below.0)).take(DEPTH_MAX);
+        let mut names: Vec<_> = upwards.map(|name| &*name.1).collect();
+        names.reverse();
+        names
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &Node)> {
@@ -161,11 +199,7 @@ impl Nodes {
 
     /// The node's path in the shared directory, for messages.
     pub(super) fn path(&self, id: u64) -> String {
-        let name = |id| self.peek(id)?.names.first();
-        let names = std::iter::successors(name(id), |below| name(below.0)).take(DEPTH_MAX);
-        let mut names: Vec<_> = names.map(|name| String::from_utf8_lossy(&name.1)).collect();
-        names.reverse();
-        names.join("/")
+        String::from_utf8_lossy(&self.names(id).join(&b'/')).into_owned()
     }
 
     /// Counts a lookup of the file that was found at `name`, and returns its node ID.

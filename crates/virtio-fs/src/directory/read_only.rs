@@ -65,6 +65,13 @@ impl ReadOnlyFolder {
         self.directory.static_part == Static::Everything
     }
 
+    /// A number that changes when the host changes names that the guest has looked up outside the
+    /// static trees. overlayfs caches the names of a lower layer until it is remounted.
+    #[must_use]
+    pub fn changed_names(&self) -> u64 {
+        self.directory.nodes.changed_names()
+    }
+
     /// The underlying server, for its lock waiters and warnings.
     #[must_use]
     pub fn directory(&self) -> &Directory {

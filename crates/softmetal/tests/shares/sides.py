@@ -1,0 +1,412 @@
+"""Uses the current directory from the host and from two guests, which $RUN starts.
+
+usage: sides.py CHECK [ARGUMENT...]
+
+Each side is a process that executes the statements that it is sent, in this module's namespace.
+"""
+
+import ast
+import errno
+import fcntl
+import mmap
+import os
+import random
+import resource
+import shutil
+import signal
+import sqlite3
+import stat
+import struct
+import subprocess
+import sys
+import tempfile
+import zlib
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+SCRIPT = os.path.abspath(__file__)
+
+
+class Side:
+    def __init__(self, prefix: list[str]) -> None:
+        command = [*prefix, sys.executable, "-S", SCRIPT, "serve"]
+        pipe = subprocess.PIPE
+        self.process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True)
+
+    def start(self, code: str) -> None:
+        print(repr(code), file=self.process.stdin, flush=True)
+
+    def result(self) -> object:
+        assert self.process.stdout
+        return ast.literal_eval(self.process.stdout.readline())
+
+    def call(self, code: str) -> object:
+        self.start(code)
+        return self.result()
+
+    def expect(self, code: str, expected: object = None) -> None:
+        equal(self.call(code), expected, code)
+
+    def end(self, code: int = 0) -> None:
+        self.process.communicate()
+        equal(self.process.returncode, code)
+
+
+def serve() -> None:
+    """Replies with the value of the last statement, or with the name of its error."""
+    scope = dict(globals())
+    for line in sys.stdin:
+        *first, last = ast.parse(ast.literal_eval(line)).body
+        scope["value"] = None
+        code = "value = " * isinstance(last, ast.Expr) + ast.unparse(last)
+        try:
+            exec("\n".join([*map(ast.unparse, first), code]), scope)
+        except OSError as error:
+            scope["value"] = errno.errorcode[error.errno or 0]
+        print(repr(scope["value"]), flush=True)
+
+
+def guest(*options: str) -> Side:
+    return Side([*os.environ["RUN"].split(), "--warm", "--timeout=3000", *options, "--"])
+
+
+@contextmanager
+def three_sides(*options: str) -> Iterator[list[Side]]:
+    first = guest(*options)
+    # The second guest reuses the snapshot.
+    first.expect("None")
+    sides = [Side([]), first, guest(*options)]
+    yield sides
+    for side in sides:
+        side.end()
+
+
+def at_once(sides: list[Side], code: str) -> None:
+    for side in sides:
+        side.expect("None")
+    for number, side in enumerate(sides):
+        side.start(code.replace("SIDE", str(number)))
+    equal([side.result() for side in sides], [None] * len(sides), code)
+
+
+def equal(found: object, expected: object, context: object = "") -> None:
+    assert found == expected, f"{found!r} instead of {expected!r}: {context}"
+
+
+def sh(script: str) -> str:
+    output = subprocess.check_output(["sh", "-ec", script], stdin=subprocess.DEVNULL, text=True)
+    return " ".join(output.split())
+
+
+def attributes(status: os.stat_result) -> tuple[int, int, int]:
+    is_directory = stat.S_ISDIR(status.st_mode)
+    return status.st_mode, status.st_nlink, 0 if is_directory else status.st_size
+
+
+def digest(data: bytes) -> tuple[int, int]:
+    return len(data), zlib.crc32(data)
+
+
+def operation(rng: random.Random) -> str:
+    def path() -> str:
+        return repr("/".join(rng.choices("abc", k=rng.choice([1, 1, 1, 2]))))
+
+    data = f"bytes([{rng.randrange(256)}]) * {rng.choice([1, 1, 100, 5000, 9000])}"
+    file, offset = f"files[{rng.randrange(2)}]", rng.choice([0, 0, 1, 4090, 8192])
+    lock = f"fcntl.LOCK_{rng.choice(['SH', 'EX', 'UN'])} | fcntl.LOCK_NB"
+    return rng.choice(
+        [
+            f"Path({path()}).write_bytes({data})",
+            f"open({path()}, 'ab', 0).write({data})",
+            f"digest(Path({path()}).read_bytes())",
+            f"attributes(os.lstat({path()}))",
+            f"attributes(os.stat({path()}))",
+            f"sorted(os.listdir({rng.choice([path(), ''])}))",
+            f"os.mkdir({path()})",
+            f"os.rmdir({path()})",
+            f"os.unlink({path()})",
+            f"os.rename({path()}, {path()})",
+            f"os.link({path()}, {path()})",
+            f"os.symlink({path()}, {path()})",
+            f"os.chmod({path()}, {rng.choice([0o700, 0o755])})",
+            f"os.truncate({path()}, {offset})",
+            f"{file}, old = os.open({path()}, os.O_RDWR | os.O_CREAT, 0o644), {file}; os.close(old)",
+            f"os.pwrite({file}, {data}, {offset})",
+            f"os.pwrite({file}, {data}, {offset}); os.utime({file}, (1, 1))",
+            f"digest(os.pread({file}, 6000, {offset}))",
+            f"digest(os.pread({file}, 1, {offset}))",
+            f"attributes(os.fstat({file}))",
+            f"fcntl.flock({file}, {lock})",
+            f"fcntl.lockf({file}, {lock.replace('UN | fcntl.LOCK_NB', 'UN')}, 4096, {offset})",
+        ]
+    )
+
+
+def sequences(sides: list[Side], seeds: int) -> None:
+    """Three host processes in another directory must get the same results."""
+    judges = [Side([]) for _ in sides]
+    for seed in range(seeds):
+        for name, group in [("shared", sides), ("local", judges)]:
+            directory = os.path.abspath(f"{name}{seed}")
+            os.mkdir(directory)
+            for side in group:
+                side.expect(f"os.chdir({directory!r})")
+                side.expect("files = [os.open(n, os.O_RDWR | os.O_CREAT, 0o644) for n in 'ab']")
+        rng, history = random.Random(seed), []
+        for _ in range(150):
+            number, code = rng.randrange(3), operation(rng)
+            history.append((number, code))
+            equal(sides[number].call(code), judges[number].call(code), (seed, history))
+    for side in sides:
+        side.expect(f"os.chdir({os.getcwd()!r})")
+    for judge in judges:
+        judge.end()
+
+
+def replaced_names(side: Side) -> None:
+    sh("mkdir d; echo 1 > one; echo 2 > two; ln -s one link; cp /bin/false program")
+    side.expect("sh('ls d; cat link; ./program || echo 0')", "1 0")
+    sh("mv d d.old; mkdir d; ln -sf two link; cp /bin/true new; mv new program")
+    side.expect("sh(': > d/o; ./program; cat link')", "2")
+    equal(os.listdir("d"), ["o"])
+
+
+def files_outside_the_share(side: Side) -> None:
+    with tempfile.TemporaryDirectory(dir=os.environ["OUTSIDE_HOME"]) as outside:
+        # The overlay on the home directory gets new names with a delay.
+        for top, wait in [(outside, ":"), ("..", "until cat created replaced; do :; done")]:
+            sh(f"cd {top}; echo old > rewritten; echo old > replaced")
+            side.expect(f"sh('cd {top}; ! test -e created; cat re*')", "old old")
+            sh(f"cd {top}; echo much-longer > rewritten; echo new > t; mv t replaced; : > created")
+            script = f"cd {top}; cat rewritten; {wait} > /dev/null 2>&1; cat created replaced"
+            side.expect(f"sh({script!r})", "much-longer new")
+
+
+def count(call: str, is_mapped: bool, rounds: int) -> None:
+    lock = getattr(fcntl, call)
+    with open("lock", "w") as guard, open("counter", "r+b", 0) as file:
+        view = mmap.mmap(file.fileno(), 0) if is_mapped else None
+        for _ in range(rounds):
+            lock(guard, fcntl.LOCK_EX)
+            if view:
+                view[:] = b"%8d" % (int(view[:]) + 1)
+            else:
+                os.pwrite(file.fileno(), b"%8d" % (int(os.pread(file.fileno(), 8, 0)) + 1), 0)
+            lock(guard, fcntl.LOCK_UN)
+            # Gives the other sides a turn.
+            sh("true")
+
+
+def append(mark: int) -> None:
+    with open("log", "ab", 0) as log:
+        for _ in range(500):
+            log.write(b"%d" % mark * 999 + b"\n")
+
+
+def appends(sides: list[Side]) -> None:
+    at_once(sides, "append(SIDE)")
+    equal(sh("sort log | uniq -c | cut -c -9"), "500 0 500 1 500 2")
+
+
+def locks_protect_data(sides: list[Side]) -> None:
+    for call in ["flock", "lockf"]:
+        for is_mapped in [False, True]:
+            Path("counter").write_text(f"{0:8}")
+            at_once(sides, f"count({call!r}, {is_mapped}, 20)")
+            equal(int(Path("counter").read_text()), 60, (call, is_mapped))
+    # In turns, so that each side has the page mapped when another changes it.
+    for side in sides:
+        side.expect("f = open('counter', 'r+b'); m = mmap.mmap(f.fileno(), 0)")
+    for total, side in enumerate(sides * 3, 60):
+        side.expect("fcntl.flock(f, fcntl.LOCK_EX); int(m[:])", total)
+        side.expect(f"m[:] = b'{total + 1:8}'; fcntl.flock(f, fcntl.LOCK_UN)")
+    at_once(sides, "m.close(); f.close()")
+
+
+def deadlock() -> list[bool]:
+    """Two processes want each other's byte. Returns which got it."""
+
+    def take(byte: int) -> bool:
+        with file:
+            try:
+                fcntl.lockf(file, fcntl.LOCK_EX, 1, byte)
+            except OSError as error:
+                return error.errno != errno.EDEADLK
+        return True
+
+    with open("lock", "w") as file:
+        fcntl.lockf(file, fcntl.LOCK_EX, 1, 0)
+        if (child := os.fork()) == 0:
+            fcntl.lockf(file, fcntl.LOCK_EX, 1, 1)
+            signal.raise_signal(signal.SIGSTOP)
+            os._exit(take(0))
+        os.waitpid(child, os.WUNTRACED)
+        holder = fcntl.fcntl(file, fcntl.F_GETLK, struct.pack("hhqqi", fcntl.F_WRLCK, 0, 0, 0, 0))
+        equal(struct.unpack("hhqqi", holder), (fcntl.F_WRLCK, 0, 1, 1, child))
+        os.kill(child, signal.SIGCONT)
+        return sorted([take(1), os.waitpid(child, 0)[1] != 0])
+
+
+def dirty_pages(side: Side) -> None:
+    side.expect("f = open('data', 'w+b'); f.truncate(1 << 20); m = mmap.mmap(f.fileno(), 0)")
+    side.expect("m[:5] = b'hello'; sh('tar cSf data.tar data')", "")
+    side.expect("m[0] = 72; os.utime('data', (5, 5)); m.close(); os.fsync(f); f.close()")
+    equal(sh("tar xOf data.tar | head -c 5; head -c 5 data; stat -c %Y data"), "helloHello5")
+    side.expect("log = open('tail', 'ab', 0); log.write(b'ab'); f = open('tail', 'r+b')")
+    side.expect("m = mmap.mmap(f.fileno(), 0); m[0] = 65; log.write(b'c'); m[1] = 66; m.flush()")
+    side.expect("m.close(); f.close(); log.close(); sh('sync; cat tail')", "ABc")
+
+
+def references_outlive_names(side: Side) -> None:
+    script = "echo old > a; echo new > b; : > m; mount --bind a m; mv b a; cat m; umount m"
+    side.expect(f"sh({script!r})", "old")
+    side.expect("path = os.open('a', os.O_PATH); os.unlink('a'); os.fstat(path).st_size", 4)
+
+
+def hold_files(processes: int) -> None:
+    files = [os.open(f"many/{processes}-{n}", os.O_RDWR | os.O_CREAT) for n in range(300)]
+    os.unlink(f"many/{processes}-0")
+    if processes > 1:
+        if os.fork() == 0:
+            for file in files:
+                os.close(file)
+            hold_files(processes - 1)
+            os._exit(0)
+        equal(os.wait()[1], 0)
+    for file in files:
+        os.write(file, b"x")
+        os.close(file)
+
+
+def roots_rights(first: Side, second: Side) -> None:
+    script = """mkdir root; cd root
+        echo a > f; chmod 444 f; echo b >> f; mkdir d; touch d/x; chmod 555 d; rm -r d
+        install -m 4755 -o 5 f staged; ln -s f link; chown -h 6 link; mknod -m 666 null c 1 3
+        echo secret > private; chmod 600 private
+        mkdir lower upper work merged; touch lower/gone lower/moved
+        mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=work none merged
+        rm merged/gone; mv merged/moved merged/kept; ls merged; umount merged; rm -r work"""
+    first.expect(f"sh({script!r})", "kept")
+    capability = struct.pack("5I", 0x2000000, 1 << 13, 0, 0, 0)
+    entries = [(1, 6, -1), (2, 4, 7), (4, 0, -1), (16, 4, -1), (32, 0, -1)]
+    acl = struct.pack("I", 2) + b"".join(struct.pack("HHi", *entry) for entry in entries)
+    first.expect(f"os.setxattr('root/f', 'security.capability', {capability!r})")
+    first.expect(f"os.setxattr('root/private', 'system.posix_acl_access', {acl!r})")
+    second.expect("os.getxattr('root/f', 'security.capability')", capability)
+    script = """cd root; stat -c '%A %u' staged link null; find upper -type c | sort; cat f
+        as() { setpriv --reuid $1 --regid $1 --clear-groups cat private; }; as 7; ! as 8"""
+    expected = "-rwsr-xr-x 5 lrwxrwxrwx 6 crw-rw-rw- 0 upper/gone upper/moved a b secret"
+    second.expect(f"sh({script!r})", expected)
+    second.expect("sh('echo >> root/f'); os.getxattr('root/f', 'security.capability')", "ENODATA")
+    equal(sh("stat -c %A root/f root/staged root/null"), "-r--r--r-- -rwxr-xr-x -rw-------")
+
+
+def unlocked_mappings_fail_the_run() -> None:
+    side = guest()
+    side.expect("f = open('data', 'r+b'); m = mmap.mmap(f.fileno(), 0); m[0] = 1")
+    with open("data", "r+b", 0) as file:
+        file.write(b"host")
+    side.end(1)
+    equal(sh("head -c 4 data"), "host")
+
+
+def coherence(seeds: str) -> None:
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+    with three_sides() as sides:
+        host, first, second = sides
+        replaced_names(first)
+        files_outside_the_share(first)
+        appends(sides)
+        locks_protect_data(sides)
+        for side in host, first:
+            side.expect("deadlock()", [False, True])
+        dirty_pages(first)
+        references_outlive_names(first)
+        first.expect("os.mkdir('many'); hold_files(4); sh('cat many/* | wc -c')", "1196")
+        roots_rights(first, second)
+        sequences(sides, int(seeds))
+    unlocked_mappings_fail_the_run()
+
+
+def query(database: str, statement: str) -> list[object]:
+    with closing(sqlite3.connect(database, timeout=600, isolation_level=None)) as connection:
+        return connection.execute(statement).fetchall()
+
+
+def insert(database: str, side: int) -> None:
+    with closing(sqlite3.connect(database, timeout=600, isolation_level=None)) as connection:
+        for _ in range(5):
+            connection.execute("insert into t select count(*), ?, randomblob(900) from t", [side])
+
+
+def create_database(mode: str) -> None:
+    equal(query(mode, f"pragma journal_mode={mode}"), [(mode,)])
+    query(mode, "create table t (n unique, side, padding)")
+
+
+def check_database(mode: str, rounds: int) -> None:
+    equal(query(mode, "pragma integrity_check"), [("ok",)])
+    equal(query(mode, "select count(*) from t group by side"), [(5 * rounds,)] * 3, mode)
+
+
+def commit(name: str) -> None:
+    """Adds a file to the common branch. Only git's own locks are used."""
+    sh(f"""export GIT_INDEX_FILE=$PWD/index-{name} GIT_DIR=repository
+        blob=$(echo {name} | git hash-object -w --stdin)
+        for attempt in $(seq 100); do
+            old=$(git rev-parse HEAD); git read-tree $old
+            git update-index --add --cacheinfo 100644,$blob,{name}
+            new=$(git commit-tree -p $old -m {name} $(git write-tree))
+            ! git update-ref HEAD $new $old 2> /dev/null || exec git pack-refs --all
+        done; false""")
+
+
+def build(side: int, number: int) -> None:
+    """Each side changes its own program, in one package with one target directory."""
+    source = f'fn main() {{ println!("{{}}", common::BASE + {number}); }}'
+    Path(f"package/src/bin/side{side}.rs").write_text(source)
+    equal(sh(f"cd package; $CARGO run -q --offline --bin side{side}"), str(1000 + number))
+
+
+def tools(rounds: str, cargo: str) -> None:
+    os.environ["RUSTC"] = shutil.which("rustc", path=os.path.dirname(cargo)) or "rustc"
+    sh("""git init -q --bare repository; cd repository
+        git config user.name n; git config user.email n@example.org
+        git config core.packedRefsTimeout 600000
+        git update-ref HEAD $(git commit-tree -m first $(git mktree))
+        mkdir -p ../package/src/bin; cd ../package; echo 'pub const BASE: u32 = 1000;' > src/lib.rs
+        printf '[package]\nname = "common"\nedition = "2021"\n[workspace]\n' > Cargo.toml""")
+    for mode in ["delete", "wal"]:
+        create_database(mode)
+    with three_sides() as sides:
+        for number in range(int(rounds)):
+            at_once(sides, f"commit('SIDE-{number}')")
+            at_once(sides, "insert('delete', SIDE)")
+            at_once(sides, "insert('wal', SIDE)")
+            at_once(sides, f"build(SIDE, {number})")
+    for mode in ["delete", "wal"]:
+        check_database(mode, int(rounds))
+    counts = "git fsck --strict --no-dangling; git rev-list --count HEAD^; git ls-tree HEAD | wc -l"
+    equal(sh(f"cd repository; {counts}").split(), [str(3 * int(rounds))] * 2)
+
+
+def over_9p() -> None:
+    create_database("delete")
+    with three_sides("--share-protocol=9p") as sides:
+        host, first, _ = sides
+        replaced_names(first)
+        appends(sides)
+        at_once(sides, "insert('delete', SIDE)")
+        for call in ["flock", "lockf"]:
+            take = f"f = open('log', 'r+'); fcntl.{call}(f, fcntl.LOCK_EX | fcntl.LOCK_NB)"
+            for holder, other in [(host, first), (first, host)]:
+                holder.expect(take)
+                other.expect(take, "EAGAIN")
+                at_once([holder, other], "f.close()")
+        first.expect("f = open('log', 'r+'); m = mmap.mmap(f.fileno(), 0)", "EINVAL")
+    check_database("delete", 1)
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](*sys.argv[2:])
