@@ -27,7 +27,8 @@ fn virtio_fs_matches_9p_and_caches_lookups() {
     let share = ["--share", given.dir().to_str().unwrap(), "--host-tools"];
     for (option, kind, requests) in [
         ("--share-protocol=9p", "9p", 400..u32::MAX),
-        ("--direct", "virtiofs", 0..40),
+        // OPEN, which checks that the file is unchanged, and RELEASE.
+        ("--direct", "virtiofs", 0..500),
     ] {
         let ended = run(&[&share[..], &[option, "--run", "sh script"]].concat());
         if ended.errors.contains("does not let a stub process") {

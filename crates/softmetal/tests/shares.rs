@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 
@@ -11,6 +11,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::require;
 
+use crate::common::account::{Account, for_each_account};
 use crate::common::{BOOT, RunOutput, TempFile, boot, compile};
 
 /// A directory with the probe, and a command that runs it in a guest after the shell's `limits`.
@@ -127,4 +128,93 @@ fn branch_keeps_its_history_when_the_host_packs_refs() {
     guest.stdin.take().unwrap().write_all(b"\n").unwrap();
     assert!(guest.wait().unwrap().success());
     assert_eq!(on_host("git rev-list --count HEAD"), "3\n");
+}
+
+/// Runs a check of `sides.py`. Returns what the runs have printed.
+fn sides(account: &Account, arguments: &str) -> Option<String> {
+    require!("python3", fs::exists("/usr/bin/python3").unwrap());
+    fs::write(account.path("sides.py"), include_str!("shares/sides.py")).unwrap();
+    let outside = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    fs::set_permissions(&outside, fs::Permissions::from_mode(0o777)).unwrap();
+    let outside = outside.path().display();
+    Some(
+        account
+            .succeed(&format!(
+                "OUTSIDE_HOME='{outside}' python3 sides.py {arguments}"
+            ))
+            .errors,
+    )
+}
+
+mod coherence {
+    use super::*;
+
+    fn check(account: &Account) {
+        if let Some(errors) = sides(
+            account,
+            &format!("coherence {}", test_support::sized(3, 10)),
+        ) {
+            assert!(
+                errors.contains("changed the same page of \"data\""),
+                "{errors}"
+            );
+            assert!(errors.contains("lock on the directory \"./d\""), "{errors}");
+        }
+    }
+
+    for_each_account!(check);
+}
+
+mod uncached_9p {
+    use super::*;
+
+    fn check(account: &Account) {
+        sides(account, "over_9p");
+    }
+
+    for_each_account!(check);
+}
+
+fn share_tools(rounds: u32) {
+    require!(program "git");
+    if let Some(account) = Account::new(rustix::process::geteuid().is_root(), "6.1") {
+        sides(&account, &format!("tools {rounds} $CARGO"));
+    }
+}
+
+#[test]
+#[ignore = "system test"]
+fn host_and_two_runs_share_git_sqlite_and_cargo() {
+    share_tools(2);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_host_and_two_runs_share_git_sqlite_and_cargo() {
+    share_tools(100);
+}
+
+#[test]
+#[ignore = "system test"]
+fn restored_guest_keeps_its_files_and_locks() {
+    let Some(account) = Account::new(false, "6.1") else {
+        return;
+    };
+    let ended = account.succeed(
+        "$RUN --save ../saved --expect ready -- sh -ec '
+            echo kept > gone; exec 3>> log 4< gone; rm gone; flock 3; echo before >&3; echo ready
+            until [ -e restored ]; do sleep 0.1; done
+            flock -n log true || cat <&4 >&3' >&2
+        echo host >> log; : > restored
+        restore=\"${RUN% -k *} --restore ../saved --share . --host-tools --timeout 300\"
+        flock log $restore || echo refused
+        $restore >&2; cat log",
+    );
+    assert_eq!(ended.out, "refused\nbefore\nhost\nkept\n");
+    assert!(
+        ended
+            .errors
+            .contains("\"log\": another process holds the lock"),
+        "{ended:?}"
+    );
 }

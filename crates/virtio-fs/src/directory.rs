@@ -1,6 +1,7 @@
 //! FUSE servers for a host directory.
 
 mod attributes;
+mod directory_locks;
 mod files;
 mod locks;
 mod lookup;
@@ -26,6 +27,7 @@ use rustix::fs::{AtFlags, FileType, fsync, readlinkat};
 use rustix::io::{Errno, Result};
 
 use crate::device::{RETRY, Request, Server};
+use directory_locks::Unlisted;
 use locks::Locks;
 use lookup::{Caching, Static};
 use nodes::Nodes;
@@ -48,6 +50,7 @@ pub struct Directory {
     nodes: Nodes,
     handles: Handles,
     locks: Locks,
+    unlisted: Unlisted,
     agent: Agent,
     /// By thread ID.
     activities: FxHashMap<u32, Activity>,
@@ -88,6 +91,7 @@ impl Directory {
             nodes: Nodes::new(export, &status),
             handles: Handles::default(),
             locks: Locks::default(),
+            unlisted: Unlisted::new(),
             agent: Agent::default(),
             activities: FxHashMap::default(),
             stale_open: None,
@@ -168,6 +172,12 @@ impl Directory {
         let previous = self.activities.remove(&request.pid);
         if let Some(Activity::Searching(parent)) = previous {
             self.check_cached_name(request, parent)?;
+        }
+        if matches!(
+            request.opcode,
+            wire::OPENDIR | wire::READDIR | wire::FSYNCDIR
+        ) {
+            self.set_unlisted(node, request.opcode == wire::OPENDIR);
         }
         match request.opcode {
             wire::INIT => self.init(fields, reply)?,

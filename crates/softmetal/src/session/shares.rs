@@ -26,6 +26,8 @@ pub(super) struct Checks {
     /// The awaited refreshes that have been sent.
     requested: Vec<String>,
     changed_names: u64,
+    directory_locks_at: u64,
+    has_ended: bool,
     warnings: BTreeSet<String>,
 }
 
@@ -85,10 +87,18 @@ impl Session {
     fn print_share_warnings(&self, checks: &mut Checks) {
         let over_9p = self.board.devices_of::<VirtioSlot<VirtioShare>>();
         let over_9p = over_9p.filter_map(|slot| slot.device().behind().warning().map(String::from));
-        for warning in servers(&self.board)
+        let mut warnings: Vec<_> = servers(&self.board)
             .flat_map(Directory::warnings)
             .chain(over_9p)
-        {
+            .collect();
+        let has_ended = self.status.code().is_some();
+        if self.board.now() >= checks.directory_locks_at || has_ended != checks.has_ended {
+            checks.directory_locks_at = self.board.now().saturating_add(REFRESH_INTERVAL_NS);
+            checks.has_ended = has_ended;
+            let locked = directories(&self.board).flat_map(Directory::locked_directories);
+            warnings.extend(locked.map(|path| format!("the host's lock on the directory {path:?} does not exclude the guest: lock a file instead")));
+        }
+        for warning in warnings {
             if checks.warnings.insert(warning.clone()) {
                 warn(&warning);
             }

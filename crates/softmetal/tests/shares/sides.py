@@ -131,7 +131,7 @@ def operation(rng: random.Random) -> str:
             f"os.symlink({path()}, {path()})",
             f"os.chmod({path()}, {rng.choice([0o700, 0o755])})",
             f"os.truncate({path()}, {offset})",
-            f"{file}, old = os.open({path()}, os.O_RDWR | os.O_CREAT, 0o644), {file}; os.close(old)",
+            f"f = os.open({path()}, os.O_RDWR | os.O_CREAT, 0o644); os.close({file}); {file} = f",
             f"os.pwrite({file}, {data}, {offset})",
             f"os.pwrite({file}, {data}, {offset}); os.utime({file}, (1, 1))",
             f"digest(os.pread({file}, 6000, {offset}))",
@@ -317,6 +317,9 @@ def coherence(seeds: str) -> None:
         host, first, second = sides
         replaced_names(first)
         files_outside_the_share(first)
+        # The run must warn, because this lock cannot be shared.
+        fcntl.flock(os.open("d", os.O_RDONLY), fcntl.LOCK_EX)
+        second.call("sh('flock -n d true')")
         appends(sides)
         locks_protect_data(sides)
         for side in host, first:

@@ -96,6 +96,10 @@ impl Node {
         self.identity.unwrap_or_default().1
     }
 
+    pub(super) fn inode(&self) -> u64 {
+        self.identity.unwrap_or_default().2
+    }
+
     fn has_name(&self, name: Name<'_>) -> bool {
         self.names.iter().any(|own| (own.0, &*own.1) == name)
     }

@@ -10,6 +10,7 @@ fn long_mounts_reach_the_host_or_are_refused() {
     assert_eq!(setting.run("one", &["env"]).code, Some(0));
     unshared_sources_are_refused(&setting);
     shared_and_system_sources_work(&setting);
+    locks_exclude_the_host(&setting);
     copies_need_a_shared_source(&setting);
     restarts_need_their_directory(&setting);
 }
@@ -56,6 +57,20 @@ fn shared_and_system_sources_work(setting: &Setting) {
         docker run --rm --runtime runc -u 999 -v $PWD/data:/data box sh -ec '
             mkdir /data/own; touch /data/own/file; stat -c " %u" /data/own/file'"#;
     assert_eq!(setting.succeeds("one", script), "new\nTZif 999\n");
+}
+
+/// A signal ends the first wait, and the second reads what the holder has written.
+fn locks_exclude_the_host(setting: &Setting) {
+    let script = r#"
+        cp -L --parents /usr/bin/flock $(ldd /usr/bin/flock | grep -o '/lib[^ ]*') .
+        echo one > list; exec 9>> list; flock 9
+        docker run --rm --network none -v $PWD:/here box sh -ec '
+            exec 3< /here/list; cat <&3
+            chroot /here /usr/bin/flock -w 0.1 3 || : > /here/waited
+            chroot /here /usr/bin/flock 3; cat <&3' 9>&- &
+        until [ -e waited ]; do kill -0 $!; sleep 0.1; done
+        echo two >&9; flock -u 9; wait $!"#;
+    assert_eq!(setting.succeeds("one", script), "one\ntwo\n");
 }
 
 fn copies_need_a_shared_source(setting: &Setting) {
