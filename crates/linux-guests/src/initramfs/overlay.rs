@@ -35,8 +35,9 @@ impl Overlay {
         if self.owner != (0, 0) {
             let _ = writeln!(script, "chown {uid}:{gid} {UPPER}");
         }
-        // Commas and colons in a path would split the option.
-        let options = format!("lowerdir=.,upperdir={UPPER},workdir={WORK},redirect_dir=on");
+        // Commas and colons in a path would split the option. Without `xino`, a remount would
+        // change the inode numbers of directories.
+        let options = format!("lowerdir=.,upperdir={UPPER},workdir={WORK},redirect_dir=on,xino=on");
         format!(
             "{script}cd /{HOST_FILES}{path} && {{\n\
              mount -t overlay -o {options} overlay /host{path} || mount -o bind . /host{path}\n\

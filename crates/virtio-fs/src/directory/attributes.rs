@@ -114,7 +114,8 @@ impl Directory {
             self.devices.push(device);
             self.devices.len() - 1
         });
-        (number as u64).reverse_bits()
+        // overlayfs uses the top bits.
+        (number as u64).reverse_bits() >> 4
     }
 
     pub(super) fn set_attributes(
