@@ -86,12 +86,12 @@ impl Export {
             host::set_mode(file, mode)
         } else if is_device(kind) {
             self.update(file, |stored| {
-                stored.mode = stored.mode.map(|old| (typed, old.1))
+                stored.mode = stored.mode.map(|old| (typed, old.1));
             })
         } else {
             host::set_mode(file, mode & !SET_ID)?;
             self.update(file, |stored| {
-                stored.mode = (mode & SET_ID != 0).then_some((typed, 0))
+                stored.mode = (mode & SET_ID != 0).then_some((typed, 0));
             })
         }
     }

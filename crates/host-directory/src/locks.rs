@@ -305,7 +305,7 @@ impl FileLocks {
                 LockClass::Flock => flock(&self.file, FlockOperation::NonBlockingUnlock)?,
                 LockClass::Record if self.is_reserved => {}
                 LockClass::Record => {
-                    set_record(self.records(), LockKind::Unlocked, next..=start - 1)?
+                    set_record(self.records(), LockKind::Unlocked, next..=start - 1)?;
                 }
             }
             next = next.max(end + 1);

@@ -220,7 +220,7 @@ impl Directory {
             wire::FALLOCATE => self.own_change(node, |this| this.allocate(fields))?,
             wire::COPY_FILE_RANGE => self.writable(node)?.copy(fields, reply)?,
             wire::MKDIR | wire::MKNOD | wire::SYMLINK => {
-                self.writable(node)?.make(request, reply)?
+                self.writable(node)?.make(request, reply)?;
             }
             wire::LINK => self.writable(node)?.link(node, fields, reply)?,
             wire::UNLINK => self

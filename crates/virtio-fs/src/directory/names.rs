@@ -106,7 +106,7 @@ impl Directory {
             // Renaming a file to another of its links changes nothing.
             Some((_, target)) if identity(&target) == identity(&source) => return Ok(()),
             Some((_, target)) if flags == RenameFlags::EXCHANGE => {
-                self.record_rename(&target, new, old)?
+                self.record_rename(&target, new, old)?;
             }
             Some(target) => self.record_unlink(target, new)?,
             None => {}
