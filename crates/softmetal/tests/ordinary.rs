@@ -155,7 +155,7 @@ fn user_on_6_12() {
 fn user_over_9p() {
     for kernel in ["6.1", "6.12"] {
         if let Some(project) = Project::new(false, kernel) {
-            let options = ["-k", kernel, "--share-protocol=9p"];
+            let options = ["-k", kernel, "--share-protocol=9p-mmap"];
             project.compare(&options, GUEST_ROOT, GUEST_ROOT_OUTPUT);
         }
     }
