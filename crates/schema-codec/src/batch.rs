@@ -99,4 +99,4 @@ fn read<T: DeserializeOwned>(
     Ok(values)
 }
 
-const VERSION: u8 = 1;
+pub(crate) const VERSION: u8 = 1;

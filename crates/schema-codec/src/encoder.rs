@@ -76,6 +76,8 @@ pub struct Encoder {
     has_failed: bool,
     /// The type has one fixed form, which the schema describes.
     is_known: bool,
+    /// Grows whenever the schema may have changed.
+    pub(crate) revision: u64,
 }
 
 impl Encoder {
@@ -136,6 +138,7 @@ impl Encoder {
         let tagged = write(value, &mut self.schema, false, out).is_err();
         if tagged || self.verifies_all || self.schema.is_unverified() {
             let result = self.finish_unusual(value, tagged, start, run, out);
+            self.revision += 1;
             self.has_failed |= result.is_err();
             (self.schema.has_grown, self.schema.has_new_skip) = (self.has_failed, false);
             result.map_err(|error| error.unreadable(type_name::<T>()))?;
