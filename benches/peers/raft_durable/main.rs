@@ -3,6 +3,8 @@
 //! Three servers run as processes on loopback. Closed-loop clients are tasks in the leader's
 //! process, and put 16 bytes into a map in memory. Each server syncs its log before it acknowledges
 //! an entry. Afterwards, all three must have applied exactly the acknowledged writes.
+//!
+//! `--groups N` compares N groups of `raft-node`, each with one client, to one group with N.
 
 mod map;
 mod open_raft;
@@ -21,25 +23,31 @@ use anyhow::{Context, Result, bail, ensure};
 use lexopt::prelude::*;
 
 const USAGE: &str =
-    "usage: raft_durable [--seconds 60] [--clients N] [--only NAME] [--dir DIRECTORY]";
-const OURS: &str = "raft-node";
+    "usage: raft_durable [--seconds 60] [--clients N | --groups N] [--only NAME] [--dir DIRECTORY]";
+/// On its own thread, which is the default, and like openraft on the runtime of its clients.
+const OURS: [&str; 2] = ["raft-node", "raft-node-shared"];
 /// Pipelining lowers the latency, but makes smaller batches. The ratio uses the better of the two.
 const PEERS: [&str; 2] = ["openraft", "openraft-pipelined"];
 const WARM_UP: Duration = Duration::from_secs(1);
 
 fn main() -> Result<()> {
     let (mut seconds, mut client_counts, mut dir) = (60, vec![1, 256], PathBuf::from("."));
-    let mut names = [&[OURS][..], &PEERS].concat();
+    let mut names = [OURS, PEERS].concat();
+    let mut groups = None;
     let mut parser = lexopt::Parser::from_env();
     while let Some(argument) = parser.next()? {
         match argument {
             Long("seconds") => seconds = parser.value()?.parse()?,
             Long("clients") => client_counts = vec![parser.value()?.parse()?],
+            Long("groups") => groups = Some(parser.value()?.parse()?),
             Long("dir") => dir = parser.value()?.into(),
             Long("only") => {
                 let only = parser.value()?;
                 names.retain(|name| only == *name);
-                ensure!(!names.is_empty(), "--only takes {OURS} or one of {PEERS:?}");
+                ensure!(
+                    !names.is_empty(),
+                    "--only takes one of {OURS:?} or {PEERS:?}"
+                );
             }
             Long("serve") => return server::run(&mut parser),
             _ => bail!("{}\n{USAGE}", argument.unexpected()),
@@ -49,18 +57,26 @@ fn main() -> Result<()> {
         "| clients | implementation | writes per CPU second | writes/s | syncs per write | snapshots |"
     );
     println!("|---|---|---|---|---|---|");
+    let duration = Duration::from_secs(seconds);
+    if let Some(groups) = groups {
+        let one = measure(OURS[0], groups, 1, duration, &dir)?;
+        let many = measure(OURS[0], groups, groups, duration, &dir)?;
+        println!(
+            "| {groups} | CPU time per write, relative to one group | {:.2} | | | |",
+            one / many
+        );
+        return Ok(());
+    }
     for clients in client_counts {
         let mut results = Vec::new();
         for name in &names {
-            let data = tempfile::tempdir_in(&dir)?;
-            results.push(
-                measure(name, clients, Duration::from_secs(seconds), data.path()).context(*name)?,
-            );
+            results.push(measure(name, clients, 1, duration, &dir).context(*name)?);
         }
-        if let [ours, sequential, pipelined] = results[..] {
+        if let [own, shared, sequential, pipelined] = results[..] {
             println!(
-                "| {clients} | ratio to the better openraft | {:.2} | | | |",
-                ours / sequential.max(pipelined)
+                "| {clients} | ratio to the better openraft | {:.2}; shared: {:.2} | | | |",
+                own / sequential.max(pipelined),
+                shared / sequential.max(pipelined)
             );
         }
     }
@@ -69,14 +85,15 @@ fn main() -> Result<()> {
 
 /// Prints a row, whose CPU time, syncs and snapshots are those of all three servers. Returns the
 /// writes per CPU second.
-fn measure(name: &str, clients: u64, duration: Duration, dir: &Path) -> Result<f64> {
+fn measure(name: &str, clients: u64, groups: u64, duration: Duration, dir: &Path) -> Result<f64> {
+    let data = tempfile::tempdir_in(dir)?;
     let ports = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0"));
     let addresses: Vec<_> = ports
         .into_iter()
         .map(|port| Ok(port?.local_addr()?.to_string()))
         .collect::<Result<_>>()?;
     let mut servers: Vec<_> = (1..=3)
-        .map(|id| Process::spawn(name, id, dir, &addresses))
+        .map(|id| Process::spawn(name, id, data.path(), &addresses, groups))
         .collect::<Result<_>>()?;
     let leader = until(|| {
         Ok(ask_all(&mut servers, "leads")?
@@ -116,6 +133,19 @@ fn measure(name: &str, clients: u64, duration: Duration, dir: &Path) -> Result<f
         "| {clients} | {name} | {per_cpu_second:.0} | {per_second:.0} | {:.3} | {snapshots} |",
         syncs / writes
     );
+    if groups > 1 {
+        thread::sleep(duration / 2);
+        let before = ask_all::<4>(&mut servers, "counters")?;
+        thread::sleep(duration / 2);
+        let after = ask_all::<4>(&mut servers, "counters")?;
+        let micros = after
+            .iter()
+            .zip(before)
+            .map(|(new, old)| new[0] - old[0])
+            .fold(0, u64::max);
+        let percent = micros as f64 / 1e4 / (duration / 2).as_secs_f64();
+        println!("| 0 | {groups} idle groups, % of a core, busiest process | {percent:.3} | | | |");
+    }
     Ok(per_cpu_second)
 }
 
@@ -142,12 +172,13 @@ struct Process {
 }
 
 impl Process {
-    fn spawn(name: &str, id: u64, dir: &Path, addresses: &[String]) -> Result<Self> {
+    fn spawn(name: &str, id: u64, dir: &Path, addresses: &[String], groups: u64) -> Result<Self> {
         let (mut command, id) = (Command::new(env::current_exe()?), id.to_string());
         command
             .args(["--serve", name, &id])
             .arg(dir.join(&id))
-            .args(addresses);
+            .args(addresses)
+            .arg(groups.to_string());
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -66,8 +66,8 @@ impl Replica for Raft {
                 .is_ok()
     }
 
-    async fn put(&self, put: Put) -> Result<()> {
-        self.client_write(put).await?;
+    async fn put(&self, number: u64) -> Result<()> {
+        self.client_write(Put::new(number)).await?;
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::map::{Map, Put, SNAPSHOTS};
+use crate::map::{Map, SNAPSHOTS};
 use crate::syncs::SYNCS;
 use crate::{OURS, PEERS, open_raft, ours};
 
@@ -25,13 +25,14 @@ pub(crate) struct Settings {
     pub(crate) id: u64,
     pub(crate) dir: PathBuf,
     pub(crate) addresses: BTreeMap<u64, String>,
-    pub(crate) map: Map,
+    /// One for each group.
+    pub(crate) maps: Vec<Map>,
 }
 
 pub(crate) trait Replica: Clone + Send + 'static {
     fn leads(&self) -> impl Future<Output = bool>;
-    /// Returns once the put is committed and applied.
-    fn put(&self, put: Put) -> impl Future<Output = Result<()>> + Send;
+    /// Returns once the put with this number is committed and applied.
+    fn put(&self, number: u64) -> impl Future<Output = Result<()>> + Send;
 }
 
 pub(crate) fn run(arguments: &mut lexopt::Parser) -> Result<()> {
@@ -42,7 +43,9 @@ pub(crate) fn run(arguments: &mut lexopt::Parser) -> Result<()> {
         addresses: (1..=3)
             .map(|id| Ok((id, arguments.value()?.string()?)))
             .collect::<Result<_>>()?,
-        map: Map::default(),
+        maps: (0..arguments.value()?.parse::<u64>()?)
+            .map(|_| Map::default())
+            .collect(),
     };
     fs::create_dir(&settings.dir)?;
     // On one thread, tasks wake each other without system calls.
@@ -50,18 +53,22 @@ pub(crate) fn run(arguments: &mut lexopt::Parser) -> Result<()> {
         .enable_all()
         .build()?
         .block_on(async {
-            if name == OURS {
-                return serve(ours::start(&settings).await?, &settings.map).await;
+            if OURS.iter().any(|ours| name == *ours) {
+                return serve(
+                    ours::start(&settings, name == OURS[1]).await?,
+                    &settings.maps,
+                )
+                .await;
             }
             serve(
                 open_raft::start(&settings, name == PEERS[1]).await?,
-                &settings.map,
+                &settings.maps,
             )
             .await
         })
 }
 
-async fn serve(replica: impl Replica, map: &Map) -> Result<()> {
+async fn serve(replica: impl Replica, maps: &[Map]) -> Result<()> {
     let (sender, mut requests) = mpsc::unbounded_channel();
     thread::spawn(move || {
         let _closed = io::stdin().lines().try_for_each(|line| sender.send(line));
@@ -92,7 +99,9 @@ async fn serve(replica: impl Replica, map: &Map) -> Result<()> {
                 println!("{}", WRITES.load(Relaxed));
             }
             ["state"] => {
-                let (puts, sum) = map.summary();
+                let (puts, sum) = maps.iter().map(Map::summary).fold((0, 0), |all, one| {
+                    (all.0 + one.0, one.1.wrapping_add(all.1))
+                });
                 println!("{puts} {sum}");
             }
             _ => bail!("unknown request: {request}"),
@@ -103,7 +112,7 @@ async fn serve(replica: impl Replica, map: &Map) -> Result<()> {
 
 async fn client(replica: impl Replica, mut number: u64, step: u64) -> Result<()> {
     while !IS_STOPPED.load(Relaxed) {
-        replica.put(Put::new(number)).await?;
+        replica.put(number).await?;
         WRITES.fetch_add(1, Relaxed);
         number += step;
     }

@@ -1,6 +1,6 @@
 //! Self-contained copies of a group's state (`RAFTBAK` 1).
 //!
-//! A backup is a magic number and [frames](crate::frame): the snapshot's index and size, then its
+//! A backup is a magic number and [frames](crate::frame): the snapshot's position and size, then its
 //! numbered blocks. `Group::backup` and `Node::restore_group` are the usual way to these functions.
 
 use std::fmt;
@@ -9,8 +9,8 @@ use std::io::{self, Read, Write};
 use std::path::{self, Path};
 use std::sync::Arc;
 
+use raft_log::Position;
 use raft_log::snapshot_files::SnapshotFile;
-use raft_log::{Index, Position};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;
@@ -39,7 +39,7 @@ impl PinnedSnapshot {
     pub fn write_backup(&self, output: &mut dyn Write) -> io::Result<()> {
         let files = self.store.files();
         output.write_all(&MAGIC)?;
-        write_frame(&(self.file.last().index, self.file.blocks()), output)?;
+        write_frame(&(self.file.last(), self.file.blocks()), output)?;
         for block in 0..self.file.blocks() {
             let bytes = self
                 .file
@@ -91,11 +91,18 @@ pub fn import(
     if magic != MAGIC {
         return Err(io::Error::other("not a backup in format RAFTBAK 1"));
     }
-    let (index, blocks): (Index, u64) = read_frame(input)?;
-    if !(1..1 << 62).contains(&index) {
+    let (Position { term, index }, blocks): (Position, u64) = read_frame(input)?;
+    if term.max(index) >= 1 << 61 {
         return Err(damaged());
     }
-    let (last, mut checksum) = (Position { term: 1, index }, 0);
+    // The original group has continued after the backup, and fencing tokens must exceed its own.
+    let (last, mut checksum) = (
+        Position {
+            term: term + (1 << 24),
+            index: index + (1 << 44),
+        },
+        0,
+    );
     let data = SnapshotStore {
         disk,
         group,

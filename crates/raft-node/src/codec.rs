@@ -1,33 +1,84 @@
 //! Encodes the application's values with their schemas, and the node's own with postcard.
 
-use std::any::type_name;
-use std::slice;
+use std::any::{Any, type_name};
+use std::cell::Cell;
 
+use schema_codec::MessageCodec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::VALUE_MAX;
 
+thread_local! {
+    /// A `MessageCodec` for each type. A panic drops them, because they are taken while in use.
+    static CODECS: Cell<Vec<Box<dyn Any>>> = const { Cell::new(Vec::new()) };
+}
+
+/// Runs `run` with this thread's codec. The schemas that it writes depend on earlier values, so
+/// code that must repeat from a seed encodes with a codec of its own.
+pub(crate) fn with_cached<T: 'static, R>(run: impl FnOnce(&mut MessageCodec<T>) -> R) -> R {
+    let mut codecs = CODECS.take();
+    let result = match codecs.iter_mut().find_map(|codec| codec.downcast_mut()) {
+        Some(codec) => run(codec),
+        None => {
+            let mut codec = Box::<MessageCodec<T>>::default();
+            let result = run(&mut codec);
+            codecs.push(codec);
+            result
+        }
+    };
+    CODECS.set(codecs);
+    result
+}
+
 /// Encodes a command, a query or a result.
-pub(crate) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, String> {
-    match schema_codec::to_bytes(slice::from_ref(value)) {
-        Ok(bytes) if bytes.len() <= VALUE_MAX => Ok(bytes),
-        Ok(bytes) => Err(format!(
-            "a `{}` of {} bytes exceeds the limit of {VALUE_MAX}: split it",
-            type_name::<T>(),
-            bytes.len()
+pub(crate) fn encode<T: Serialize + DeserializeOwned>(
+    codec: &mut MessageCodec<T>,
+    value: &T,
+) -> Result<Vec<u8>, String> {
+    let bytes = codec.encode(value).map_err(|error| error.to_string())?;
+    match bytes.len() {
+        ..=VALUE_MAX => Ok(bytes),
+        length => Err(format!(
+            "a `{}` of {length} bytes exceeds the limit of {VALUE_MAX}: split it",
+            type_name::<T>()
         )),
-        Err(error) => Err(error.to_string()),
     }
 }
 
-pub(crate) fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    let value = schema_codec::from_bytes(bytes).map_err(|error| error.to_string());
-    let value = value.and_then(|mut values| values.pop().ok_or_else(|| "no value".to_owned()));
+pub(crate) fn decode<T: Serialize + DeserializeOwned + 'static>(bytes: &[u8]) -> Result<T, String> {
+    let value = with_cached(|codec| codec.decode(bytes));
     value.map_err(|error| format!("cannot decode a `{}`: {error}", type_name::<T>()))
 }
 
 /// Appends one of the node's own values.
 pub(crate) fn append<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
-    postcard::to_io(value, out).expect("the node's types have known lengths");
+    postcard::serialize_with_flavor(value, Append(out))
+        .expect("the node's types have known lengths");
+}
+
+/// Faster than postcard's own outputs, which copy each short number with `memcpy`.
+struct Append<'a>(&'a mut Vec<u8>);
+
+impl postcard::ser_flavors::Flavor for Append<'_> {
+    type Output = ();
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        match bytes.len() {
+            ..=4 => bytes.iter().for_each(|byte| self.0.push(*byte)),
+            _ => self.0.extend_from_slice(bytes),
+        }
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
 }

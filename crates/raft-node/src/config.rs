@@ -38,6 +38,13 @@ pub struct Config {
     pub segment_bytes: u64,
     /// With less free disk space, only commands that delete are accepted. Default: 128 MiB.
     pub reserve_bytes: u64,
+    /// With eight or more concurrent commands, how long one may wait for others to share its sync.
+    /// Default: 5 ms.
+    pub commit_delay: Duration,
+    /// Whether Raft and the transport run on the runtime that calls `Node::start`, instead of a
+    /// thread of their own. That saves two thread switches for each request, but a task that blocks
+    /// delays heartbeats. Such a node must be shut down before it is dropped. Default: `false`.
+    pub shares_runtime: bool,
     /// The number of threads that run state machines. Default: 8.
     pub workers: usize,
 }
@@ -57,6 +64,8 @@ impl Config {
             log_bytes: 256 << 20,
             segment_bytes: 4 << 20,
             reserve_bytes: 128 << 20,
+            commit_delay: Duration::from_millis(5),
+            shares_runtime: false,
             workers: 8,
         }
     }
@@ -64,6 +73,10 @@ impl Config {
     pub(crate) fn validate(&self) -> Result<(), NodeError> {
         let is_address = |address: &String| (1..=ADDRESS_MAX).contains(&address.len());
         let rules = [
+            (
+                self.commit_delay <= Duration::from_secs(1),
+                "`commit_delay` must be at most 1 s",
+            ),
             (
                 self.peers.values().chain([&self.address]).all(is_address),
                 "an address must have 1 to 260 bytes",

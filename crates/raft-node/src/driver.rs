@@ -271,7 +271,10 @@ impl<P, R> Driver<P, R> {
             Action::Write(write) => self.events.push_back(Event::Write(write)),
             Action::Apply(entries) => {
                 self.scheduled = entries.last().map_or(self.scheduled, |last| last.at.index);
-                self.entries.extend(entries);
+                match self.entries.is_empty() {
+                    true => self.entries = entries,
+                    false => self.entries.extend(entries),
+                }
             }
             Action::Restore(snapshot) => {
                 self.entries.clear();

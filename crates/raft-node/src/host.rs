@@ -30,7 +30,7 @@ use crate::release::{Release, count_variants};
 use crate::replica::{Execute, Open, Replica, SnapshotStore};
 use crate::shared_log::{Change, GroupMeta, SharedLog};
 use crate::{Config, Error, GroupId, Leadership, NodeError, NodeId, StateMachine, Status};
-use group::{Group, Origin};
+use group::{EntryBuilder, Group, Origin};
 use job::Finished;
 pub use job::{Done, Job};
 use log_writer::LogWriter;
@@ -76,11 +76,14 @@ struct Shared {
     new_replica: NewReplica,
     peers: Peers,
     log: LogWriter,
+    entries: EntryBuilder,
     /// The size of the groups' logs after their snapshots, and the number of groups.
     log_bytes: u64,
     group_count: u64,
     have_members_changed: bool,
     is_stopping: bool,
+    /// Why a state could not be saved while stopping.
+    stop_error: Option<String>,
     running_jobs: usize,
     outputs: Vec<Output>,
 }
@@ -195,6 +198,7 @@ impl Host {
                     incarnation,
                 ),
                 log: LogWriter::new(log),
+                entries: EntryBuilder::default(),
                 release,
                 election_timeout: micros(config.election_timeout),
                 request_timeout: micros(config.request_timeout),
@@ -209,6 +213,7 @@ impl Host {
                 group_count: 0,
                 have_members_changed: true,
                 is_stopping: false,
+                stop_error: None,
                 running_jobs: 0,
                 outputs: Vec::new(),
             },
@@ -236,7 +241,9 @@ impl Host {
     /// Sets the time of the next inputs: that since the start, and the wall clock for commands.
     pub fn set_time(&mut self, now: Duration, wall_clock: SystemTime) {
         self.shared.now = self.shared.now.max(micros(now));
-        self.shared.unix_millis = wall_clock.duration_since(UNIX_EPOCH).map_or(0, micros) / 1_000;
+        let unix_micros = wall_clock.duration_since(UNIX_EPOCH).map_or(0, micros);
+        self.shared.unix_millis =
+            self.shared.peers.limit_clock(self.shared.now, unix_micros) / 1_000;
     }
 
     /// Starts a request, which ends with an [`Output::Response`] that has this `token`.
@@ -333,7 +340,8 @@ impl Host {
         shared.peers.flush(now, &mut shared.outputs);
         shared.start_commit();
         outputs.append(&mut shared.outputs);
-        Ok(())
+        let error = shared.stop_error.take_if(|_| shared.running_jobs == 0);
+        error.map_or(Ok(()), |error| Err(io::Error::other(error).into()))
     }
 
     /// The time since the start at which [`poll`](Self::poll) must be called again.
@@ -409,6 +417,7 @@ impl Host {
             .get_mut(&id)
             .expect("only its step removes a group");
         group.is_dirty = false;
+
         let deadline = group.step(&mut self.shared);
         if group.meta.is_destroyed {
             self.tombstones

@@ -1,5 +1,6 @@
 //! The tokio adapter: runs a [`Host`] on threads of its own.
 
+mod batching;
 mod event_loop;
 mod group;
 mod transport;
@@ -21,13 +22,13 @@ use crate::host::request::Proposal;
 use crate::tls::random;
 use crate::{Config, Error, GroupId, NodeError, NodeId, StateMachine, backup, codec};
 pub(crate) use event_loop::Responder;
-use event_loop::{EventLoop, Handle, Input};
+use event_loop::{EventLoop, Executor, Handle, Input};
 pub use group::Group;
 pub use transport::{Inbox, Transport};
 
 /// A running node: the replicas of any number of groups, each with a state machine `M`.
 ///
-/// Raft and the transport have a thread and a runtime of their own, so a busy application delays
+/// By default, Raft and the transport have a thread of their own, so a busy application delays
 /// no heartbeat. Dropping the node stops it as a crash would, and blocks until running calls of
 /// state machines have returned; prefer [`shutdown`](Self::shutdown).
 ///
@@ -61,11 +62,19 @@ impl<M: StateMachine> Node<M> {
             describe: |bytes| Ok(Proposal::new::<M>(&codec::decode(&bytes)?, bytes)),
         };
         let (report_start, started) = oneshot::channel();
+        let shared = config
+            .shares_runtime
+            .then(tokio::runtime::Handle::try_current)
+            .transpose();
+        let (shared, has_own_runtime) = (shared.map_err(io::Error::other)?, !config.shares_runtime);
         let run = move || {
             let (disk, transport): (Arc<dyn Disk>, _) = (Arc::new(disk), Box::new(transport));
             let start = move || {
                 let host = Host::open(config.clone(), disk.clone(), random()?, open)?;
-                EventLoop::new(config, host, disk, transport, inbox)
+                let runtime = Executor::new(shared)?;
+                let event_loop = runtime
+                    .block_on(async { EventLoop::new(config, host, disk, transport, inbox) })?;
+                Ok((event_loop, runtime))
             };
             match start() {
                 Err(error) => drop(report_start.send(Err(error))),
@@ -75,7 +84,9 @@ impl<M: StateMachine> Node<M> {
                 }
             }
         };
-        let thread = Some(thread::Builder::new().name("raft".to_owned()).spawn(run)?);
+        let thread = thread::Builder::new().name("raft".to_owned()).spawn(run)?;
+        // Joining on a shared runtime could block the very task that it waits for.
+        let thread = has_own_runtime.then_some(thread);
         let node = Self {
             handle,
             ended,
@@ -163,7 +174,7 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     ///
-    /// As [`stopped`](Self::stopped).
+    /// As [`stopped`](Self::stopped), or if a state cannot be saved.
     pub async fn shutdown(&self) -> Result<(), Arc<NodeError>> {
         let _stopped_before = self.handle.call(|it| it.host.stop()).await;
         self.stopped().await

@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use raft_log::{Entries, Entry, Index, Payload, Position, Snapshot};
+use schema_codec::MessageCodec;
 use serde::{Deserialize, Serialize};
 
 use crate::driver::Digest;
 use crate::release::Release;
-use crate::{Context, Error, GroupId, StateMachine, codec, frame};
-pub(crate) use entry::EntryBody;
+use crate::{Context, Error, GroupId, StateMachine, codec};
+pub(crate) use entry::{Commands, EntryKind};
 pub(crate) use file::{SnapshotStore, file_of};
 pub(crate) use sessions::CommandId;
 use sessions::Sessions;
@@ -25,6 +26,9 @@ use sessions::Sessions;
 pub(crate) type Open<M> = Arc<dyn Fn(GroupId) -> io::Result<M> + Send + Sync>;
 /// A snapshot's last entry, and its data for Raft.
 pub(crate) type Saved = io::Result<(Position, Arc<[u8]>)>;
+
+/// The requests that an entry holds, in their order.
+pub(crate) type Keys = smallvec::SmallVec<[u64; 2]>;
 
 /// A [`Replica`] of any state machine.
 pub(crate) trait Execute: Send {
@@ -37,7 +41,9 @@ pub(crate) trait Execute: Send {
 pub(crate) struct Batch {
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) entries: Entries,
-    pub(crate) proposals: Vec<(Index, u64)>,
+    pub(crate) proposals: Vec<(Index, Keys)>,
+    /// Whether to check that an idle state still has its digest.
+    pub(crate) recheck: bool,
     /// A read without a query only waits for its index.
     pub(crate) reads: Vec<(u64, Option<Vec<u8>>)>,
     pub(crate) save: Option<Save>,
@@ -57,6 +63,7 @@ pub(crate) struct Results {
     pub(crate) state: Replicated,
     pub(crate) responses: Vec<(u64, Result<Vec<u8>, Error>)>,
     pub(crate) digests: Vec<Digest>,
+    pub(crate) has_checked: bool,
     /// The size of the state, if a digest has measured it.
     pub(crate) state_bytes: Option<u64>,
     pub(crate) has_freed_space: bool,
@@ -73,6 +80,10 @@ pub(crate) enum Failure {
     Damaged,
     #[error("this node cannot apply the log ({0}): upgrade it")]
     Outdated(String),
+    #[error(
+        "`apply` has failed at command {0}: {1}. If every replica fails there, make `apply` reply instead, and restart"
+    )]
+    Apply(u64, io::Error),
     #[error("the state machine has failed: {0}")]
     Machine(#[from] io::Error),
 }
@@ -84,6 +95,8 @@ pub(crate) struct Replicated {
     pub(crate) agreed: Option<Release>,
     pub(crate) last_command: Index,
     pub(crate) is_deleted: bool,
+    /// `Context::index` of the last command.
+    pub(crate) command_index: u64,
     unix_millis: u64,
 }
 
@@ -97,6 +110,8 @@ pub(crate) struct Replica<M: StateMachine> {
     machine: Option<M>,
     state: Replicated,
     sessions: Sessions<M::Reply>,
+    replies: MessageCodec<M::Reply>,
+    answers: MessageCodec<M::Answer>,
     /// The latest digest, if no command was applied since.
     digest: Option<u64>,
 }
@@ -116,6 +131,8 @@ impl<M: StateMachine> Replica<M> {
             machine: None,
             state: Replicated::default(),
             sessions: Sessions::default(),
+            replies: MessageCodec::default(),
+            answers: MessageCodec::default(),
             digest: None,
         }
     }
@@ -140,11 +157,18 @@ impl<M: StateMachine> Replica<M> {
             // An engine that has resumed from its checkpoint is ahead of the snapshot.
             if entry.at.index > self.state.applied.index && !self.state.is_deleted {
                 let waiting = proposals.next_if(|(index, _)| *index == entry.at.index);
-                self.apply(&mut machine, entry, waiting.map(|(_, key)| key), results)?;
+                self.apply(&mut machine, entry, &waiting.unwrap_or_default().1, results)?;
             }
         }
+        if batch.recheck && self.digest.is_some() && !results.has_checked {
+            results.has_checked = true;
+            self.checked_digest(&machine)?;
+        }
         for (key, query) in batch.reads {
-            let answer = query.map_or_else(|| Ok(Vec::new()), |query| answer(&machine, &query));
+            let answer = query.map_or_else(
+                || Ok(Vec::new()),
+                |query| answer(&machine, &query, &mut self.answers),
+            );
             results.responses.push((key, answer));
         }
         if let Some(save) = batch
@@ -161,7 +185,7 @@ impl<M: StateMachine> Replica<M> {
         &mut self,
         machine: &mut M,
         entry: &Entry,
-        waiting: Option<u64>,
+        waiting: &[u64],
         results: &mut Results,
     ) -> Result<(), Failure> {
         let (state, index) = (&mut self.state, entry.at.index);
@@ -170,47 +194,77 @@ impl<M: StateMachine> Replica<M> {
             return Ok(());
         };
         let outdated = |cause: String| Failure::Outdated(format!("entry {index}: {cause}"));
-        let mut response = Ok(Vec::new());
-        match frame::decode(bytes).map_err(|_| outdated("unknown kind".to_owned()))? {
-            EntryBody::Command {
-                id,
-                unix_millis,
-                bytes,
-            } => {
+        let (kind, rest) =
+            postcard::take_from_bytes(bytes).map_err(|_| outdated("unknown kind".to_owned()))?;
+        match kind {
+            EntryKind::Commands { unix_millis } => {
                 (state.unix_millis, state.last_command) =
                     (state.unix_millis.max(unix_millis), index);
-                let time = UNIX_EPOCH + Duration::from_millis(state.unix_millis);
-                let context = Context::new(index, time, state.agreed.unwrap_or_default().version);
-                self.digest = None;
-                let reply = self
-                    .sessions
-                    .apply_once(id, (index, state.unix_millis), || {
-                        let command = codec::decode(bytes).map_err(outdated)?;
-                        results.has_freed_space |= M::frees_space(&command);
-                        Ok::<_, Failure>(machine.apply(command, &context)?)
-                    })?;
-                if waiting.is_some() {
-                    response = match reply.map(codec::encode) {
-                        Some(reply) => reply.map_err(|cause| {
-                            Error::Failed(format!("the command was applied, but {cause}"))
-                        }),
-                        None => Err(Error::Unknown("the session has expired".to_owned())),
-                    };
-                }
+                return self.apply_commands(machine, rest, waiting, results);
             }
-            EntryBody::Release(release) if release.version > M::VERSION => {
+            EntryKind::Release(release) if release.version > M::VERSION => {
                 return Err(outdated(format!(
                     "the group has version {}",
                     release.version
                 )));
             }
-            EntryBody::Release(release) => {
+            EntryKind::Release(release) => {
                 state.agreed = Some(release.union(state.agreed.unwrap_or_default()))
             }
-            EntryBody::Digest => self.take_digest(machine, results)?,
-            EntryBody::Delete => state.is_deleted = true,
+            EntryKind::Digest => self.take_digest(machine, results)?,
+            EntryKind::Delete => state.is_deleted = true,
         }
-        results.responses.extend(waiting.map(|key| (key, response)));
+        results
+            .responses
+            .extend(waiting.iter().map(|key| (*key, Ok(Vec::new()))));
+        Ok(())
+    }
+
+    fn apply_commands(
+        &mut self,
+        machine: &mut M,
+        mut entry: &[u8],
+        waiting: &[u64],
+        results: &mut Results,
+    ) -> Result<(), Failure> {
+        let (state, mut commands, mut waiting) =
+            (&mut self.state, Commands::default(), waiting.iter());
+        let (index, time) = (
+            state.applied.index,
+            UNIX_EPOCH + Duration::from_millis(state.unix_millis),
+        );
+        let outdated = |cause: String| Failure::Outdated(format!("entry {index}: {cause}"));
+        self.digest = None;
+        results.responses.reserve(waiting.len());
+        while !entry.is_empty() {
+            let (id, bytes) = commands
+                .read(&mut entry)
+                .ok_or_else(|| outdated("unknown format".to_owned()))?;
+            let reply = self
+                .sessions
+                .apply_once(id, (index, state.unix_millis), || {
+                    let command = codec::decode(bytes).map_err(outdated)?;
+                    results.has_freed_space |= M::frees_space(&command);
+                    state.command_index = index.max(state.command_index + 1);
+                    let context = Context::new(
+                        state.command_index,
+                        time,
+                        state.agreed.unwrap_or_default().version,
+                    );
+                    catch_panic(|| machine.apply(command, &context))
+                        .map_err(|error| Failure::Apply(context.index, error))
+                })?;
+            if let Some(key) = waiting.next() {
+                let response = match reply.map(|reply| codec::encode(&mut self.replies, reply)) {
+                    Some(reply) => reply.map_err(|cause| {
+                        Error::Failed(format!("the command was applied, but {cause}"))
+                    }),
+                    None => Err(Error::Unknown("the session has expired".to_owned())),
+                };
+                results.responses.push((*key, response));
+            }
+        }
+
         Ok(())
     }
 }
@@ -237,11 +291,15 @@ impl<M: StateMachine> Execute for Replica<M> {
     }
 }
 
-fn answer<M: StateMachine>(machine: &M, query: &[u8]) -> Result<Vec<u8>, Error> {
+fn answer<M: StateMachine>(
+    machine: &M,
+    query: &[u8],
+    answers: &mut MessageCodec<M::Answer>,
+) -> Result<Vec<u8>, Error> {
     let query = codec::decode(query).map_err(Error::Refused)?;
     let answer = catch_panic(|| machine.query(query));
     let answer = answer.map_err(|error| Error::Failed(format!("the query has failed: {error}")))?;
-    codec::encode(&answer).map_err(Error::Failed)
+    codec::encode(answers, &answer).map_err(Error::Failed)
 }
 
 /// Turns a panic of the application into an error, so that other groups continue.

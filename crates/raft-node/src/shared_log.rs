@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use raft_log::wal::{Wal, WalError};
 use raft_log::{Boot, Entry, Payload, Position, Snapshot, Write};
+use rustc_hash::FxHashMap;
 
 use crate::disk::{Disk, Prefixed};
 use crate::{Config, GroupId, NodeError};
@@ -42,7 +43,7 @@ type Place = (u64, u64);
 #[derive(Default)]
 pub(crate) struct Contents {
     pub(crate) node: NodeMeta,
-    pub(crate) groups: BTreeMap<GroupId, GroupLog>,
+    pub(crate) groups: FxHashMap<GroupId, GroupLog>,
     /// The number of commits with votes or entries, by which peers recognize a stale copy.
     pub(crate) progress: u64,
     pub(crate) is_damaged: bool,
@@ -140,6 +141,7 @@ impl SharedLog {
             .iter()
             .any(|change| matches!(change, Change::Write(..)));
         self.contents.progress += u64::from(has_writes);
+        self.records.reserve(changes.len());
         changes.into_iter().for_each(|change| self.add(change));
         let budget = 2 * self.entries.len() as u64 + self.segment_bytes / 4;
         while (self.entries.len() as u64) < budget

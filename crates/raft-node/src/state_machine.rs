@@ -104,7 +104,8 @@ pub trait StateMachine: Send + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Context {
-    /// The command's log index. It grows with each command, so it can be a fencing token.
+    /// The command's place in the group's history. It grows with each command, also within one
+    /// entry of the log, so it can be a fencing token.
     pub index: u64,
     /// The leader's wall clock when it accepted the command, in whole milliseconds. It never
     /// decreases.

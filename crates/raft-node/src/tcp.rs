@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::JoinSet;
 
 use crate::error::concerning;
 use crate::tls::Tls;
@@ -28,10 +29,12 @@ type Queued = (Vec<u8>, OwnedSemaphorePermit);
 /// TCP, with or without mutual TLS. Addresses have the form `HOST:PORT`.
 #[derive(Debug)]
 pub struct Tcp {
-    listener: Option<TcpListener>,
+    listener: TcpListener,
     address: SocketAddr,
     tls: Option<Tls>,
     cluster: Arc<str>,
+    /// Dropping these ends all connections.
+    tasks: JoinSet<()>,
     queues: BTreeMap<String, (mpsc::UnboundedSender<Queued>, Arc<Semaphore>)>,
 }
 
@@ -48,9 +51,10 @@ impl Tcp {
         listener.set_nonblocking(true)?;
         Ok(Self {
             address: listener.local_addr()?,
-            listener: Some(listener),
+            listener,
             tls,
             cluster: Arc::default(),
+            tasks: JoinSet::new(),
             queues: BTreeMap::new(),
         })
     }
@@ -63,13 +67,10 @@ impl Tcp {
 
 impl Transport for Tcp {
     fn start(&mut self, inbox: Inbox) -> io::Result<()> {
-        let listener = self
-            .listener
-            .take()
-            .ok_or(io::ErrorKind::AddrInUse)?
-            .try_into()?;
+        let listener = self.listener.try_clone()?.try_into()?;
         self.cluster = inbox.cluster.clone();
-        tokio::spawn(listener::accept(listener, self.tls.clone(), inbox));
+        self.tasks
+            .spawn(listener::accept(listener, self.tls.clone(), inbox));
         Ok(())
     }
 
@@ -79,13 +80,14 @@ impl Transport for Tcp {
             .get(address)
             .is_none_or(|(queue, _)| queue.is_closed())
         {
+            while self.tasks.try_join_next().is_some() {}
             self.queues.retain(|_, (queue, _)| !queue.is_closed());
             let (queue, packets) = mpsc::unbounded_channel();
             self.queues.insert(
                 address.to_owned(),
                 (queue, Arc::new(Semaphore::new(QUEUE_BYTES))),
             );
-            tokio::spawn(send_packets(
+            self.tasks.spawn(send_packets(
                 address.to_owned(),
                 self.tls.clone(),
                 self.cluster.clone(),
@@ -99,6 +101,13 @@ impl Transport for Tcp {
         {
             drop(queue.send((packet, share)));
         }
+    }
+}
+
+impl Drop for Tcp {
+    fn drop(&mut self) {
+        // This frees the port now; the task that accepts may end later.
+        let _closed_anyway = rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both);
     }
 }
 

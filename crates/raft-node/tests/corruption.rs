@@ -4,7 +4,7 @@ use raft_node::disk::Storage;
 use raft_node::host::Request;
 
 use crate::sim::disk::{LOG, SNAPSHOTS};
-use crate::sim::{MS, SECOND, Sim, assert_error};
+use crate::sim::{MS, SECOND, Sim, assert_error, put};
 
 /// Node 3 has missed the last writes, so only the damaged node's memory of them keeps the two from
 /// electing a leader without them.
@@ -143,4 +143,113 @@ fn only_replica_reports_a_lost_state() {
     sim.node(1).disk.lock().areas[SNAPSHOTS] = Default::default();
     sim.start(1);
     assert_error(sim.read(1, 1), "restore a backup");
+}
+
+/// Node `id` applies the second command wrongly, but only once. The right account is (2, 2).
+fn with_transient_fault(id: u64, prepare: impl Fn(&mut Sim)) -> Sim {
+    let mut sim = Sim::with_group(0, 4, |node| node.config.snapshot_bytes = 4_096);
+    sim.swap(1, 1);
+    sim.run_for(11 * SECOND);
+    prepare(&mut sim);
+    sim.engine(id).extra_fee = 50;
+    sim.swap(1, 2);
+    sim.run_for(200 * MS);
+    sim.engine(id).extra_fee = 0;
+    sim
+}
+
+#[test]
+fn wrong_state_reaches_no_member_and_no_backup() {
+    let mut sim = with_transient_fault(1, |_| {});
+    sim.call(2, 1, Request::move_member(3, 4, "node-4"))
+        .unwrap();
+    sim.run_for(15 * SECOND);
+    [1, 2, 4].into_iter().for_each(|id| {
+        assert_eq!(
+            (sim.read_stale(id, 1), sim.outage(id)),
+            (Ok((2, 2)), String::new())
+        )
+    });
+
+    let mut sim = with_transient_fault(1, |sim| drop(sim.kill(3)));
+    (0..20).for_each(|key| drop(sim.call(1, 1, put(key, 2_000)).unwrap()));
+    sim.run_for(15 * SECOND);
+    sim.start(3);
+    sim.run_for(15 * SECOND);
+    (1..=3).for_each(|id| assert_eq!(sim.read_stale(id, 1), Ok((2, 2))));
+
+    let (mut sim, mut bytes) = (with_transient_fault(3, |_| {}), Vec::new());
+    sim.call(3, 1, Request::snapshot())
+        .unwrap()
+        .snapshot
+        .unwrap()
+        .write_backup(&mut bytes)
+        .unwrap();
+    assert_eq!(
+        crate::groups::restore(&bytes).unwrap().read(2, 1),
+        Ok((2, 2))
+    );
+}
+
+#[test]
+fn one_slow_batch_does_not_suspend_digests() {
+    let mut sim = with_transient_fault(2, |sim| {
+        sim.call(1, 1, put(0, 1)).unwrap();
+        sim.node(1).job_time = 9 * SECOND;
+        sim.run_for(25 * SECOND);
+        sim.node(1).job_time = 0;
+    });
+    sim.run_for(13 * SECOND);
+    assert_eq!(sim.read(2, 1), Ok((2, 2)));
+}
+
+#[test]
+fn idle_state_is_checked_before_it_is_read() {
+    let mut sim = Sim::with_group(0, 3, |_| {});
+    sim.swap(1, 7);
+    sim.run_for(25 * SECOND);
+    sim.engine(2).flipped_bits = 64;
+    assert_eq!(sim.read(2, 1), Ok((7, 1)));
+    assert!(sim.outage(2).contains("without a command"));
+}
+
+#[test]
+fn divergence_outlasts_upgrades_and_transfers_but_not_a_missed_removal() {
+    let mut sim = Sim::with_group(0, 3, |_| {});
+    sim.engine(3).extra_fee = 5;
+    sim.swap(1, 7);
+    sim.run_for(13 * SECOND);
+    assert_error(
+        sim.call(2, 1, Request::transfer_leadership(3)),
+        "cannot lead",
+    );
+    sim.call(1, 1, Request::transfer_leadership(1)).unwrap();
+    sim.shut_down(2);
+    sim.node(2).version = 2;
+    sim.start(2);
+    sim.run_for(30 * SECOND);
+    assert!(sim.outage(3).contains("differs"));
+
+    sim.network.cuts.extend([(1, 3), (2, 3)]);
+    sim.call(1, 1, Request::remove_member(3)).unwrap();
+    sim.network.cuts.clear();
+    sim.call(1, 1, Request::add_member(3, "node-3")).unwrap();
+    sim.run_for(15 * SECOND);
+    assert_eq!(
+        (sim.read_stale(3, 1), sim.outage(3)),
+        (Ok((7, 1)), String::new())
+    );
+}
+
+#[test]
+fn engine_that_was_damaged_during_an_upgrade_answers_no_query() {
+    let mut sim = Sim::with_group(0, 3, |node| node.engine.lock().unwrap().is_durable = true);
+    sim.swap(1, 7);
+    sim.run_for(SECOND);
+    sim.shut_down(3);
+    sim.engine(3).persisted.get_mut(&1).unwrap().0.account.0 ^= 64;
+    sim.node(3).version = 2;
+    sim.start(3);
+    sim.run_for(30 * SECOND);
+    assert_eq!(sim.read(3, 1), Ok((7, 1)));
 }

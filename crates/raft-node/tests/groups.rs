@@ -106,7 +106,7 @@ fn groups_with_one_id_do_not_merge() {
     assert_eq!([sim.read(1, 0), sim.read(2, 0)], [Ok((1, 1)), Ok((2, 1))]);
 }
 
-fn restore(mut bytes: &[u8]) -> std::io::Result<Sim> {
+pub(crate) fn restore(mut bytes: &[u8]) -> std::io::Result<Sim> {
     let mut sim = Sim::new(1, 3);
     let imported = backup::import(Arc::new(sim.node(2).disk.clone()), 1, 99, 0, &mut bytes)?;
     (1..=3).for_each(|id| sim.start(id));
@@ -136,6 +136,10 @@ fn backup_restores_a_new_cluster_unless_it_is_damaged() {
 
     let mut restored = restore(&bytes).unwrap();
     assert_eq!(restored.swap(2, 9), (7, 1));
+    let (old, new) = (sim.status(1, 1).unwrap(), restored.status(2, 1).unwrap());
+    assert!(
+        new.applied > old.applied + 1_000_000 && new.leadership.term > old.leadership.term + 1_000
+    );
     restored.kill(2);
     assert_eq!(restored.read(3, 1), Ok((9, 2)));
     for at in 0..bytes.len() {
@@ -166,4 +170,34 @@ fn survivor_yields_a_backup_with_writes_that_it_had_not_applied() {
         restore(&std::fs::read(&file).unwrap()).unwrap().read(2, 1),
         Ok((7, 1))
     );
+}
+
+#[test]
+fn growing_by_a_longer_list_of_members_is_refused() {
+    let mut sim = Sim::with_group(0, 4, |_| {});
+    sim.create(1, 0, &[1]).unwrap();
+    sim.call(1, 0, propose(&Command::Swap(7))).unwrap();
+    sim.create(2, 0, &[1, 2, 3]).unwrap();
+    assert_error(sim.call(2, 0, propose(&Command::Swap(8))), "add_member");
+
+    sim.swap(1, 7);
+    sim.create(4, 1, &[1, 2, 4]).unwrap();
+    assert_error(
+        sim.call(1, 1, Request::move_member(33, 4, "node-4")),
+        "33 is no member",
+    );
+    sim.call(1, 1, Request::move_member(3, 4, "node-4"))
+        .unwrap();
+    assert_eq!(sim.read(4, 1), Ok((7, 1)));
+}
+
+#[test]
+fn group_that_fails_everywhere_can_be_deleted() {
+    let mut sim = Sim::with_group(0, 3, |node| node.engine.lock().unwrap().is_broken = true);
+    assert_error(
+        sim.call(2, 1, propose(&Command::Swap(7))),
+        "make `apply` reply",
+    );
+    sim.call(2, 1, Request::delete()).unwrap();
+    assert_eq!(sim.read(2, 1), Err(Error::NoGroup(1)));
 }

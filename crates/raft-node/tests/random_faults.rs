@@ -161,6 +161,7 @@ impl Run {
             sim.network.fault_rate,
             sim.network.bytes_per_second,
         ) = Default::default();
+        sim.network.busy_until.clear();
         for id in 1..=NODES {
             sim.engine(id).is_broken = false;
             sim.node(id).job_time = 0;
@@ -181,6 +182,8 @@ impl Run {
                 0..4 if has_faults => self.inject_fault(),
                 4 => self.heal(),
                 5..12 => self.administer(node, group),
+                12..18 if self.open.len() < CLIENTS_MAX => (1..=3)
+                    .for_each(|place| self.invoke(node, group, Some(self.sim.now | place << 40))),
                 kind if self.open.len() < CLIENTS_MAX => {
                     self.invoke(node, group, (kind < 60).then_some(self.sim.now))
                 }
@@ -252,11 +255,15 @@ fn simulate(seed: u64) -> (usize, u64) {
     run.serve(800, true);
     run.recover();
     run.assert_converged();
-    // Each open write doubles the search, so those that no replica has run count as failed.
+    // Each open write would double the search, so it gets the reply that a replica has computed.
     for (token, value) in run.unknown {
-        match (1..=NODES).any(|id| run.sim.engine(id).swapped.contains(&value)) {
-            true => run.history.abandon(token).unwrap(),
-            false => run.history.fail(token).unwrap(),
+        let intact = (1..=NODES).filter(|id| *id != run.victim);
+        match intact
+            .chain([run.victim])
+            .find_map(|id| run.sim.engine(id).swapped.get(&value).copied())
+        {
+            Some(reply) => run.history.respond(token, reply).unwrap(),
+            None => run.history.fail(token).unwrap(),
         }
     }
     let outcome = check(&Specification, &run.history.finish(), Budget::default());

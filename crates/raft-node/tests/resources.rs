@@ -32,7 +32,13 @@ fn deleted_data_leaves_snapshots_and_the_log_of_an_idle_group_moves_on() {
     sim.call(1, 1, propose(&Command::DeleteAll)).unwrap();
     sim.run_for(12 * SECOND);
     for id in 1..=3 {
-        assert!(sim.nodes[&id].disk.lock().used() < 200_000);
+        let disk = sim.nodes[&id].disk.lock().clone();
+        // The log keeps the segment of its last large commit.
+        assert!(
+            disk.bytes(SNAPSHOTS) < 1_000 && disk.used() < 1_000_000,
+            "{}",
+            disk.used()
+        );
         sim.lose_power(id);
         sim.start(id);
     }
@@ -90,4 +96,28 @@ fn slow_query_runs_once_and_causes_no_election() {
     assert_eq!([sim.read(1, 1), sim.read(2, 1)], [Ok((0, 0)), Ok((0, 0))]);
     assert_eq!([1, 2, 3].map(|id| sim.engine(id).queries), [1, 1, 0]);
     assert_eq!(sim.status(1, 1).unwrap().leadership.term, 1);
+}
+
+#[test]
+fn leader_with_a_hung_engine_hands_over() {
+    let mut sim = Sim::with_group(0, 3, |_| {});
+    sim.node(1).job_time = 10_000 * SECOND;
+    assert_eq!((sim.swap(1, 7), sim.read(1, 1)), ((0, 0), Ok((7, 1))));
+}
+
+#[test]
+fn shutdown_reports_a_state_that_it_cannot_save() {
+    let mut sim = Sim::with_group(0, 3, |_| {});
+    sim.swap(1, 7);
+    sim.node(1).disk.lock().capacity = Some(200_000);
+    sim.host(1).unwrap().stop();
+    sim.run_for(SECOND);
+    assert!(
+        sim.node(1)
+            .failure
+            .take()
+            .unwrap()
+            .to_string()
+            .contains("nearly full")
+    );
 }

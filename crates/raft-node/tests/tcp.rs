@@ -75,6 +75,7 @@ impl StateMachine for Counter {
 async fn start(root: &Path, id: u64, address: &str, transport: impl Transport) -> Node<Counter> {
     let (mut config, directory) = (Config::new("test", id, address), root.join(id.to_string()));
     (config.segment_bytes, config.request_timeout) = (1 << 16, Duration::from_secs(60));
+    config.shares_runtime = id == 2;
     let disk = DataDir::open(&directory).unwrap();
     Node::start(config, disk, transport, move |group| {
         Ok(Counter(directory.join(group.to_string())))

@@ -114,12 +114,15 @@ fn new_command_is_refused_until_all_members_have_it() {
 }
 
 #[test]
-fn time_does_not_decrease_under_a_leader_with_an_earlier_clock() {
+fn time_follows_neither_an_earlier_nor_a_far_later_clock() {
     let mut sim = Latest::<u64, 0>::cluster();
     let before = Latest::<u64, 0>::write(&mut sim, &1).unwrap();
     sim.call(1, 1, Request::transfer_leadership(3)).unwrap();
     let after = Latest::<u64, 0>::write(&mut sim, &2).unwrap();
     assert!(after.0 > before.0 && after.1 == before.1);
+    sim.node(3).clock_offset = 1_000_000 * SECOND;
+    let (_, time) = Latest::<u64, 0>::write(&mut sim, &3).unwrap();
+    assert!(time.duration_since(after.1).unwrap().as_secs() < 10);
 }
 
 #[test]

@@ -28,7 +28,7 @@ impl Machine {
             latest: Arc::default(),
         };
         Self {
-            map: settings.map.clone(),
+            map: settings.maps[0].clone(),
             applied: Default::default(),
             file,
         }

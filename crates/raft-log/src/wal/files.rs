@@ -24,6 +24,7 @@ pub struct Files {
 #[derive(Debug)]
 struct Opened {
     file: File,
+    position: Option<u64>,
     /// The file's directory entry is durable.
     is_known: bool,
     /// All written data is durable.
@@ -78,6 +79,7 @@ impl Storage for Files {
             options.write(true).create(true).truncate(false);
             let opened = Opened {
                 file: options.open(self.folder.join(name))?,
+                position: None,
                 is_known: false,
                 is_clean: false,
             };
@@ -85,8 +87,13 @@ impl Storage for Files {
         }
         let opened = self.open.get_mut(name).ok_or(StorageError::NotFound)?;
         opened.is_clean = false;
-        opened.file.seek(SeekFrom::Start(offset))?;
-        Ok(opened.file.write_all(bytes)?)
+        // Most writes append, and need no seek. After an error, the position is unknown.
+        if opened.position.take() != Some(offset) {
+            opened.file.seek(SeekFrom::Start(offset))?;
+        }
+        opened.file.write_all(bytes)?;
+        opened.position = offset.checked_add(bytes.len() as u64);
+        Ok(())
     }
 
     fn sync(&mut self, name: &str) -> Result<(), StorageError> {

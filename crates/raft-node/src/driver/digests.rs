@@ -51,6 +51,15 @@ impl Digests {
         self.by_index.get(&index).cloned().unwrap_or_default()
     }
 
+    /// Whether a quorum has the same hashes as `own`, and not merely incomparable ones.
+    pub(crate) fn confirm(&self, own: &Digest, members: &Membership) -> bool {
+        let all = self.at(own.index);
+        members.agreed(|id| {
+            all.get(&id)
+                .is_some_and(|it| (it.values, it.memory) == (own.values, own.memory))
+        })
+    }
+
     /// Whether `node` differs at `index`, if that can be decided. A quorum decides. Without one, a
     /// server yields to `leader`, so that two different states are not served side by side.
     pub(crate) fn differs(
@@ -65,12 +74,20 @@ impl Digests {
             .get(&index)
             .filter(|_| index >= self.decided)?;
         let own = all.get(&node)?;
-        let has_quorum = |digest: &Digest| {
-            members.agreed(|id| all.get(&id).is_some_and(|other| !other.contradicts(digest)))
+        // A digest of another version may contradict neither of the two, and then abstains.
+        let outvotes = |winner: &Digest, loser: &Digest| {
+            members.agreed(|id| {
+                all.get(&id)
+                    .is_some_and(|it| !it.contradicts(winner) && it.contradicts(loser))
+            })
         };
-        let differs = !has_quorum(own);
-        let mut opponents = all.iter().filter(|(_, other)| other.contradicts(own));
-        if differs && !opponents.any(|(id, other)| Some(*id) == leader || has_quorum(other)) {
+        let mut opponents = all
+            .iter()
+            .filter(|(_, other)| other.contradicts(own) && !outvotes(own, other));
+        let differs = opponents
+            .clone()
+            .any(|(id, other)| Some(*id) == leader || outvotes(other, own));
+        if !differs && (opponents.next().is_some() || !members.agreed(|id| all.contains_key(&id))) {
             return None;
         }
         self.decided = index;

@@ -40,6 +40,8 @@ pub(super) struct Health {
     /// A follower's state cannot be judged by the digests that are known.
     is_digest_requested: bool,
     has_diverged: bool,
+    is_confirmed: bool,
+    is_disputed: bool,
     has_failed: bool,
     is_disk_low: bool,
     /// The term whose leader has answered since the report last changed.
@@ -76,6 +78,17 @@ impl<P, R> Driver<P, R> {
     /// gives up leadership.
     pub fn is_serving(&self) -> bool {
         !self.health.has_diverged && !self.health.has_failed
+    }
+
+    /// Whether a quorum has had this replica's latest judged digest. Unlike
+    /// [`is_verified`](Self::is_verified), this does not count those of other versions that differ.
+    pub fn is_confirmed(&self) -> bool {
+        self.health.is_confirmed
+    }
+
+    /// Whether another replica contradicts this one, and a missing voter could still decide that.
+    pub fn is_disputed(&self) -> bool {
+        self.health.is_disputed
     }
 
     /// Whether a quorum has shared one of this replica's digests since it started.
@@ -196,20 +209,35 @@ impl<P, R> Driver<P, R> {
 
     fn compare_digests(&mut self, index: Index, leader: Option<NodeId>) {
         let (members, health) = (self.raft.log().membership(), &mut self.health);
+        let all = health.digests.at(index);
+        let Some(own) = all.get(&self.raft.id()) else {
+            return;
+        };
         let Some(differs) = health
             .digests
             .differs(self.raft.id(), index, members, leader)
         else {
+            if health.verified <= Some(index) && all.values().any(|other| other.contradicts(own)) {
+                health.is_disputed = !members.voters.iter().all(|id| all.contains_key(id));
+            }
             return;
         };
+        (health.is_confirmed, health.is_disputed) = (health.digests.confirm(own, members), false);
+        if health.has_diverged && !health.is_confirmed {
+            return;
+        }
         if differs != health.has_diverged {
             health.has_diverged = differs;
             self.events.push_back(Event::DivergenceChanged(index));
         }
         if !differs && health.verified.replace(index) != Some(index) {
-            let own = health.digests.at(index).remove(&self.raft.id());
-            self.events.extend(own.map(Event::Verified));
+            self.events.push_back(Event::Verified(*own));
         }
+    }
+
+    /// On the leader, whether a follower has reported a nearly full disk.
+    pub fn is_disk_low_at(&self, follower: NodeId) -> bool {
+        self.health.low_disks.contains(&follower)
     }
 
     /// A server whose nearly full disk keeps the leader from accepting writes.

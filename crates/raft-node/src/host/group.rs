@@ -2,6 +2,7 @@
 
 mod apply;
 mod members;
+mod proposals;
 mod quiescence;
 mod requests;
 mod snapshots;
@@ -17,9 +18,11 @@ use super::job::GroupJob;
 use super::message::{GroupMessage, Message};
 use super::{Output, Shared};
 use crate::driver::{Driver, Event};
+use crate::replica::Keys;
 use crate::shared_log::{Change, GroupMeta, Removal};
 use crate::{Error, GroupId, Leadership, NodeId, Status};
 use apply::Applier;
+pub(super) use proposals::EntryBuilder;
 use quiescence::Quiescence;
 pub(super) use requests::Origin;
 use requests::Requests;
@@ -28,8 +31,10 @@ use snapshots::Snapshots;
 const DIVERGED: &str = "this replica's state differs from the others': remove this member and add it again. Check that \
     commands are deterministic, and that changed behaviour has a new version";
 
+const CONFLICT: &str = "a member has another group with this ID: create a group with the same members everywhere, and grow it with `add_member`";
+
 /// Proposals and reads are the keys of their requests; a read also carries its query.
-type GroupDriver = Driver<u64, (u64, Option<Vec<u8>>)>;
+type GroupDriver = Driver<Keys, (u64, Option<Vec<u8>>)>;
 
 pub(super) struct Group {
     id: GroupId,
@@ -90,10 +95,12 @@ impl Group {
 
     /// Does all that is due. Returns the time of the next step, unless the group is idle.
     pub(super) fn step(&mut self, shared: &mut Shared) -> Option<Time> {
+        self.delete_if_failed(shared);
         if self.meta.removal.is_some() {
             self.fail_requests(shared, &Error::NoGroup(self.id));
             return self.destroy(shared);
         }
+        let review_at = self.review_candidate(shared);
         let mut digest_at = None;
         if shared.is_stopping {
             self.fail_requests(
@@ -108,14 +115,7 @@ impl Group {
                 });
             digest_at = self.propose_maintenance(shared);
         }
-        loop {
-            self.dispatch(shared);
-            self.driver.begin_reads(shared.now, true);
-            self.handle_events(shared);
-            if !self.requests.has_queued() {
-                break;
-            }
-        }
+        self.drive(shared);
         self.notify_removed(shared);
         let cleanup_at = self.clean_up(shared);
         let batch_at = self.start_batch(shared);
@@ -125,6 +125,7 @@ impl Group {
             self.driver.next_deadline(),
             self.requests.sweep_at,
             digest_at,
+            review_at,
             cleanup_at,
             batch_at,
         ];
@@ -133,6 +134,17 @@ impl Group {
             .flatten()
             .min()
             .filter(|_| !shared.is_stopping)
+    }
+
+    fn drive(&mut self, shared: &mut Shared) {
+        loop {
+            self.dispatch(shared);
+            self.driver.begin_reads(shared.now, true);
+            self.handle_events(shared);
+            if !self.requests.has_queued() {
+                break;
+            }
+        }
     }
 
     fn handle_events(&mut self, shared: &mut Shared) {
@@ -147,7 +159,9 @@ impl Group {
                     self.send(shared, to, GroupMessage::Health(message))
                 }
                 Event::Write(write) => self.write(shared, write),
-                Event::ProposalAbandoned(key) => self.requests.retry(key),
+                Event::ProposalAbandoned(keys) => {
+                    keys.into_iter().for_each(|key| self.requests.retry(key))
+                }
                 Event::ReadFailed((key, _)) => self.requests.retry_read(key),
                 Event::RoleChanged(Standing::Leader, _) => self.resign(shared),
                 Event::RoleChanged(..) => {}
@@ -188,14 +202,18 @@ impl Group {
             GroupMessage::Resign => self.lose_leader(shared, from, shared.election_timeout / 2),
             GroupMessage::Removed(at) => self.receive_removal(shared, at),
             GroupMessage::Deleted => self.remove(shared, Removal::Group),
+            GroupMessage::Conflict if !self.driver.is_member(from) => {}
             GroupMessage::Conflict => {
                 self.conflict = Some(from);
-                shared.peers.warn(self.describe_conflict(from));
+                shared
+                    .peers
+                    .warn(format!("group {}, node {from}: {CONFLICT}", self.id));
             }
         }
     }
 
     fn receive_raft(&mut self, shared: &mut Shared, from: NodeId, message: raft_log::Message) {
+        self.conflict.take_if(|node| *node == from);
         let is_from_leader = match &message.body {
             _ if self.applier.is_draining => return,
             // The leader repeats the entries. Its first one must pass, so that it can commit.
@@ -358,13 +376,29 @@ impl Group {
             .then_some(DIVERGED)
             .or(self.applier.failure.as_deref())
             .or(lost)
+            .or_else(|| self.is_contested().then_some(CONFLICT))
     }
 
-    fn describe_conflict(&self, node: NodeId) -> String {
-        format!(
-            "node {node} has another group with the ID {}: create a group once, or with the same members everywhere",
-            self.id
-        )
+    /// Whether a voter has another group with this ID, and this one has no data yet. The other is
+    /// then probably the one that the application means.
+    fn is_contested(&self) -> bool {
+        self.conflict
+            .is_some_and(|node| self.driver.raft().log().membership().is_voter(node))
+            && self.applier.state.last_command == 0
+    }
+
+    /// Joins another group with this ID, if this replica has never voted or stored an entry.
+    pub(super) fn yield_to(&mut self, shared: &mut Shared, origin: u32) -> bool {
+        let is_unused = self.driver.raft().term() == 0;
+        if is_unused {
+            let boot = Boot::joining();
+            (self.meta.origin, self.conflict) = (origin, None);
+            self.driver =
+                new_driver(shared, &self.meta, &boot).expect("an empty log is consistent");
+            self.requests.retry_running();
+            self.replace_log(shared, boot.hard_state, boot.snapshot);
+        }
+        is_unused
     }
 
     pub(super) fn status(&self, shared: &Shared) -> Status {

@@ -143,6 +143,13 @@ impl Host {
         origin: u32,
         message: GroupMessage,
     ) {
+        if matches!(&message, GroupMessage::Raft(it) if matches!(it.body, Body::Append { .. } | Body::Heartbeat { .. }))
+            && self.touch(id).is_some_and(|(group, shared)| {
+                group.meta.removal.is_none() && group.yield_to(shared, origin)
+            })
+        {
+            return self.handle_message(from, Message::Group(id, origin, message));
+        }
         let meta = self.meta(id);
         let reply = match (&message, meta) {
             (GroupMessage::Forward(request, _), _) => {

@@ -28,6 +28,9 @@ const BATCH_BYTES: usize = 256 << 10;
 const PEERS_MAX: usize = 4_096;
 const ADDRESSES_MAX: usize = 4;
 const WARNINGS_MAX: usize = 64;
+const WARNING_INTERVAL: Time = 60_000_000;
+/// How far the time of commands may be ahead of the peers' clocks.
+const CLOCK_SKEW_MAX: u64 = 5_000_000;
 
 #[derive(Serialize, Deserialize)]
 struct Packet<'a> {
@@ -68,6 +71,7 @@ struct Hello {
     starts: u64,
     progress_at_start: u64,
     address: String,
+    unix_micros: u64,
     release: Release,
 }
 
@@ -79,6 +83,8 @@ struct Peer {
     rotate_at: Time,
     /// `None` until the first heartbeat.
     release: Option<Release>,
+    /// The peer's wall clock when this node started.
+    clock: u64,
     heard_until: Time,
     /// Whether each side hears the other.
     is_up: bool,
@@ -114,6 +120,9 @@ pub(super) struct Peers {
     pub(super) has_progressed: bool,
     pub(super) events: VecDeque<LinkEvent>,
     warnings: BTreeSet<String>,
+    forget_warnings_at: Time,
+    /// The median `clock` of the peers that are up.
+    clock: Option<u64>,
 }
 
 impl Peers {
@@ -141,6 +150,7 @@ impl Peers {
                 starts: node.starts,
                 progress_at_start: progress,
                 address: config.address.clone(),
+                unix_micros: 0,
                 release,
             },
             node,
@@ -152,6 +162,8 @@ impl Peers {
             has_progressed: false,
             events: VecDeque::new(),
             warnings: BTreeSet::new(),
+            forget_warnings_at: 0,
+            clock: None,
         };
         config
             .peers
@@ -245,8 +257,31 @@ impl Peers {
         }
     }
 
+    /// The agreed time never decreases, so one clock that jumps ahead would freeze it.
+    pub(super) fn limit_clock(&mut self, now: Time, unix_micros: u64) -> u64 {
+        self.hello.unix_micros = unix_micros;
+        self.clock.map_or(unix_micros, |clock| {
+            unix_micros.min(clock.saturating_add(now + CLOCK_SKEW_MAX))
+        })
+    }
+
+    fn update_clock(&mut self) {
+        let mut clocks: Vec<_> = self
+            .peers
+            .values()
+            .filter(|peer| peer.is_up)
+            .map(|peer| peer.clock)
+            .collect();
+        clocks.sort_unstable();
+        self.clock = clocks.get(clocks.len() / 2).copied();
+    }
+
     /// Runs once per heartbeat interval.
     pub(super) fn tick(&mut self, now: Time, members: &BTreeSet<NodeId>) {
+        self.update_clock();
+        if now >= self.forget_warnings_at {
+            (self.warnings, self.forget_warnings_at) = (BTreeSet::new(), now + WARNING_INTERVAL);
+        }
         for (id, peer) in &mut self.peers {
             if peer.is_up && now >= peer.heard_until {
                 peer.is_up = false;
@@ -338,6 +373,9 @@ impl Peers {
             }
         }
         self.receive_in_order(now, &packet);
+        if self.clock.is_none() {
+            self.update_clock();
+        }
         Ok(())
     }
 
@@ -367,6 +405,10 @@ impl Peers {
         self.learn_address(from, (hello.starts, hello.address.clone()));
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.release = Some(hello.release);
+            // Other addresses may have displaced this one.
+            if hello.address.len() <= ADDRESS_MAX {
+                peer.add_address(&hello.address, false);
+            }
             if is_new {
                 (peer.meta.dir_id, peer.meta.starts) = (hello.dir_id, hello.starts);
                 (peer.meta.incarnation, peer.meta.progress) =
@@ -404,6 +446,9 @@ impl Peers {
         }) else {
             return;
         };
+        if let Body::Heartbeat { hello, .. } = &packet.body {
+            peer.clock = hello.unix_micros.saturating_sub(now);
+        }
         let has_gap = mem::replace(&mut peer.received, packet.sequence) + 1 != packet.sequence;
         peer.needs_heartbeat |= mem::replace(&mut peer.heard_until, now + self.timeout) <= now;
         self.has_progressed |= packet.progress > peer.meta.progress;
@@ -434,7 +479,7 @@ impl Peers {
         }
     }
 
-    /// Logs a message once, because peers repeat their mistakes with each heartbeat.
+    /// Logs a message once a minute, because peers repeat their mistakes with each heartbeat.
     pub(super) fn warn(&mut self, message: String) {
         if self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&message) {
             log::warn!("node {}: {message}", self.node.id);

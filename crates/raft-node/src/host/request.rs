@@ -1,5 +1,6 @@
 //! Requests to a group, and their responses.
 
+use schema_codec::MessageCodec;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,21 @@ pub(crate) enum Operation {
     Digest,
     Release(Release),
     Delete,
+}
+
+/// Like those of [`Request`], but with this thread's codecs.
+#[cfg(feature = "tokio")]
+impl Operation {
+    pub(crate) fn propose<M: StateMachine>(command: &M::Command) -> Result<Self, Error> {
+        let bytes = codec::with_cached(|it| codec::encode(it, command)).map_err(Error::Refused)?;
+        Ok(Self::Propose(Proposal::new::<M>(command, bytes)))
+    }
+
+    pub(crate) fn query<M: StateMachine>(query: &M::Query) -> Result<Self, Error> {
+        codec::with_cached(|it| codec::encode(it, query))
+            .map(Self::Query)
+            .map_err(Error::Refused)
+    }
 }
 
 impl Operation {
@@ -80,7 +96,7 @@ impl Request {
     ///
     /// [`Error::Refused`] if the command is too long or cannot be encoded.
     pub fn propose<M: StateMachine>(command: &M::Command) -> Result<Self, Error> {
-        let bytes = codec::encode(command).map_err(Error::Refused)?;
+        let bytes = codec::encode(&mut MessageCodec::default(), command).map_err(Error::Refused)?;
         Ok(Self(Operation::Propose(Proposal::new::<M>(command, bytes))))
     }
 
@@ -91,7 +107,7 @@ impl Request {
     /// As [`propose`](Self::propose).
     pub fn query<M: StateMachine>(query: &M::Query) -> Result<Self, Error> {
         Ok(Self(Operation::Query(
-            codec::encode(query).map_err(Error::Refused)?,
+            codec::encode(&mut MessageCodec::default(), query).map_err(Error::Refused)?,
         )))
     }
 
@@ -102,7 +118,7 @@ impl Request {
     /// As [`propose`](Self::propose).
     pub fn query_stale<M: StateMachine>(query: &M::Query) -> Result<Self, Error> {
         Ok(Self(Operation::QueryStale(
-            codec::encode(query).map_err(Error::Refused)?,
+            codec::encode(&mut MessageCodec::default(), query).map_err(Error::Refused)?,
         )))
     }
 
@@ -179,7 +195,7 @@ impl Response {
     /// # Errors
     ///
     /// [`Error::Failed`] if it cannot be migrated to this type.
-    pub fn value<T: Serialize + DeserializeOwned>(&self) -> Result<T, Error> {
+    pub fn value<T: Serialize + DeserializeOwned + 'static>(&self) -> Result<T, Error> {
         codec::decode(&self.bytes)
             .map_err(|cause| Error::Failed(format!("the request was executed, but {cause}")))
     }

@@ -10,9 +10,11 @@ use tokio::runtime::{self, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::batching::Batcher;
 use super::workers::Workers;
 use super::{Inbox, Transport};
 use crate::disk::Disk;
+use crate::host::request::Operation;
 use crate::host::{Host, Output, Request, Response};
 use crate::{Config, Error, GroupId, Leadership, NodeError};
 
@@ -92,6 +94,30 @@ impl Handle {
     }
 }
 
+pub(super) enum Executor {
+    Own(Runtime),
+    Shared(runtime::Handle),
+}
+
+impl Executor {
+    pub(super) fn new(shared: Option<runtime::Handle>) -> io::Result<Self> {
+        match shared {
+            Some(handle) => Ok(Self::Shared(handle)),
+            None => runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .map(Self::Own),
+        }
+    }
+
+    pub(super) fn block_on<F: Future>(&self, future: F) -> F::Output {
+        match self {
+            Self::Own(runtime) => runtime.block_on(future),
+            Self::Shared(handle) => handle.block_on(future),
+        }
+    }
+}
+
 pub(super) struct EventLoop {
     /// For the log, and for state machines. Dropped first, which waits for their jobs.
     workers: [Workers; 2],
@@ -100,8 +126,10 @@ pub(super) struct EventLoop {
     pub(super) disk: Arc<dyn Disk>,
     transport: Box<dyn Transport>,
     handle: Handle,
-    /// By token.
-    responders: Vec<Option<Responder>>,
+    /// The token, group and request of each command, and whether it is a remote client's.
+    commands: Batcher<(u64, GroupId, Request, bool)>,
+    /// By token, with the batch of a command.
+    responders: Vec<Option<(Responder, Option<u64>)>>,
     free_tokens: Vec<usize>,
     watchers: BTreeMap<GroupId, watch::Sender<Leadership>>,
 }
@@ -113,43 +141,36 @@ impl EventLoop {
         disk: Arc<dyn Disk>,
         mut transport: Box<dyn Transport>,
         inbox: Inbox,
-    ) -> Result<(Self, Runtime), NodeError> {
-        let (runtime, handle) = (
-            runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()?,
-            inbox.handle.clone(),
-        );
-        runtime.block_on(async { transport.start(inbox) })?;
+    ) -> Result<Self, NodeError> {
+        let handle = inbox.handle.clone();
+        transport.start(inbox)?;
         let workers = [
             Workers::new("raft-log", 1, &handle)?,
             Workers::new("raft-apply", config.workers, &handle)?,
         ];
         let (responders, free_tokens, watchers) = Default::default();
-        Ok((
-            Self {
-                workers,
-                config,
-                host,
-                disk,
-                transport,
-                handle,
-                responders,
-                free_tokens,
-                watchers,
-            },
-            runtime,
-        ))
+        Ok(Self {
+            workers,
+            commands: Batcher::new(config.commit_delay, Instant::now()),
+            config,
+            host,
+            disk,
+            transport,
+            handle,
+            responders,
+            free_tokens,
+            watchers,
+        })
     }
 
     pub(super) fn run(
         mut self,
-        runtime: Runtime,
+        runtime: Executor,
         mut inputs: mpsc::UnboundedReceiver<Input>,
     ) -> Result<(), NodeError> {
         // As a task, the loop runs after the readers that became ready with it. So a node that was
         // paused sees its peers' heartbeats before its own timers.
-        let task = runtime.spawn(async move {
+        let task = async move {
             let result = self.serve(&mut inputs).await;
             if let Err(error) = &result {
                 log::error!("node {}: {error}", self.config.id);
@@ -164,10 +185,12 @@ impl EventLoop {
             tokio::task::yield_now().await;
             // A state machine may own a runtime, which cannot be dropped inside this one.
             (result, self)
-        });
-        let ended = runtime.block_on(task);
-        // This does not wait for DNS lookups.
-        runtime.shutdown_background();
+        };
+        let ended = runtime.block_on(async { tokio::spawn(task).await });
+        if let Executor::Own(runtime) = runtime {
+            // This does not wait for DNS lookups.
+            runtime.shutdown_background();
+        }
         ended.map_err(io::Error::from)?.0
     }
 
@@ -193,19 +216,23 @@ impl EventLoop {
                 match input {
                     Input::Packet(packet) => self.host.receive(&packet),
                     Input::Request(group, request, responder) => {
-                        let is_remote = matches!(responder, Responder::Remote(_));
-                        let token = self.register(responder);
-                        self.host.submit_from(token, group, request, is_remote);
+                        self.submit(now, group, request, responder)
                     }
                     Input::Call(call) => call(self),
                     Input::JobsDone => {}
                     Input::Abort(error) => return error.map_or(Ok(()), Err),
                 }
             }
+            for (token, group, request, is_remote) in self.commands.release(now) {
+                self.host.submit_from(token, group, request, is_remote);
+            }
             self.host.poll(&mut outputs)?;
-            outputs.drain(..).for_each(|output| self.execute(output));
+            outputs
+                .drain(..)
+                .for_each(|output| self.execute(now, output));
 
             let mut deadline = started + self.host.next_deadline();
+            deadline = deadline.min(self.commands.deadline().unwrap_or(deadline));
             for workers in &mut self.workers {
                 if workers.dispatch(now, SLOW_JOB) {
                     deadline = deadline.min(now + SLOW_JOB);
@@ -222,17 +249,36 @@ impl EventLoop {
         Ok(())
     }
 
-    fn execute(&mut self, output: Output) {
+    fn submit(&mut self, now: Instant, group: GroupId, request: Request, responder: Responder) {
+        let (token, is_remote) = (self.new_token(), matches!(responder, Responder::Remote(_)));
+        let mut batch = None;
+        match request.0 {
+            Operation::Propose(_) => {
+                batch = Some(
+                    self.commands
+                        .hold(now, (token as u64, group, request, is_remote)),
+                )
+            }
+            _ => self
+                .host
+                .submit_from(token as u64, group, request, is_remote),
+        }
+        self.responders[token] = Some((responder, batch));
+    }
+
+    fn execute(&mut self, now: Instant, output: Output) {
         match output {
             Output::Send { address, packet } => self.transport.send(&address, packet),
             Output::Run(job) => self.workers[usize::from(job.group().is_some())].push(job),
             Output::Response(token, result) => {
                 let token = usize::try_from(token).expect("tokens are indexes");
                 self.free_tokens.push(token);
-                self.responders[token]
-                    .take()
-                    .expect("a request ends once")
-                    .respond(result);
+                let (responder, batch) =
+                    self.responders[token].take().expect("a request ends once");
+                if let Some(batch) = batch {
+                    self.commands.answered(now, batch);
+                }
+                responder.respond(result);
             }
             Output::Leadership(group, leadership) => {
                 if self
@@ -246,12 +292,16 @@ impl EventLoop {
         }
     }
 
-    pub(super) fn register(&mut self, responder: Responder) -> u64 {
-        let token = self.free_tokens.pop().unwrap_or_else(|| {
+    fn new_token(&mut self) -> usize {
+        self.free_tokens.pop().unwrap_or_else(|| {
             self.responders.push(None);
             self.responders.len() - 1
-        });
-        self.responders[token] = Some(responder);
+        })
+    }
+
+    pub(super) fn register(&mut self, responder: Responder) -> u64 {
+        let token = self.new_token();
+        self.responders[token] = Some((responder, None));
         token as u64
     }
 

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 
 use super::event_loop::{Handle, Input};
 use super::run_blocking;
+use crate::host::request::Operation;
 use crate::host::{Request, Response};
 use crate::{Error, GroupId, Leadership, NodeId, StateMachine, Status};
 
@@ -46,13 +47,17 @@ impl<M: StateMachine> Group<M> {
 
     /// Applies a command exactly once, and returns its reply. It is then durable on a quorum.
     pub async fn propose(&self, command: &M::Command) -> Result<M::Reply, Error> {
-        self.submit(Request::propose::<M>(command)?).await?.value()
+        self.submit(Request(Operation::propose::<M>(command)?))
+            .await?
+            .value()
     }
 
     /// A linearizable query: it sees all commands that were acknowledged before the call. A
     /// follower answers from its own state, unless it lags.
     pub async fn query(&self, query: &M::Query) -> Result<M::Answer, Error> {
-        self.submit(Request::query::<M>(query)?).await?.value()
+        self.submit(Request(Operation::query::<M>(query)?))
+            .await?
+            .value()
     }
 
     /// Queries the local state without a quorum. It can be arbitrarily old, and after a restart
@@ -64,10 +69,10 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Waits until the local state machine has applied all commands that were acknowledged before
-    /// the call, and returns its index. The application may then read its engine directly, unless
+    /// the call. The application may then read its engine directly, unless
     /// that is being rebuilt after a [`clear`](StateMachine::clear).
-    pub async fn read_index(&self) -> Result<u64, Error> {
-        Ok(self.submit(Request::read_index()).await?.index)
+    pub async fn read_index(&self) -> Result<(), Error> {
+        self.submit(Request::read_index()).await.map(drop)
     }
 
     /// Adds the running node `node` as a voter, or promotes it. It gets the state first, and does
@@ -112,17 +117,15 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Writes the state to a file for [`restore_group`](crate::Node::restore_group), with all
-    /// commands that were acknowledged before the call, and returns its index. An existing file is
+    /// commands that were acknowledged before the call. An existing file is
     /// replaced atomically.
-    pub async fn backup(&self, path: impl AsRef<Path>) -> Result<u64, Error> {
+    pub async fn backup(&self, path: impl AsRef<Path>) -> Result<(), Error> {
         let path = path.as_ref().to_owned();
         self.read_index().await?;
-        let Response {
-            index, snapshot, ..
-        } = self.submit(Request::snapshot()).await?;
+        let snapshot = self.submit(Request::snapshot()).await?.snapshot;
         let snapshot =
             snapshot.ok_or_else(|| Error::Failed("the node has no snapshot".to_owned()))?;
-        run_blocking(move || snapshot.write_backup_file(&path).map(|()| index)).await
+        run_blocking(move || snapshot.write_backup_file(&path)).await
     }
 
     /// Deletes the group. Each member destroys its replica, a stopped one when it returns.

@@ -16,7 +16,7 @@ use crate::{Error, GroupId, VALUE_MAX};
 /// The transport must authenticate its peers.
 pub trait Transport: Send + 'static {
     /// Starts to pass received packets to `inbox`. Tasks that either method spawns run on the
-    /// node's own runtime, and end with it.
+    /// node's runtime. If that is [shared](crate::Config::shares_runtime), end them on drop.
     ///
     /// # Errors
     ///

@@ -112,7 +112,7 @@ impl<M: StateMachine> Replica<M> {
             ));
         }
         self.adopt(&checkpoint);
-        // A group that was restored from a backup starts with another term.
+        // A group that was restored from a backup starts at a later position.
         self.state.applied = snapshot.last();
         Ok(())
     }
@@ -140,12 +140,12 @@ impl<M: StateMachine> Replica<M> {
         }
         machine.persist(&self.checkpoint(hash))?;
         results.digests.push(digest);
-        results.state_bytes = state_bytes;
+        (results.state_bytes, results.has_checked) = (state_bytes, true);
         Ok(())
     }
 
     /// Fails if the state has changed by itself, so that a snapshot does not make that permanent.
-    fn checked_digest(&mut self, machine: &M) -> Result<(u64, Option<u64>), Failure> {
+    pub(super) fn checked_digest(&mut self, machine: &M) -> Result<(u64, Option<u64>), Failure> {
         let (hash, bytes) = digest_of(machine)?;
         match self
             .digest
@@ -159,10 +159,12 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    fn checkpoint(&self, digest: u64) -> Vec<u8> {
-        let sessions = self
-            .sessions
-            .map_replies(|reply| codec::encode(reply).ok().map(ByteBuf::from));
+    fn checkpoint(&mut self, digest: u64) -> Vec<u8> {
+        let sessions = self.sessions.map_replies(|reply| {
+            codec::encode(&mut self.replies, reply)
+                .ok()
+                .map(ByteBuf::from)
+        });
         let mut bytes = MAGIC.to_vec();
         let (replica_id, state) = (self.replica_id, self.state);
         codec::append(

@@ -1,23 +1,77 @@
 //! The contents of a log entry.
 
 use serde::{Deserialize, Serialize};
+use serde_bytes::Bytes;
 
 use super::sessions::CommandId;
+use crate::codec;
 use crate::release::Release;
 
-#[derive(Serialize, Deserialize)]
-pub(crate) enum EntryBody<'a> {
-    Command {
-        id: CommandId,
-        /// The leader's wall clock.
-        unix_millis: u64,
-        #[serde(with = "serde_bytes")]
-        bytes: &'a [u8],
-    },
+/// The start of an entry.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum EntryKind {
+    /// Commands follow, which the leader has accepted at this time of its wall clock.
+    Commands { unix_millis: u64 },
     /// All members support this release.
     Release(Release),
     /// Each replica takes a digest here.
     Digest,
     /// The group ends here.
     Delete,
+}
+
+/// Writes or reads the commands of one entry, each relative to the one before: its ID is left out
+/// if only the sequence number advances, and so is their common start, which has the schema.
+#[derive(Default)]
+pub(crate) struct Commands {
+    next_id: Option<CommandId>,
+    previous: Vec<u8>,
+}
+
+impl Commands {
+    /// Starts the next entry.
+    pub(crate) fn reset(&mut self) {
+        self.next_id = None;
+        self.previous.clear();
+    }
+
+    pub(crate) fn write(&mut self, id: CommandId, command: &[u8], entry: &mut Vec<u8>) {
+        let common = self
+            .previous
+            .iter()
+            .zip(command)
+            .take_while(|(old, new)| old == new)
+            .count();
+        let rest = &command[common..];
+        codec::append(
+            &(
+                Some(id).filter(|id| self.next_id != Some(*id)),
+                common,
+                Bytes::new(rest),
+            ),
+            entry,
+        );
+        self.advance(id, common, rest);
+    }
+
+    /// Returns `None` if the entry is malformed.
+    pub(super) fn read(&mut self, entry: &mut &[u8]) -> Option<(CommandId, &[u8])> {
+        let ((id, common, rest), after): ((Option<CommandId>, usize, &[u8]), _) =
+            postcard::take_from_bytes(entry).ok()?;
+        let id = id
+            .or(self.next_id)
+            .filter(|_| common <= self.previous.len())?;
+        self.advance(id, common, rest);
+        *entry = after;
+        Some((id, &self.previous))
+    }
+
+    fn advance(&mut self, id: CommandId, common: usize, rest: &[u8]) {
+        self.next_id = Some(CommandId {
+            sequence: id.sequence.wrapping_add(1),
+            ..id
+        });
+        self.previous.truncate(common);
+        self.previous.extend_from_slice(rest);
+    }
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 const SESSIONS_MAX: usize = 16_384;
 const IDLE_MILLIS_MAX: u64 = 3_600_000;
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CommandId {
     #[serde(with = "postcard::fixint::le")]
     pub(crate) session: u64,
@@ -75,7 +75,11 @@ impl<R> Sessions<R> {
         {
             replies.pop_front();
         }
-        let at = match replies.binary_search_by_key(&id.sequence, |(sequence, _)| *sequence) {
+        let found = match replies.back() {
+            Some((last, _)) if *last < id.sequence => Err(replies.len()),
+            _ => replies.binary_search_by_key(&id.sequence, |(sequence, _)| *sequence),
+        };
+        let at = match found {
             Ok(at) => at,
             // A newer command may have started the session again after its eviction.
             Err(_) if id.sequence < session.first_pending || id.committed_before < self.evicted => {
@@ -102,8 +106,9 @@ impl<R> Sessions<R> {
         });
     }
 
-    pub(super) fn map_replies<T>(&self, map: impl Fn(&R) -> Option<T>) -> Sessions<T> {
-        let map = |(sequence, reply): &(u64, Option<R>)| (*sequence, reply.as_ref().and_then(&map));
+    pub(super) fn map_replies<T>(&self, mut map: impl FnMut(&R) -> Option<T>) -> Sessions<T> {
+        let mut map =
+            |(sequence, reply): &(u64, Option<R>)| (*sequence, reply.as_ref().and_then(&mut map));
         let sessions = self.sessions.iter().map(|(id, session)| {
             let Session {
                 last_used,
@@ -115,7 +120,7 @@ impl<R> Sessions<R> {
                 Session {
                     last_used,
                     first_pending,
-                    replies: session.replies.iter().map(map).collect(),
+                    replies: session.replies.iter().map(&mut map).collect(),
                 },
             )
         });

@@ -88,6 +88,7 @@ pub(crate) struct GroupLog {
     /// The acknowledged end of the log. It lies beyond the entries if some are lost.
     pub(super) end: Position,
     entry_bytes: u64,
+    image_bytes: u64,
 }
 
 impl GroupLog {
@@ -95,6 +96,7 @@ impl GroupLog {
         Self {
             meta,
             end: boot.snapshot.last(),
+            image_bytes: image_bytes(&boot.snapshot),
             boot,
             entry_bytes: 0,
         }
@@ -139,8 +141,7 @@ impl GroupLog {
 
     /// An upper bound for the size of an image with its entries.
     pub(super) fn bytes(&self) -> u64 {
-        let members = self.boot.snapshot.membership();
-        self.entry_bytes + 512 + 32 * (members.voters.len() + members.learners.len()) as u64
+        self.entry_bytes + self.image_bytes
     }
 
     pub(crate) fn last(&self) -> Position {
@@ -155,6 +156,7 @@ impl GroupLog {
         boot.entries
             .retain(|entry| !discards_log && entry.at.index > last);
         boot.entries.shrink_to_fit();
+        self.image_bytes = image_bytes(&snapshot);
         (boot.snapshot, boot.applied) = (snapshot, last);
         self.entry_bytes = boot.entries.iter().map(Entry::size).sum();
         self.end = self.last();
@@ -179,4 +181,8 @@ impl GroupLog {
             );
         }
     }
+}
+
+fn image_bytes(snapshot: &Snapshot) -> u64 {
+    512 + 32 * snapshot.membership().members().len() as u64
 }

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use super::listener::Answer;
 use super::stream::{Connection, Role, encode, write_frames};
+use crate::host::Response;
 use crate::host::request::Operation;
-use crate::host::{Request, Response};
 use crate::replica::CommandId;
 use crate::tls::{Tls, random};
 use crate::{Error, GroupId, StateMachine};
@@ -110,7 +110,7 @@ impl<M: StateMachine> Client<M> {
     /// That of the last attempt, or [`Error::Unknown`] if any attempt may have had an effect.
     pub async fn propose(&self, group: GroupId, command: &M::Command) -> Result<M::Reply, Error> {
         self.inner
-            .propose(group, Request::propose::<M>(command)?.0, self.timeout)
+            .propose(group, Operation::propose::<M>(command)?, self.timeout)
             .await?
             .value()
     }
@@ -122,7 +122,7 @@ impl<M: StateMachine> Client<M> {
     /// That of the last attempt.
     pub async fn query(&self, group: GroupId, query: &M::Query) -> Result<M::Answer, Error> {
         self.inner
-            .request(group, &Request::query::<M>(query)?.0, self.timeout)
+            .request(group, &Operation::query::<M>(query)?, self.timeout)
             .await?
             .value()
     }

@@ -29,13 +29,15 @@ pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox
         .and_then(|limit| usize::try_from(limit).ok());
     let limit = descriptors.unwrap_or(usize::MAX).min(1 << 16) / 2;
     let [connections, clients] = [limit, limit / 2].map(|limit| Arc::new(Semaphore::new(limit)));
+    let mut tasks = tokio::task::JoinSet::new();
     while let Ok(permit) = connections.clone().acquire_owned().await {
         let Ok((socket, from)) = listener.accept().await else {
             sleep(Duration::from_millis(50)).await;
             continue;
         };
         let (tls, inbox, clients) = (tls.clone(), inbox.clone(), clients.clone());
-        tokio::spawn(async move {
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn(async move {
             if let Err(error) = serve(socket, tls.as_ref(), &inbox, &clients).await {
                 log::debug!("the connection from {from} has ended: {error}");
             }

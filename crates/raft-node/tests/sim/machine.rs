@@ -33,8 +33,10 @@ pub(crate) struct Engine {
     pub(crate) persisted: BTreeMap<GroupId, (State, Vec<u8>)>,
     /// Makes `apply` behave differently without a new version.
     pub(crate) extra_fee: u64,
+    /// Corrupts the value whenever it is read.
+    pub(crate) flipped_bits: u64,
     pub(crate) is_broken: bool,
-    pub(crate) swapped: Vec<u64>,
+    pub(crate) swapped: BTreeMap<u64, Account>,
     pub(crate) loads: u64,
     pub(crate) queries: u64,
     pub(crate) destroyed: Vec<GroupId>,
@@ -47,6 +49,11 @@ pub(crate) struct Machine<const VERSION: u32> {
 }
 
 impl<const VERSION: u32> Machine<VERSION> {
+    fn account(&self) -> Account {
+        let (value, fees) = self.state.account;
+        (value ^ self.engine.lock().unwrap().flipped_bits, fees)
+    }
+
     pub(crate) fn opener(engine: Arc<Mutex<Engine>>) -> impl Fn(GroupId) -> io::Result<Self> {
         move |group| {
             let (state, _) = engine
@@ -83,7 +90,7 @@ impl<const VERSION: u32> StateMachine for Machine<VERSION> {
         match command {
             Command::Swap(value) => {
                 self.state.account = (value, before.1 + fee);
-                engine.swapped.push(value);
+                engine.swapped.insert(value, before);
             }
             Command::Put(key, value) => drop(self.state.blobs.insert(key, value.into_vec())),
             Command::DeleteAll => self.state.blobs.clear(),
@@ -96,11 +103,11 @@ impl<const VERSION: u32> StateMachine for Machine<VERSION> {
 
     fn query(&self, (): ()) -> io::Result<Account> {
         self.engine.lock().unwrap().queries += 1;
-        Ok(self.state.account)
+        Ok(self.account())
     }
 
     fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()> {
-        output.write(&self.state.account)?;
+        output.write(&self.account())?;
         self.state
             .blobs
             .iter()

@@ -32,6 +32,7 @@ pub(crate) struct SimNode {
     pub(crate) failure: Option<NodeError>,
     /// How long each job of a state machine takes, besides a random time.
     pub(crate) job_time: u64,
+    pub(crate) clock_offset: u64,
     started_at: u64,
     needs_poll: bool,
     open_requests: BTreeSet<u64>,
@@ -46,7 +47,7 @@ pub(crate) struct Network {
     pub(crate) bytes_per_second: Option<u64>,
     pub(crate) packets: u64,
     pub(crate) bytes: u64,
-    busy_until: BTreeMap<(NodeId, Arc<str>), u64>,
+    pub(crate) busy_until: BTreeMap<(NodeId, Arc<str>), u64>,
 }
 
 #[derive(Default)]
@@ -77,6 +78,7 @@ impl Sim {
                 host: None,
                 failure: None,
                 job_time: 0,
+                clock_offset: (9 - id) * SECOND,
                 started_at: 0,
                 needs_poll: false,
                 open_requests,
@@ -139,14 +141,14 @@ impl Sim {
         }
     }
 
-    /// The host of a running node, ready for input. Wall clocks differ by seconds.
+    /// The host of a running node, ready for input.
     pub(crate) fn host(&mut self, id: NodeId) -> Option<&mut Host> {
         let (now, node) = (self.now, self.node(id));
         let host = node.host.as_mut()?;
         node.needs_poll = true;
         host.set_time(
             Duration::from_micros(now - node.started_at),
-            UNIX_EPOCH + Duration::from_micros(now + (9 - id) * SECOND),
+            UNIX_EPOCH + Duration::from_micros(now + node.clock_offset),
         );
         Some(host)
     }

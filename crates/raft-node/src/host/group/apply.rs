@@ -30,8 +30,17 @@ pub(super) struct Applier {
     /// Until then a follower collects entries, unless a read waits for them.
     collect_until: Time,
     is_saving: bool,
-    /// When the last digest ended, and how long it took.
-    last_digest: Option<(Time, Time)>,
+    /// When the state was last hashed for a comparison, and for any purpose.
+    compared_at: Option<Time>,
+    checked_at: Time,
+    /// The durations of the last two batches with a digest. One may also have had a slow command.
+    digest_times: [Time; 2],
+    /// Whether the running batch has kept requests waiting for the request timeout.
+    pub(super) is_stuck: bool,
+    /// Whether the state was rebuilt since another replica contradicted it.
+    has_rebuilt: bool,
+    /// The last entry that was searched for the group's deletion.
+    pub(super) scanned: Index,
     pub(super) failure: Option<String>,
     failures: u32,
     /// Raft gets no input, so that its writes end and a repair can start.
@@ -40,6 +49,11 @@ pub(super) struct Applier {
 }
 
 impl Applier {
+    fn digest_interval(&self, shared: &Shared) -> Time {
+        let [before, last] = self.digest_times;
+        micros(shared.config.digest_interval).max(before.min(last) * INTERVAL_PER_DIGEST)
+    }
+
     pub(super) fn new(replica: Box<dyn Execute>) -> Self {
         Self {
             replica: Some(replica),
@@ -49,6 +63,15 @@ impl Applier {
 }
 
 impl Group {
+    fn work_deadline(&self, shared: &Shared) -> Time {
+        let is_urgent = self.driver.is_leader() || self.driver.has_reads() || shared.is_stopping;
+        if is_urgent {
+            0
+        } else {
+            self.applier.collect_until
+        }
+    }
+
     /// Starts a batch if one is due. Otherwise returns when one may be.
     pub(super) fn start_batch(&mut self, shared: &mut Shared) -> Option<Time> {
         self.applier.replica.as_ref()?;
@@ -59,19 +82,23 @@ impl Group {
             self.applier.retry_at = None;
             self.driver.replay();
         }
+        // If the engine has caused the difference, the snapshot and the log still have the truth.
+        let is_in_doubt = self.driver.is_disputed() || self.driver.has_diverged();
+        if is_in_doubt && !self.applier.has_rebuilt && self.can_rebuild() {
+            self.driver.replay();
+        }
+        self.applier.has_rebuilt = is_in_doubt;
         let snapshot_at = self.next_snapshot(shared);
-        let is_urgent = self.driver.is_leader() || self.driver.has_reads() || shared.is_stopping;
-        let work_at = self.driver.has_work().then_some(if is_urgent {
-            0
-        } else {
-            self.applier.collect_until
-        });
+        let work_at = self.driver.has_work().then(|| self.work_deadline(shared));
         let due_at = snapshot_at.into_iter().chain(work_at).min()?;
         if shared.now < due_at {
             return Some(due_at);
         }
 
         let work = self.driver.take_work();
+        if work.snapshot.is_some() {
+            self.snapshots.invalidate();
+        }
         let restored = work.snapshot.as_ref().map(|snapshot| snapshot.last().index);
         let last = work
             .entries
@@ -90,7 +117,10 @@ impl Group {
             shared.now + shared.batch_delay()
         };
         (applier.started_at, applier.is_saving) = (shared.now, save.is_some());
+        let recheck = !work.reads.is_empty()
+            && shared.now >= applier.checked_at + applier.digest_interval(shared);
         let batch = Batch {
+            recheck,
             snapshot: work.snapshot,
             entries: work.entries,
             proposals: work.proposals,
@@ -113,6 +143,7 @@ impl Group {
         mut results: Results,
     ) {
         (self.applier.replica, self.applier.is_draining) = (Some(replica), false);
+        self.applier.is_stuck = false;
         if let Some(save) = results.save.take() {
             shared.spawn_for(self.id, move || GroupJob::Saved(save()));
         } else if self.applier.is_saving {
@@ -121,8 +152,15 @@ impl Group {
         if self.meta.removal.is_some() {
             return;
         }
+        if results.has_checked {
+            self.applier.digest_times = [
+                self.applier.digest_times[1],
+                shared.now - self.applier.started_at,
+            ];
+            self.applier.checked_at = shared.now;
+        }
         for digest in results.digests {
-            self.applier.last_digest = Some((shared.now, shared.now - self.applier.started_at));
+            self.applier.compared_at = Some(shared.now);
             self.driver.record_digest(digest);
         }
         for (key, result) in results.responses {
@@ -156,6 +194,23 @@ impl Group {
             self.applier.failures = 0;
             self.driver.set_failed(false);
         }
+        // A replica that was cut off learns only from its log that it was removed and added again.
+        let log = self.driver.raft().log();
+        let was_removed = |index| {
+            !log.membership_at(index)
+                .members()
+                .contains(&shared.config.id)
+        };
+        let first = self
+            .applier
+            .index
+            .max(self.snapshot_index())
+            .max(self.meta.verified.map_or(0, |it| it.index))
+            + 1;
+        if self.driver.has_diverged() && (first..=last.min(log.membership_index())).any(was_removed)
+        {
+            return self.remove(shared, Removal::Member);
+        }
         (self.applier.state, self.applier.index) = (results.state, last);
         self.driver.applied(shared.now, last);
         if results.state.applied.index > last {
@@ -166,6 +221,35 @@ impl Group {
         self.record_state_size(results.state_bytes, results.has_freed_space);
         if results.state.is_deleted {
             self.remove(shared, Removal::Group);
+        }
+    }
+
+    /// Passes the requests, and the leadership, to a replica whose state machine may not hang.
+    pub(super) fn hand_over_if_stuck(&mut self, shared: &Shared) {
+        let applier = &mut self.applier;
+        if applier.replica.is_some()
+            || applier.is_stuck
+            || shared.now < applier.started_at + shared.request_timeout
+        {
+            return;
+        }
+        let raft = self.driver.raft();
+        let is_successor = |node: &_| {
+            raft.log().membership().is_voter(*node)
+                && shared.peers.is_up(*node)
+                && self.driver.has_caught_up(*node)
+        };
+        let is_awaited = self.driver.has_reads() || raft.commit() > applier.index;
+        let successor = raft.progress().map(|(node, _)| node).find(is_successor);
+        if let Some(successor) = successor.filter(|_| is_awaited) {
+            log::warn!(
+                "node {}, group {}: the state machine does not return; handing over",
+                raft.id(),
+                self.id
+            );
+            self.applier.is_stuck = true;
+            self.attempt_transfer(shared, successor);
+            self.requests.retry_running();
         }
     }
 
@@ -221,15 +305,13 @@ impl Group {
             self.submit(shared, Origin::Internal, Operation::Release(release));
             return None;
         }
-        let interval = micros(shared.config.digest_interval);
+        let interval = self.applier.digest_interval(shared);
         let interval = match self.driver.latest_digest() {
             _ if self.driver.needs_digest() => interval.min(2 * shared.election_timeout),
             Some(digest) if digest.index > state.last_command => return None,
             _ => interval,
         };
-        let due_at = self.applier.last_digest.map_or(0, |(at, took)| {
-            at + interval.max(took * INTERVAL_PER_DIGEST)
-        });
+        let due_at = self.applier.compared_at.map_or(0, |at| at + interval);
         if shared.now < due_at {
             return Some(due_at);
         }

@@ -1,6 +1,6 @@
 //! Adds and removes members, and removes this replica.
 
-use raft_log::{Boot, Membership, Position, ProposeError, Time};
+use raft_log::{Boot, Membership, Payload, Position, ProposeError, Time};
 
 use super::Group;
 use super::requests::{Attempt, Pending};
@@ -10,8 +10,9 @@ use crate::host::job::GroupJob;
 use crate::host::message::GroupMessage;
 use crate::host::request::{MemberChange, Operation};
 use crate::host::{Response, Shared};
+use crate::replica::EntryKind;
 use crate::shared_log::Removal;
-use crate::{Error, NodeId};
+use crate::{Error, NodeId, frame};
 
 const CHANGING: &str = "the membership is being changed";
 
@@ -48,6 +49,14 @@ impl Group {
                     "a member cannot replace itself: to change its address, start it there",
                 );
             }
+            if let Some(from) = change
+                .remove
+                .filter(|from| !self.driver.is_member(*from) && !self.driver.is_member(*node))
+            {
+                return refuse(format!(
+                    "node {from} is no member: check its ID, or use `add_member`"
+                ));
+            }
             if let Some(obstacle) = self.prepare_member(shared, *node, address, request) {
                 return obstacle;
             }
@@ -78,8 +87,13 @@ impl Group {
                 .raft()
                 .progress()
                 .filter(|(node, _)| target.voters.contains(node));
-            let successor =
-                voters.max_by_key(|(node, progress)| (shared.peers.is_up(*node), progress.matched));
+            let successor = voters.max_by_key(|(node, progress)| {
+                (
+                    shared.peers.is_up(*node),
+                    !self.driver.is_disk_low_at(*node),
+                    progress.matched,
+                )
+            });
             if let Some((successor, _)) = successor {
                 return self.attempt_transfer(shared, successor);
             }
@@ -132,7 +146,7 @@ impl Group {
             )));
         }
         if self.conflict == Some(node) {
-            return Some(refuse(self.describe_conflict(node)));
+            return Some(refuse(super::CONFLICT));
         }
         let matched = self
             .driver
@@ -165,6 +179,9 @@ impl Group {
         }
         if !self.driver.raft().log().membership().is_voter(to) {
             return refuse(format!("node {to} is no voter: add it first"));
+        }
+        if self.driver.is_disk_low_at(to) {
+            return Attempt::Wait(format!("node {to} cannot lead: its disk is nearly full"));
         }
         // Writes pause during a transfer, so it must be likely to succeed.
         if !shared.peers.is_up(to) || !self.driver.has_caught_up(to) {
@@ -218,6 +235,22 @@ impl Group {
         }
     }
 
+    /// A failed state machine never reaches the entry that deletes its group.
+    pub(super) fn delete_if_failed(&mut self, shared: &mut Shared) {
+        if self.applier.failure.is_none() || self.meta.removal.is_some() {
+            return;
+        }
+        let (raft, first) = (
+            self.driver.raft(),
+            self.applier.scanned.max(self.snapshot_index()) + 1,
+        );
+        self.applier.scanned = raft.commit();
+        let mut entries = (first..=raft.commit()).filter_map(|index| raft.log().entry(index));
+        if entries.any(|entry| matches!(&entry.payload, Payload::Command(bytes) if frame::decode(bytes) == Ok(EntryKind::Delete))) {
+            self.remove(shared, Removal::Group);
+        }
+    }
+
     /// Replaces the log by a tombstone. The data is destroyed once that is durable.
     pub(super) fn remove(&mut self, shared: &mut Shared, removal: Removal) {
         self.handle_events(shared);
@@ -243,6 +276,8 @@ impl Group {
                 .for_each(|node| self.send(shared, node, GroupMessage::Deleted));
         }
         self.resign(shared);
+        // If this node was added again meanwhile, the leader now repeats its invitation.
+        self.wake_leader(shared);
         (self.meta.removal, self.applier.retry_at) = (Some(removal), None);
         self.replace_log(
             shared,

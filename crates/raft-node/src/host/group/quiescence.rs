@@ -32,7 +32,7 @@ pub(super) struct Quiescence {
 }
 
 impl Group {
-    /// Stands for election as soon as a quorum is reachable.
+    /// Stands for election as soon as all members are reachable.
     pub(in crate::host) fn campaign_soon(&mut self) {
         self.quiescence.wants_campaign = true;
     }
@@ -98,11 +98,15 @@ impl Group {
         if now >= self.quiescence.send_commits_at {
             self.send_held_commits(shared);
         }
-        if self.quiescence.wants_campaign && self.has_quorum(shared) {
+        self.quiescence.wants_campaign &= self.driver.raft().leader().is_none();
+        if self.quiescence.wants_campaign
+            && self
+                .members()
+                .into_iter()
+                .all(|node| shared.peers.is_up(node))
+        {
             self.quiescence.wants_campaign = false;
-            if self.driver.raft().leader().is_none() {
-                self.driver.raft_mut().campaign(now);
-            }
+            self.driver.raft_mut().campaign(now);
         }
         if self.tick_deadline().is_none_or(|deadline| now < deadline) || !self.needs_ticks(shared) {
             return;

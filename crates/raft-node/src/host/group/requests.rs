@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::Arc;
 
 use raft_log::{Index, ReadMode, Term, Time};
 
@@ -10,12 +9,14 @@ use super::Group;
 use crate::host::message::{ForwardId, GroupMessage};
 use crate::host::request::{Operation, Proposal};
 use crate::host::{Output, Response, Shared};
-use crate::release::{Release, Support};
-use crate::replica::{CommandId, EntryBody};
-use crate::{Error, NodeId, codec};
+use crate::release::Release;
+use crate::replica::CommandId;
+use crate::{Error, NodeId};
 
 /// Maximum number of open requests of a group.
 const REQUESTS_MAX: usize = 1 << 16;
+/// A request that moves the leadership ends after this many attempts.
+const LEADERS_MAX: u32 = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::host) enum Origin {
@@ -81,7 +82,6 @@ pub(super) struct Requests {
     queued: Vec<u64>,
     /// Set while a request waits or is forwarded.
     conditions: Option<Conditions>,
-    entries: Vec<(Arc<[u8]>, u64)>,
     pub(super) has_internal: bool,
     pub(super) sweep_at: Option<Time>,
 }
@@ -94,7 +94,7 @@ impl Requests {
             pending: BTreeMap::new(),
             queued: Vec::new(),
             conditions: None,
-            entries: Vec::new(),
+
             has_internal: false,
             sweep_at: None,
         }
@@ -321,6 +321,7 @@ impl Group {
     /// Ends the requests that have made no progress, and retries the waiting ones.
     fn sweep(&mut self, shared: &mut Shared) {
         self.requests.sweep_at = Some(shared.now + shared.heartbeat_interval());
+        self.hand_over_if_stuck(shared);
         let raft = self.driver.raft();
         let is_progressing = self.applier.replica.is_none()
             || self.driver.has_work() && self.driver.is_serving()
@@ -396,7 +397,10 @@ impl Group {
         // After a start or a snapshot, a follower's state counts once a quorum has had its digest.
         let is_trusted =
             self.driver.is_leader() || self.driver.is_verified() && self.trusted_leader().is_some();
-        let may_read = !mem::take(&mut request.has_failed_locally) && is_serving && is_trusted;
+        let may_read = !mem::take(&mut request.has_failed_locally)
+            && is_serving
+            && is_trusted
+            && !self.applier.is_stuck;
         if let Operation::Propose(Proposal { id: id @ None, .. }) = &mut request.operation
             && self.knows_commit()
         {
@@ -408,9 +412,30 @@ impl Group {
             });
         }
         match &request.operation {
-            Operation::Query(query) if may_read => self
-                .driver
-                .read((key, Some(query.clone())), ReadMode::Quorum),
+            Operation::Change(_) | Operation::Transfer(_) if request.attempts >= LEADERS_MAX => {
+                return Attempt::Done(Err(Error::Unavailable(
+                    "the leadership keeps changing: check each member's status".to_owned(),
+                )));
+            }
+            Operation::Transfer(to)
+                if *to == shared.config.id && (!is_serving || shared.is_disk_low()) =>
+            {
+                return Attempt::Done(Err(Error::Refused(format!(
+                    "node {to} cannot lead: {}",
+                    self.outage().unwrap_or("its disk is nearly full")
+                ))));
+            }
+            Operation::Propose(_) | Operation::Query(_) | Operation::ReadIndex
+                if self.is_contested() =>
+            {
+                return Attempt::Wait(self.describe_wait(shared));
+            }
+            Operation::Query(query)
+                if may_read && (self.driver.is_leader() || self.driver.is_confirmed()) =>
+            {
+                self.driver
+                    .read((key, Some(query.clone())), ReadMode::Quorum)
+            }
             Operation::ReadIndex if may_read => self.driver.read((key, None), ReadMode::Quorum),
             Operation::QueryStale(query) if is_serving => {
                 self.driver.read_stale((key, Some(query.clone())), 0)
@@ -437,100 +462,19 @@ impl Group {
                 return self.attempt_change(shared, &change.clone(), request);
             }
             Operation::Transfer(to) => return self.attempt_transfer(shared, *to),
+            Operation::Delete => return self.attempt_entry(shared, key, request),
             _ if !self.is_ready_leader() => return self.wait(shared, request),
             _ => return self.attempt_entry(shared, key, request),
         }
         Attempt::Running
     }
 
-    fn attempt_entry(&mut self, shared: &Shared, key: u64, request: &mut Pending) -> Attempt {
-        let body = match &request.operation {
-            Operation::Propose(
-                proposal @ Proposal {
-                    id: Some(id),
-                    bytes,
-                    ..
-                },
-            ) => {
-                if let Some(obstacle) = self.obstacle(shared, proposal) {
-                    return obstacle;
-                }
-                EntryBody::Command {
-                    id: *id,
-                    unix_millis: shared.unix_millis,
-                    bytes,
-                }
-            }
-            Operation::Release(release) => EntryBody::Release(*release),
-            Operation::Digest => EntryBody::Digest,
-            Operation::Delete => EntryBody::Delete,
-            _ => return Attempt::Wait("too many reads are waiting".to_owned()),
-        };
-        let mut bytes = Vec::with_capacity(256);
-        codec::append(&body, &mut bytes);
-        self.requests.entries.push((bytes.into(), key));
-        request.attempts += 1;
-        Attempt::Running
-    }
-
-    /// What keeps the leader from accepting a command.
-    fn obstacle(&self, shared: &Shared, proposal: &Proposal) -> Option<Attempt> {
-        let followers = self
-            .driver
-            .raft()
-            .progress()
-            .filter_map(|(node, _)| Some((node, shared.peers.release(node)?)));
-        let (agreed, members) = (
-            self.applier.state.agreed,
-            followers.chain([(shared.config.id, shared.release)]),
-        );
-        match proposal.required.support(agreed, members) {
-            Support::Agreed if agreed.is_some() => {}
-            Support::LackingAt(node) => {
-                return Some(Attempt::Done(Err(Error::Refused(format!(
-                    "the version of node {node} lacks this command: upgrade all members first, or correct `StateMachine::required_version`"
-                )))));
-            }
-            _ => {
-                return Some(Attempt::Wait(
-                    "not all members have confirmed this command's version: start or remove them"
-                        .to_owned(),
-                ));
-            }
+    /// Takes back an attempt that Raft has rejected.
+    pub(super) fn withdraw(&mut self, key: u64, cause: String) {
+        if let Some(request) = self.requests.pending.get_mut(&key) {
+            (request.state, request.attempts) = (State::Waiting(cause), request.attempts - 1);
         }
-        if let Some(node) = self
-            .driver
-            .full_server()
-            .filter(|_| !proposal.frees_space || shared.is_disk_full())
-        {
-            return Some(Attempt::Wait(format!(
-                "the disk of node {node} is nearly full: delete data"
-            )));
-        }
-        (self.is_log_full(shared) && !proposal.frees_space).then(|| {
-            let cause = self
-                .snapshots
-                .error
-                .as_deref()
-                .unwrap_or("writes arrive faster than snapshots are stored");
-            Attempt::Wait(format!("the log is full: {cause}"))
-        })
-    }
-
-    fn propose_entries(&mut self, shared: &Shared) {
-        let requests = &mut self.requests;
-        if !requests.entries.is_empty()
-            && let Err(error) = self.driver.propose(shared.now, &mut requests.entries)
-        {
-            for (_, key) in requests.entries.drain(..) {
-                requests.pending.entry(key).and_modify(|request| {
-                    request.state = State::Waiting(error.to_string());
-                    request.attempts -= 1;
-                });
-            }
-            self.requests.conditions = Some(self.conditions());
-            self.quiescence.awake_until = shared.now + 2 * shared.election_timeout;
-        }
+        self.requests.conditions = Some(self.conditions());
     }
 
     /// Whether the commit index is from the current term, and so is recent.
@@ -556,14 +500,14 @@ impl Group {
             .into_iter()
             .filter(|node| !shared.peers.is_up(*node))
             .collect();
-        match (self.outage(), self.driver.raft().leader(), self.conflict) {
+        match (self.outage(), self.driver.raft().leader()) {
             (Some(outage), ..) => format!("node {}: {outage}", shared.config.id),
             _ if shared.is_disk_full() => format!(
                 "the disk of node {} is full: free some space",
                 shared.config.id
             ),
-            (_, Some(_), _) => "this replica has not caught up with the group yet".to_owned(),
-            (.., Some(node)) => self.describe_conflict(node),
+            (_, Some(_)) => "this replica has not caught up with the group yet".to_owned(),
+
             _ if down.is_empty() => "the group has no leader".to_owned(),
             _ => format!("the group has no leader, and the nodes {down:?} are unreachable"),
         }

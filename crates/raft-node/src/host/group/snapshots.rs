@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use raft_log::snapshot_files::{FileError, FileMessage, SnapshotFile, SnapshotFiles};
-use raft_log::{Index, Message, Snapshot, Time};
+use raft_log::{Index, Message, Position, Snapshot, Time};
 
 use super::Group;
-use super::requests::{Attempt, Pending};
+use super::requests::{Attempt, Origin, Pending};
 use crate::NodeId;
 use crate::backup::PinnedSnapshot;
 use crate::disk::{Prefixed, Storage};
 use crate::host::job::GroupJob;
 use crate::host::message::GroupMessage;
+use crate::host::request::Operation;
 use crate::host::{Response, Shared};
 use crate::replica::{Save, Saved, SnapshotStore, file_of};
 
@@ -20,7 +21,20 @@ const TRANSFER_TIMEOUTS: Time = 10;
 /// Less garbage is not worth a snapshot.
 const RECLAIM_BYTES_MIN: u64 = 1 << 20;
 
+/// A snapshot that waits for a quorum's digest. If a wrong state replaced the log, it could no
+/// longer be rebuilt, and its copies on other members would outvote the right one.
+struct Candidate {
+    last: Position,
+    data: Arc<[u8]>,
+    /// A digest from this index on vouches for the state.
+    needed: Index,
+    has_requested: bool,
+    /// The quorum may need the member that waits for this snapshot, so the wait has a limit.
+    adopt_at: Time,
+}
+
 pub(super) struct Snapshots {
+    candidate: Option<Box<Candidate>>,
     files: Box<SnapshotFiles<Prefixed>>,
     /// Whether a job writes or removes files.
     pub(super) is_busy: bool,
@@ -39,6 +53,8 @@ pub(super) struct Snapshots {
     damaged: Option<SnapshotFile>,
     /// The number of files that this replica has written since it started.
     written: u64,
+    /// Whether the state was replaced since the running snapshot began.
+    is_outdated: bool,
     needs_cleanup: bool,
     pins: Arc<()>,
 }
@@ -47,6 +63,7 @@ impl Snapshots {
     pub(super) fn new(store: &SnapshotStore, needs_cleanup: bool) -> Self {
         Self {
             files: Box::new(SnapshotFiles::new(store.files())),
+            candidate: None,
             is_busy: false,
             needs_file: false,
             has_garbage: false,
@@ -58,9 +75,15 @@ impl Snapshots {
             blocks_sent: 0,
             damaged: None,
             written: 0,
+            is_outdated: false,
             needs_cleanup,
             pins: Arc::default(),
         }
+    }
+
+    /// The state is being replaced, so later digests say nothing about earlier snapshots.
+    pub(super) fn invalidate(&mut self) {
+        (self.candidate, self.is_outdated) = (None, true);
     }
 
     pub(super) fn mark_damaged(&mut self, snapshot: &Snapshot) {
@@ -93,6 +116,19 @@ impl Group {
         }
     }
 
+    /// Whether the snapshot and the log suffice, without the engine's checkpoint.
+    pub(super) fn can_rebuild(&self) -> bool {
+        !self.is_repairing && (self.snapshot_index() == 0 || self.snapshot_file().is_some())
+    }
+
+    /// A diverged replica sends no snapshots, so it may compact in order to keep voting.
+    fn is_in_doubt(&self, shared: &Shared) -> bool {
+        match self.driver.has_diverged() {
+            true => !self.exceeds_budget(shared, 1),
+            false => self.driver.is_disputed() && self.can_rebuild(),
+        }
+    }
+
     /// When the next snapshot may start, if one is needed.
     pub(super) fn next_snapshot(&self, shared: &Shared) -> Option<Time> {
         let (snapshots, applier) = (&self.snapshots, &self.applier);
@@ -114,8 +150,9 @@ impl Group {
                     || self.log_bytes >= shared.config.snapshot_bytes.max(snapshots.bytes)
             }
         };
-        // The snapshot of a diverged replica may be its last good state.
-        let is_possible = (is_urgent || is_wanted && !self.meta.has_diverged)
+        let is_possible = (is_urgent || is_wanted)
+            && !self.is_in_doubt(shared)
+            && snapshots.candidate.is_none()
             && !snapshots.is_busy
             && applier.failure.is_none()
             && applier.index == applier.state.applied.index
@@ -131,6 +168,7 @@ impl Group {
 
     pub(super) fn begin_snapshot(&mut self, shared: &mut Shared, index: Index) -> Save {
         (self.snapshots.is_busy, self.snapshots.has_freed_space) = (true, false);
+        (self.snapshots.is_outdated, self.snapshots.has_garbage) = (false, false);
         Save {
             index,
             file_id: shared.random(),
@@ -138,39 +176,86 @@ impl Group {
         }
     }
 
-    pub(super) fn finish_snapshot(&mut self, shared: &Shared, saved: Saved) {
+    pub(super) fn finish_snapshot(&mut self, shared: &mut Shared, saved: Saved) {
         let snapshots = &mut self.snapshots;
         snapshots.is_busy = false;
         snapshots.error = saved
             .as_ref()
             .err()
             .map(|error| format!("cannot write a snapshot: {error}"));
-        snapshots.has_garbage = saved.is_err();
+        snapshots.has_garbage |= saved.is_err();
         if let Some(error) = &snapshots.error {
             log::warn!("node {}, group {}: {error}", shared.config.id, self.id);
+            if shared.is_stopping {
+                shared.stop_error = Some(format!(
+                    "group {}: {error}; the next start replays its log",
+                    self.id
+                ));
+            }
             snapshots.retry_at = shared.now + shared.election_timeout;
         }
         if let Ok((last, data)) = saved
-            && self.meta.removal.is_none()
-            && last.index <= self.applier.index
+            && !snapshots.is_outdated
         {
-            let file = file_of(&data);
-            snapshots.bytes = file.map_or(0, |file| file.size());
-            snapshots.needs_file &= file.is_none();
-            snapshots.written += u64::from(file.is_some());
-            snapshots.needs_cleanup = true;
-            if last.index == self.snapshot_index() {
-                return self.driver.raft_mut().replace_snapshot(shared.now, data);
-            }
-            let catch_up_bytes = shared
-                .config
-                .snapshot_bytes
-                .min(shared.config.log_bytes / shared.group_count)
-                / 4;
-            self.driver
-                .compact(shared.now, last, data, catch_up_bytes)
-                .expect("a manifest of one file is short");
+            let (needed, adopt_at) = (
+                last.index.min(self.applier.state.last_command),
+                shared.now + shared.request_timeout / 2,
+            );
+            snapshots.candidate = Some(Box::new(Candidate {
+                last,
+                data,
+                needed,
+                has_requested: false,
+                adopt_at,
+            }));
         }
+        snapshots.needs_cleanup = true;
+    }
+
+    /// Adopts or drops the candidate, or returns until when it waits.
+    pub(super) fn review_candidate(&mut self, shared: &mut Shared) -> Option<Time> {
+        let mut candidate = self.snapshots.candidate.take()?;
+        if self.is_in_doubt(shared) || candidate.last.index > self.applier.index {
+            return None;
+        }
+        let is_verified = self.meta.verified.map_or(0, |digest| digest.index) >= candidate.needed;
+        if is_verified
+            || shared.is_stopping
+            || self.meta.has_diverged
+            || shared.now >= candidate.adopt_at
+        {
+            self.adopt(shared, candidate.last, candidate.data);
+            return None;
+        }
+        candidate.has_requested |= self
+            .driver
+            .latest_digest()
+            .is_some_and(|it| it.index >= candidate.needed);
+        if !candidate.has_requested && !self.requests.has_internal {
+            candidate.has_requested = true;
+            self.submit(shared, Origin::Internal, Operation::Digest);
+        }
+        Some(self.snapshots.candidate.insert(candidate).adopt_at)
+    }
+
+    fn adopt(&mut self, shared: &Shared, last: Position, data: Arc<[u8]>) {
+        let snapshots = &mut self.snapshots;
+        let file = file_of(&data);
+        snapshots.bytes = file.map_or(0, |file| file.size());
+        snapshots.needs_file &= file.is_none();
+        snapshots.written += u64::from(file.is_some());
+        snapshots.has_garbage &= last.index < self.applier.state.last_command;
+        if last.index == self.snapshot_index() {
+            return self.driver.raft_mut().replace_snapshot(shared.now, data);
+        }
+        let catch_up_bytes = shared
+            .config
+            .snapshot_bytes
+            .min(shared.config.log_bytes / shared.group_count)
+            / 4;
+        self.driver
+            .compact(shared.now, last, data, catch_up_bytes)
+            .expect("a manifest of one file is short");
     }
 
     pub(super) fn attempt_snapshot(&mut self, shared: &Shared, request: &mut Pending) -> Attempt {
@@ -204,6 +289,7 @@ impl Group {
         let snapshots = &mut self.snapshots;
         snapshots.needs_file = true;
         let is_working = snapshots.is_busy
+            || snapshots.candidate.is_some()
             || self.applier.replica.is_none()
             || shared.now < snapshots.transfer_until;
         if is_working && snapshots.error.is_none() && self.driver.is_serving() {
@@ -219,7 +305,6 @@ impl Group {
 
     /// Sends Raft's snapshot message as an offer. Raft repeats it after each heartbeat.
     pub(super) fn offer_snapshot(&mut self, shared: &mut Shared, to: NodeId, message: &Message) {
-        // A state that no quorum has confirmed is offered too, because the quorum may need `to`.
         let Some(release) = shared.peers.release(to).filter(|_| !self.meta.has_diverged) else {
             return;
         };
@@ -283,6 +368,7 @@ impl Group {
         // Until it has caught up, a replica may resume a download from before its start.
         if !self.snapshots.needs_cleanup
             || self.snapshots.is_busy
+            || self.snapshots.candidate.is_some()
             || self.applier.index < index
             || self.applier.failure.is_some()
             || !raft.is_snapshot_durable()

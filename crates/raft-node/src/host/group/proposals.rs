@@ -1,0 +1,141 @@
+//! On the leader, admits commands and packs them into entries.
+
+use std::mem;
+use std::sync::Arc;
+
+use super::Group;
+use super::requests::{Attempt, Pending};
+use crate::host::Shared;
+use crate::host::request::{Operation, Proposal};
+use crate::release::Support;
+use crate::replica::{Commands, EntryKind, Keys};
+use crate::{Error, codec};
+
+/// An entry holds one command, or as many as fit in this size.
+const ENTRY_BYTES: usize = 256 << 10;
+
+/// The entries of the group that is being stepped. All groups share its buffers.
+#[derive(Default)]
+pub(in crate::host) struct EntryBuilder {
+    commands: Commands,
+    bytes: Vec<u8>,
+    keys: Keys,
+    finished: Vec<(Arc<[u8]>, Keys)>,
+}
+
+impl EntryBuilder {
+    fn finish_entry(&mut self) {
+        if !self.keys.is_empty() {
+            self.finished
+                .push((self.bytes.as_slice().into(), mem::take(&mut self.keys)));
+            self.bytes.clear();
+            self.commands.reset();
+        }
+    }
+}
+
+impl Group {
+    pub(super) fn attempt_entry(
+        &mut self,
+        shared: &mut Shared,
+        key: u64,
+        request: &mut Pending,
+    ) -> Attempt {
+        let kind = match &request.operation {
+            Operation::Propose(
+                proposal @ Proposal {
+                    id: Some(id),
+                    bytes,
+                    ..
+                },
+            ) => {
+                if let Some(obstacle) = self.obstacle(shared, proposal) {
+                    return obstacle;
+                }
+                let builder = &mut shared.entries;
+                if builder.keys.is_empty() || builder.bytes.len() + bytes.len() > ENTRY_BYTES {
+                    builder.finish_entry();
+                    codec::append(
+                        &EntryKind::Commands {
+                            unix_millis: shared.unix_millis,
+                        },
+                        &mut builder.bytes,
+                    );
+                }
+                builder.commands.write(*id, bytes, &mut builder.bytes);
+                builder.keys.push(key);
+                None
+            }
+            Operation::Release(release) => Some(EntryKind::Release(*release)),
+            Operation::Digest => Some(EntryKind::Digest),
+            Operation::Delete => Some(EntryKind::Delete),
+            _ => return Attempt::Wait("too many reads are waiting".to_owned()),
+        };
+        if let Some(kind) = kind {
+            shared.entries.finish_entry();
+            codec::append(&kind, &mut shared.entries.bytes);
+            shared.entries.keys.push(key);
+            shared.entries.finish_entry();
+        }
+        request.attempts += 1;
+        Attempt::Running
+    }
+
+    /// What keeps the leader from accepting a command.
+    fn obstacle(&self, shared: &Shared, proposal: &Proposal) -> Option<Attempt> {
+        let followers = self
+            .driver
+            .raft()
+            .progress()
+            .filter_map(|(node, _)| Some((node, shared.peers.release(node)?)));
+        let (agreed, members) = (
+            self.applier.state.agreed,
+            followers.chain([(shared.config.id, shared.release)]),
+        );
+        match proposal.required.support(agreed, members) {
+            Support::Agreed if agreed.is_some() => {}
+            Support::LackingAt(node) => {
+                return Some(Attempt::Done(Err(Error::Refused(format!(
+                    "the version of node {node} lacks this command: upgrade all members first, or correct `StateMachine::required_version`"
+                )))));
+            }
+            _ => {
+                return Some(Attempt::Wait(
+                    "not all members have confirmed this command's version: start or remove them"
+                        .to_owned(),
+                ));
+            }
+        }
+        if let Some(node) = self
+            .driver
+            .full_server()
+            .filter(|_| !proposal.frees_space || shared.is_disk_full())
+        {
+            return Some(Attempt::Wait(format!(
+                "the disk of node {node} is nearly full: delete data"
+            )));
+        }
+        (self.is_log_full(shared) && !proposal.frees_space).then(|| {
+            let cause = self
+                .snapshots
+                .error
+                .as_deref()
+                .unwrap_or("writes arrive faster than snapshots are stored");
+            Attempt::Wait(format!("the log is full: {cause}"))
+        })
+    }
+
+    pub(super) fn propose_entries(&mut self, shared: &mut Shared) {
+        shared.entries.finish_entry();
+        let entries = &mut shared.entries.finished;
+        if !entries.is_empty()
+            && let Err(error) = self.driver.propose(shared.now, entries)
+        {
+            entries
+                .drain(..)
+                .flat_map(|(_, keys)| keys)
+                .for_each(|key| self.withdraw(key, error.to_string()));
+            self.quiescence.awake_until = shared.now + 2 * shared.election_timeout;
+        }
+    }
+}

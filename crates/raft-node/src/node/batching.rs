@@ -1,0 +1,108 @@
+//! Lets concurrent commands share a sync.
+//!
+//! Clients that each wait for a reply tend to split into cohorts that take turns at the disk, so
+//! that each waits for several syncs. Holding one cohort until the previous one is back merges them.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// With fewer concurrent commands, none is held.
+const CONCURRENCY_MIN: usize = 8;
+/// How long clients may take to follow a reply with their next command.
+const THINK_TIME: Duration = Duration::from_millis(1);
+
+pub(super) struct Batcher<T> {
+    delay: Duration,
+    held: Vec<T>,
+    /// The number of the held batch.
+    number: u64,
+    /// The unanswered commands of the previous batch. Older ones are too slow to wait for.
+    unanswered: usize,
+    /// The most commands that were held or unanswered at once since that batch started.
+    concurrency: usize,
+    answered_at: Instant,
+    first_held_at: Instant,
+}
+
+impl<T> Batcher<T> {
+    pub(super) fn new(delay: Duration, now: Instant) -> Self {
+        Self {
+            delay,
+            held: Vec::new(),
+            number: 0,
+            unanswered: 0,
+            concurrency: 0,
+            answered_at: now,
+            first_held_at: now,
+        }
+    }
+
+    /// Returns the number of the command's batch.
+    pub(super) fn hold(&mut self, now: Instant, command: T) -> u64 {
+        if self.held.is_empty() {
+            self.first_held_at = now;
+        }
+        self.held.push(command);
+        self.concurrency = self.concurrency.max(self.held.len() + self.unanswered);
+        self.number
+    }
+
+    pub(super) fn answered(&mut self, now: Instant, batch: u64) {
+        if batch + 1 == self.number {
+            (self.unanswered, self.answered_at) = (self.unanswered - 1, now);
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        let limit = self.first_held_at + self.delay;
+        match self.held.len() {
+            0 => None,
+            held if held >= self.concurrency || self.concurrency < CONCURRENCY_MIN => {
+                Some(self.first_held_at)
+            }
+            _ if self.unanswered == 0 => Some(limit.min(self.answered_at + THINK_TIME)),
+            _ => Some(limit),
+        }
+    }
+
+    /// Takes the held commands, if they are due.
+    pub(super) fn release(&mut self, now: Instant) -> impl Iterator<Item = T> {
+        let count = self
+            .deadline()
+            .filter(|at| *at <= now)
+            .map_or(0, |_| self.held.len());
+        if count > 0 {
+            (self.number, self.unanswered, self.concurrency) = (self.number + 1, count, count);
+        }
+        self.held.drain(..count)
+    }
+}
+
+#[test]
+fn cohorts_merge_but_a_stuck_one_delays_only_once() {
+    let (now, delay) = (Instant::now(), Duration::from_millis(5));
+    let mut batcher = Batcher::new(delay, now);
+    let mut step = |answers, commands, now| {
+        (0..answers).for_each(|_| batcher.answered(now, 0));
+        (0..commands).for_each(|_| _ = batcher.hold(now, ()));
+        batcher.release(now).count()
+    };
+    assert_eq!(
+        [
+            step(0, 6, now),
+            step(0, 4, now),
+            step(6, 5, now),
+            step(0, 1, now)
+        ],
+        [6, 0, 0, 10]
+    );
+    assert_eq!(
+        [
+            step(0, 1, now),
+            step(0, 0, now + delay),
+            step(0, 1, now + delay)
+        ],
+        [0, 1, 1]
+    );
+}
