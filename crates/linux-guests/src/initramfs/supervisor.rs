@@ -37,6 +37,7 @@ pub(super) fn script(streams: Streams, virtio_fs: &[String], overlay: Option<&Ov
         &format!("set -- {}\n", virtio_fs.join(" ")),
         &AGENT.replace("@VIRTIO_FS@", &(remount + VIRTIO_FS_REQUESTS)),
         &RUN.replace("@REDIRECTIONS@", &redirections),
+        &AWAIT_FILTERS.replace("@REDIRECTIONS@", &redirections),
         &close,
         REPORT_CAUSES,
         &overlay.map(|_| Overlay::report()).unwrap_or_default(),
@@ -48,7 +49,7 @@ pub(super) fn script(streams: Streams, virtio_fs: &[String], overlay: Option<&Ov
 }
 
 const PROTECT_HELPERS: &str = "\
-trap '' HUP INT QUIT TERM
+trap '' HUP INT QUIT TERM USR1 USR2 ALRM
 echo -1000 > /proc/self/oom_score_adj
 exec 8> /dev/ttyS3
 ";
@@ -61,16 +62,18 @@ const AGENT: &str = "\
         case $request in
             out) kill -PIPE $out ;;
             err) kill -PIPE $err ;;
-            signal) : > /run/signalled; read -r id < /run/leader; kill -$number 0 -$id ;;
+            signal) : > /run/signalled; read -r id < /run/leader; kill -$number 0 -$id
+                kill -CONT 0 -$id ;;
             kill) rm /run/signalled; end_left KILL ;;
 @VIRTIO_FS@        esac
     done
 ) < /dev/ttyS3 > /dev/ttyS3 2> /dev/null & readers=$!
 ";
 /// The subshell has default signal actions, so no signal after `started` is lost. After a signal,
-/// a shell may exit while its children still clean up.
+/// a shell may exit while its children still clean up. Other process groups then get SIGTERM,
+/// because they end with the guest.
 const RUN: &str = "\
-trap : HUP INT QUIT TERM
+trap : HUP INT QUIT TERM USR1 USR2 ALRM
 (
     echo 0 > /proc/self/oom_score_adj
     read -r leader rest < /proc/self/stat
@@ -79,6 +82,37 @@ trap : HUP INT QUIT TERM
     exec /etc/run @REDIRECTIONS@ 8>&-
 )
 code=$?
-trap '' HUP INT QUIT TERM
+trap '' HUP INT QUIT TERM USR1 USR2 ALRM
+[ ! -e /run/signalled ] || (
+    read -r leader < /run/leader
+    for process in /proc/[1-9]*; do
+        read -r stat < $process/stat || continue
+        set -- ${stat##*) }
+        [ $3 -gt $$ ] && [ $3 != $leader ] && kill ${process#/proc/} && kill -CONT ${process#/proc/}
+    done
+) 2> /dev/null
 while [ -e /run/signalled ] && { end_left 0; [ -n \"$left\" ]; }; do sleep 0.1; done
 ";
+/// A filter, as in `exec > >(tee log)`, outlives the command, and has the last of its output. It is
+/// a process whose input is a pipe without writers, other than the command's own input.
+const AWAIT_FILTERS: &str = r#"has_filter() {
+    for process in /proc/[1-9]*; do
+        number=${process#/proc/}
+        [ $number -gt $$ ] || continue
+        case $number in $out | $err) continue ;; esac
+        [ -p $process/fd/0 ] && [ ! $process/fd/0 -ef /proc/$$/fd/3 ] || continue
+        ls -ln /proc/[1-9]*/fd | grep ^l.w | grep -qF "> $(readlink $process/fd/0)" || return 0
+    done 2> /dev/null
+    return 1
+}
+deadline=
+while has_filter; do
+    IFS=. read -r now rest < /proc/uptime
+    if [ $now -gt ${deadline:=$((now + 10))} ]; then
+        name=$(cat $process/comm)
+        (echo "softmetal: ending $name, whose output may be unfinished: wait for it" >&2) @REDIRECTIONS@
+        break
+    fi
+    sleep 0.1
+done
+"#;
