@@ -11,7 +11,8 @@ mod random;
 mod results;
 mod warm_up;
 
-use std::io::IsTerminal;
+use std::fs::{self, File};
+use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -22,7 +23,7 @@ use machine::Engine;
 
 use crate::config::Config;
 use crate::invocation::warn;
-use crate::{assembly, snapshot, warm};
+use crate::{assembly, kernels, signals, snapshot, subprocess, warm};
 use comparison::Comparison;
 pub(crate) use counter::Counter;
 use guest::{Pass, Program};
@@ -30,6 +31,11 @@ use results::Results;
 
 /// The results of a command, or its exit code if it has failed.
 type Counted<T = Results> = std::result::Result<T, ExitCode>;
+
+/// The results of a pass, and the next pass.
+type PassResults = (Results, Option<Pass>);
+/// What the process of a pass reports, unless the command has failed.
+type PassOutcome = std::result::Result<PassResults, String>;
 
 /// Counts the command, reports, compares and stores the results.
 pub(crate) fn run(config: &Config) -> ExitCode {
@@ -42,6 +48,9 @@ pub(crate) fn run(config: &Config) -> ExitCode {
 
 fn count_and_compare(config: &Config) -> Result<ExitCode> {
     let options = &config.count;
+    if let Some(file) = &options.count_pass {
+        return serve_pass(config, file);
+    }
     if let Some(file) = &options.count_into {
         return match in_guest(config)? {
             Ok(results) => cargo::append(file, &results).map(|()| ExitCode::SUCCESS),
@@ -106,7 +115,7 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 fn in_guest(config: &Config) -> Result<Counted> {
     let mut pass = None;
     let (mut results, benchmarks) = loop {
-        match run_once(config, pass)? {
+        match run_pass(config, pass.as_ref())? {
             Err(code) => return Ok(Err(code)),
             Ok((results, None)) => return Ok(Ok(results)),
             Ok((results, Some(Pass::Warm(benchmarks)))) => break (results, benchmarks),
@@ -114,7 +123,10 @@ fn in_guest(config: &Config) -> Result<Counted> {
         }
     };
     // The first counts stay valid if this fails, as it may with a profiler that criterion starts.
-    let second = run_once(config, Some(Pass::Warm(benchmarks.clone())))?;
+    let second = run_pass(config, Some(&Pass::Warm(benchmarks.clone())))?;
+    if signals::pending().is_some() {
+        return Ok(Err(ExitCode::FAILURE));
+    }
     let warm = second.map(|(warm, _)| warm.sections).unwrap_or_default();
     for (name, _) in benchmarks {
         let expected = warm_up::section_name(&name);
@@ -128,8 +140,42 @@ fn in_guest(config: &Config) -> Result<Counted> {
     Ok(Ok(results))
 }
 
+/// Runs a pass in a process of its own, which confines itself.
+fn run_pass(config: &Config, pass: Option<&Pass>) -> Result<Counted<PassResults>> {
+    let file = tempfile::NamedTempFile::with_prefix_in("count-", linux_guests::cache::directory()?);
+    let file = file.context("cannot create a file in the cache")?;
+    fs::write(&file, serde_json::to_vec(&pass)?)?;
+    let option = ("--count-pass", file.path());
+    let status = subprocess::run(option, &config.raw_options, &config.program.command)?;
+    if !status.success() {
+        return Ok(Err(ExitCode::from(kernels::code(status))));
+    }
+    let outcome: PassOutcome = serde_json::from_slice(&fs::read(&file)?)?;
+    outcome.map(Ok).map_err(anyhow::Error::msg)
+}
+
+/// The other side of [`run_pass`].
+fn serve_pass(config: &Config, path: &Path) -> Result<ExitCode> {
+    subprocess::end_with_parent()?;
+    let pass = serde_json::from_slice(&fs::read(path)?)?;
+    // Opened outside the sandbox. The process that creates the snapshot still needs the content.
+    let mut file = File::options().write(true).open(path)?;
+    let outcome: PassOutcome = match run_once(config, pass) {
+        Ok(Ok(results)) => Ok(results),
+        Ok(Err(code)) => return Ok(code),
+        Err(error) if config.program.warm_into.is_some() => return Err(error),
+        Err(error) => {
+            output::let_out();
+            Err(format!("{error:#}"))
+        }
+    };
+    file.set_len(0)?;
+    file.write_all(&serde_json::to_vec(&outcome)?)?;
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Runs the program in a VM that is restored from a warm snapshot. Also returns the next pass.
-fn run_once(config: &Config, pass: Option<Pass>) -> Result<Counted<(Results, Option<Pass>)>> {
+fn run_once(config: &Config, pass: Option<Pass>) -> Result<Counted<PassResults>> {
     let program = Program::of(config, pass)?;
     let (config, setting, preparation) = guest::configure(config, &program)?;
     let config = warm::prepare(&config, &preparation)?;

@@ -1,20 +1,20 @@
 //! `softmetal kernels`, and runs on several kernels, as with `-k 6.1 -k latest -k ./bzImage`.
 
 use std::ffi::OsString;
+use std::io::{self, IsTerminal};
 use std::os::unix::process::ExitStatusExt;
-use std::process::{Child, Command, ExitCode, ExitStatus};
-use std::time::{Duration, Instant};
-use std::{env, io, thread};
+use std::process::{ExitCode, ExitStatus};
+use std::time::Instant;
 
 use comfy_table::{Table, presets};
 use linux_guests::debian;
 use linux_guests::output::say;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::fs::{SeekFrom, seek, tell};
 
 use crate::config::Config;
-use crate::invocation::{self, warn};
+use crate::invocation::warn;
 use crate::session::shutdown;
-use crate::signals;
+use crate::{signals, subprocess};
 
 /// Prints the versions in each package source. Fails if no source can be read.
 pub(crate) fn list() -> anyhow::Result<ExitCode> {
@@ -45,6 +45,10 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header(["kernel", "exit code", "seconds"]);
     let mut worst = 0;
+    let position = tell(io::stdin());
+    if position.is_err() && !io::stdin().is_terminal() {
+        say("input:   the first run consumes a pipe; to give each run the input, use < FILE");
+    }
     signals::extend_deadline(shutdown::duration_max(config));
     for kernel in config
         .payload
@@ -54,17 +58,11 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
     {
         say(format_args!("== {}", kernel.display()));
         let started = Instant::now();
-        let program =
-            env::current_exe().unwrap_or_else(|_| env::args_os().next().unwrap_or_default().into());
-        let ended = Command::new(program)
-            .args(invocation::subcommand())
-            .arg("--kernel")
-            .arg(kernel)
-            .args(&rest)
-            .arg("--")
-            .args(&config.program.command)
-            .spawn()
-            .and_then(wait);
+        // A pipe or terminal has no position.
+        if let Ok(position) = position {
+            let _ = seek(io::stdin(), SeekFrom::Start(position));
+        }
+        let ended = subprocess::run(("--kernel", kernel), &rest, &config.program.command);
         let code = match ended {
             Ok(status) => code(status),
             Err(error) => {
@@ -78,18 +76,6 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
     }
     say(table);
     ExitCode::from(worst)
-}
-
-/// Waits for a run, and passes a termination signal on to it.
-fn wait(mut child: Child) -> io::Result<ExitStatus> {
-    while child.try_wait()?.is_none() {
-        if let Some(signal) = signals::pending().and_then(Signal::from_named_raw) {
-            kill_process(Pid::from_child(&child), signal)?;
-            break;
-        }
-        thread::sleep(Duration::from_millis(10));
-    }
-    child.wait()
 }
 
 /// The exit code as a shell reports it.

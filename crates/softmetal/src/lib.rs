@@ -38,6 +38,7 @@ mod signals;
 mod snapshot;
 mod sound;
 mod streams;
+mod subprocess;
 mod volumes;
 mod warm;
 

@@ -294,8 +294,13 @@ pub(crate) fn files(config: &Config) -> anyhow::Result<debian::Files> {
         Origin::File(kernel) => debian::beside(kernel, net)?,
         Origin::Host => host::obtain(net)?,
         _ if config.payload.guest == GuestArg::Embedded => bail!("the embedded guest is not Linux"),
-        Origin::Debian => current_debian(config)?,
-        Origin::DebianVersion(version) => debian::obtain_version(version, flavour(config), net)?,
+        Origin::Debian => debian_kernel(config, &|flavour| {
+            debian::obtain(flavour, net)
+                .context("cannot get Debian's packages (--guest host takes this host's own kernel)")
+        })?,
+        Origin::DebianVersion(version) => debian_kernel(config, &|flavour| {
+            Ok(debian::obtain_version(version, flavour, net)?)
+        })?,
         Origin::HostWithoutApt => {
             say("guest:   this host's own kernel, since Debian's needs apt");
             host::obtain(net)?
@@ -319,21 +324,26 @@ fn flavour(config: &Config) -> Flavour {
     Flavour::Full
 }
 
-fn current_debian(config: &Config) -> anyhow::Result<debian::Files> {
+/// A snapshot may need the full kernel where a cold start has the cloud kernel.
+fn debian_kernel(
+    config: &Config,
+    obtain: &dyn Fn(Flavour) -> anyhow::Result<debian::Files>,
+) -> anyhow::Result<debian::Files> {
     let flavour = flavour(config);
-    let files = debian::obtain(flavour, config.network.net)
-        .context("cannot get Debian's packages (--guest host takes this host's own kernel)")?;
-    // A restored guest reseeds its RNG only if it has the `vmgenid` driver.
-    let is_safe = config.state.save.is_none()
-        || config.processor.icount
-        || files.modules(&["vmgenid"]).is_ok();
-    if is_safe || flavour == Flavour::Full {
+    let files = obtain(flavour)?;
+    if flavour == Flavour::Full || config.state.save.is_none() || config.processor.icount {
         return Ok(files);
     }
-    say(
-        "guest:   Debian's full kernel, since the cloud kernel would not reseed its RNG after a restore",
-    );
-    Ok(debian::obtain(Flavour::Full, config.network.net)?)
+    // A warm guest gets a seed with its command; others need the `vmgenid` driver.
+    let reason = match config.program.warm {
+        true if initramfs::modules(config, &files).is_err() => "lacks a module",
+        false if files.modules(&["vmgenid"]).is_err() => "would not reseed its RNG after a restore",
+        _ => return Ok(files),
+    };
+    say(format_args!(
+        "guest:   Debian's full kernel, since the cloud kernel {reason}"
+    ));
+    obtain(Flavour::Full)
 }
 
 fn embedded_guest(config: &Config) -> anyhow::Result<Kernel> {

@@ -8,7 +8,7 @@ use linux_guests::{new_file, output};
 
 use crate::assembly::prepare;
 use crate::config::Config;
-use crate::{payload, recording, sandbox, snapshot, warm};
+use crate::{payload, recording, sandbox, signals, snapshot, warm};
 
 /// Returns an error only if the VM cannot start.
 pub(crate) fn run(config: &Config) -> Result<ExitCode> {
@@ -21,7 +21,12 @@ pub(crate) fn run(config: &Config) -> Result<ExitCode> {
     if let Some(path) = &config.payload.write_initrd {
         write_initrd(config, path).map(|()| ExitCode::SUCCESS)
     } else if config.program.warm {
-        run_vm(&warm::prepare(config, "").inspect_err(|_| output::let_out())?)
+        run_vm(&warm::prepare(config, "").inspect_err(|_| {
+            // The held lines name the packages, which matter if the boot has failed.
+            if config.program.warm_into.is_none() && signals::pending().is_none() {
+                output::let_out();
+            }
+        })?)
     } else {
         run_vm(config)
     }

@@ -1,4 +1,4 @@
-//! Confines `softmetal run` to what its options need, before the guest's first instruction.
+//! Confines `run` and `count` to what their options need, before the guest's first instruction.
 
 use std::env;
 use std::ffi::OsStr;
@@ -41,10 +41,16 @@ pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
     if let Some(obstacle) = isolation_obstacle() {
         bail!("--isolate cannot confine the VMM, since {obstacle}: see \"softmetal doctor\"");
     }
-    if config.program.warm && config.payload.custom_kernel().is_some() {
-        bail!(
-            "--isolate cannot confine the first boot of your kernel for --warm: leave --warm out"
-        );
+    let shares = config.shared_dirs()?;
+    for inner in shares.iter().filter(|share| share.read_only) {
+        let mut writable = shares.iter().filter(|share| !share.read_only);
+        if let Some(outer) = writable.find(|outer| inner.path.starts_with(&outer.path)) {
+            bail!(
+                "--isolate cannot keep {} read-only inside the writable {}: share the outer directory with :ro, and name the writable ones in it",
+                inner.path.display(),
+                outer.path.display()
+            );
+        }
     }
     let is_kept = |name: &OsStr| {
         let named = config.program.env.iter().map(String::as_str);
@@ -73,10 +79,8 @@ pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
 /// Confines this process. Disks, shares and listening sockets must be open, and the engine must
 /// not exist yet: only later threads can signal the stubs of native execution.
 pub(crate) fn enter(config: &Config) -> Result<()> {
-    // After the boot for a warm snapshot, this process builds another VM.
-    let is_last_vm =
-        config.mode() == Mode::Run && config.qemu.is_none() && !config.program.awaits_commands;
-    if config.program.no_sandbox || !is_last_vm {
+    // A search for races has several VMs in one process, and starts `addr2line`.
+    if config.program.no_sandbox || config.mode() == Mode::Races || config.qemu.is_some() {
         return Ok(());
     }
     match policy(config)?.enter() {

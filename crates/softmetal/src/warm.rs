@@ -1,19 +1,21 @@
 //! `--warm`: runs commands from a cached snapshot of a booted VM.
 
+mod reseed;
+
 use std::fs::{self, File, Metadata};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 use linux_guests::initramfs::READY;
-use linux_guests::output::say;
+use linux_guests::output::{self, say};
 use linux_guests::{cache, debian};
 use machine::{Engine, Stop};
 use sha2::{Digest, Sha256};
 
-use crate::config::{Config, StreamsArg};
+use crate::config::{Config, MachineArg, StreamsArg};
 use crate::session::STEP;
-use crate::{payload, signals, snapshot};
+use crate::{payload, signals, snapshot, subprocess};
 
 /// Returns a configuration that restores a booted VM and sends it `preamble` and the command.
 /// Creates the snapshot on first use; each kernel, executable and hardware has its own.
@@ -27,11 +29,24 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
     waiting.program.run = None;
     waiting.program.awaits_commands = true;
     waiting.state.save = Some(PathBuf::new());
+    if let Some(dir) = &config.program.warm_into {
+        subprocess::end_with_parent()?;
+        // The parent process has named the packages.
+        output::hold_back();
+        let name = snapshot_name(&waiting, &payload::files(&waiting)?)?;
+        waiting.state.save = Some(dir.join(name));
+        create_snapshot(&waiting)?;
+        std::process::exit(0);
+    }
     let files = payload::files(&waiting)?;
     let mut start = payload::with_initramfs(config, &files, |disk| disk.start())?;
     if config.program.quiet && config.program.streams == Some(StreamsArg::Terminal) {
         // The console stays hidden until this line, which the guest printed before the snapshot.
         start.insert_str(0, &format!("echo '{READY}'\n"));
+    }
+    let has_vmgenid = config.processor.machine == MachineArg::M1 && files.has_module("vmgenid");
+    if !has_vmgenid && !config.processor.icount {
+        start.insert_str(0, &reseed::script()?);
     }
     let dir = cache::directory()?.join("warm");
     fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
@@ -40,8 +55,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
         // The cache evicts the least recently used snapshots.
         Ok(file) => file.set_modified(SystemTime::now()).unwrap_or_default(),
         Err(_) => {
-            waiting.state.save = Some(path.clone());
-            create_snapshot(&waiting)?;
+            create_in_subprocess(config, &path)?;
             cache::keep_newest(&dir, SNAPSHOTS_MAX);
         }
     }
@@ -53,9 +67,22 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
     Ok(restored)
 }
 
+/// The subprocess is confined to an empty directory, so that it cannot change other snapshots.
+fn create_in_subprocess(config: &Config, path: &Path) -> Result<()> {
+    say("warm:    creating a snapshot; later runs restore it");
+    let dir = tempfile::TempDir::with_prefix_in("warm-", cache::directory()?);
+    let dir = dir.context("cannot create a directory in the cache")?;
+    let option = ("--warm-into", dir.path());
+    let status = subprocess::run(option, &config.raw_options, &config.program.command)?;
+    let new = dir.path().join(path.file_name().unwrap_or_default());
+    if !status.success() || !new.symlink_metadata().is_ok_and(|file| file.is_file()) {
+        bail!("the boot has created no snapshot ({status})");
+    }
+    fs::rename(new, path).with_context(|| path.display().to_string())
+}
+
 /// Boots a VM until it waits for commands, and saves it.
 fn create_snapshot(config: &Config) -> Result<()> {
-    say("warm:    creating a snapshot; later runs restore it");
     let started = Instant::now();
     let limit = config.program.timeout.map(Duration::from_secs);
     let mut session = crate::assembly::prepare(config, None)?;

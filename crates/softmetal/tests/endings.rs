@@ -225,7 +225,27 @@ open('started', 'w').close(); time.sleep(1000)\"";
     assert_eq!(fs::read(account.path("data")).unwrap(), b"new");
 }
 
+fn other_processes_finish(account: &Account) {
+    let stops =
+        "trap 'echo cleaned; exit' TERM; (kill -STOP $$; : > started) & while :; do :; done";
+    for script in [&format!("setsid {CLEANS_UP}"), stops] {
+        let running = Running::new(account, Output::Pipe, PATIENT, script);
+        let (_, text) = running.signal(Signal::TERM).wait();
+        assert!(text.contains("cleaned"), "{script}: {text}");
+    }
+    let script = "trap '' USR1; kill -USR1 0; sleep 1000 | cat &
+        bash -c 'exec > >(sleep 1; cat); echo filtered'";
+    for output in [Output::Pipe, Output::Terminal] {
+        let (status, text) = Running::new(account, output, PATIENT, script).wait();
+        assert!(
+            status.success() && text.contains("filtered") && !text.contains("unfinished"),
+            "{text}"
+        );
+    }
+}
+
 fn ends_properly(account: &Account) {
+    other_processes_finish(account);
     signals_reach_the_command(account, false);
     timeout_reaches_the_command(account, false);
     crashes_fail(account, false);
@@ -258,7 +278,10 @@ fn long_each_end_with_each_output() {
 fn deterministic_guest_reports_lost_output_and_resets() {
     require!(program "apt-get");
     for (script, reason) in [
-        ("echo text > /dev/stderr", "output to /dev/stderr is lost"),
+        (
+            "ln -s fd/1 /dev/stdout; echo > /dev/stdout; echo text > /dev/stderr",
+            "output to /dev/stderr is lost",
+        ),
         ("reboot -f", "before its commands had ended"),
     ] {
         let ended = run(&["--icount", "--run", script]);

@@ -142,3 +142,44 @@ fn only_isolation_is_refused_on_a_host_that_cannot_confine() {
         assert!(isolated.errors.contains("cannot confine"), "{isolated:?}");
     }
 }
+
+#[test]
+fn read_only_share_in_a_writable_one_is_refused() {
+    require!("landlock", Landlock::of_host() >= Landlock::TRUNCATION);
+    let ended = run(&["--isolate", "--share=.", "--share=src:ro", "--", "true"]);
+    assert!(
+        ended.code == Some(2) && ended.errors.contains("read-only inside"),
+        "{ended:?}"
+    );
+}
+
+#[test]
+#[ignore = "system test"]
+fn count_and_its_first_boot_are_confined() {
+    require!(program "apt-get");
+    let read = |pid: &str, name: &str| fs::read_to_string(format!("/proc/{pid}/{name}"));
+    let filters = |pid: &str| {
+        let status = read(pid, "status").ok()?;
+        let mut lines = status.lines();
+        lines.find_map(|line| line.strip_prefix("Seccomp_filters:\t")?.parse::<u32>().ok())
+    };
+    // A new kernel argument needs a new snapshot.
+    let append = format!("--append=test.id={}", std::process::id());
+    let mut count = boot(&["--count", &append, "--", "true"]).spawn().unwrap();
+    let mut confined = std::collections::BTreeSet::new();
+    while count.try_wait().unwrap().is_none() {
+        for process in fs::read_dir("/proc").unwrap().flatten() {
+            let pid = process.file_name().into_string().unwrap();
+            let line = read(&pid, "cmdline").unwrap_or_default();
+            if line.contains(&append) && filters(&pid) > filters("self") {
+                confined.extend(line.split('\0').nth(1).map(str::to_owned));
+            }
+        }
+        std::thread::sleep(std::time::Duration::from_millis(50));
+    }
+    assert!(count.wait().unwrap().success());
+    assert!(
+        confined.contains("--count-pass") && confined.contains("--warm-into"),
+        "{confined:?}"
+    );
+}

@@ -27,7 +27,7 @@ fn lost_update_is_found_and_replayed() {
     // output passes through a kernel module.
     let add = "read n < count; echo $((n + 1)) > count";
     let script = format!(
-        "#!/bin/sh\necho 0 > count\n({add}) &\n(:); ({add})\nwait\necho added\nread n < count\n[ $n = 2 ] || exit 9\n"
+        "#!/bin/sh\necho 0 > count\n({add}) &\n(:); ({add})\nwait\necho added > /dev/stdout\n[ -p /dev/stdout ] || exit 8\nread n < count\n[ $n = 2 ] || exit 9\n"
     );
     std::fs::write(dir.path().join("both"), &script).unwrap();
     let found = races(

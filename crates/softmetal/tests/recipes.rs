@@ -87,7 +87,7 @@ for_each_account!(recipes_work);
 #[test]
 fn refusals_name_the_next_step() {
     for (line, advice) in [
-        ("--install hello -- hello", "use --run"),
+        ("--install hello --share missing -- hello", "use --run"),
         ("--guest embedded --memory 1", "--memory 1G"),
         ("--isolate -- true", "add --share ."),
     ] {

@@ -44,6 +44,28 @@ fn warm_run_reuses_snapshot() {
 }
 
 #[test]
+#[ignore = "system test"]
+fn warm_run_keeps_the_kernel_and_reseeds_it() {
+    require!(program "apt-get");
+    let script = "uname -r; od -An -N 8 -tx8 /dev/urandom";
+    let [cold, first, second] =
+        ["--cpus=1", "--warm", "--warm"].map(|option| run(&[option, "--run", script]));
+    assert_eq!(first.code, Some(0), "{first:?}");
+    assert_eq!(cold.out.lines().next(), first.out.lines().next());
+    assert_ne!(first.out, second.out);
+}
+
+#[test]
+#[ignore = "system test"]
+fn each_kernel_reads_the_input_file() {
+    require!(program "apt-get");
+    let mut command = boot(&["--warm", "-k6.1", "-k6.1", "--run", "head -n 1"]);
+    command.stdin(std::fs::File::open("Cargo.toml").unwrap());
+    let ended = RunOutput::from(command.output().unwrap());
+    assert_eq!(ended.out, "[package]\n[package]\n", "{ended:?}");
+}
+
+#[test]
 fn warm_requires_command() {
     let ended = run(&["--warm"]);
     assert_eq!(ended.code, Some(2));

@@ -38,7 +38,7 @@ const RUN: Spec = Spec {
         expect timeout_code verbose counters initrd module firmware option_rom \
         write_initrd no_unpack disk root host_tools forward net_tap plant_dma console balloon \
         screen sound qmp test_device engine svm vmx direct clusters machine icount turns check \
-        save restore record replay until gdb perf_map share_protocol",
+        save restore record replay until gdb perf_map share_protocol warm_into",
 };
 
 const COUNT: Spec = Spec {
@@ -47,7 +47,8 @@ const COUNT: Spec = Spec {
     description: help::COUNT,
     example: "--results counts.json -- cargo bench",
     common: "command results baseline threshold env kernel memory timeout",
-    rare: "sample user timeout_code verbose share share_protocol turns count_into count_in",
+    rare: "sample user timeout_code verbose share share_protocol turns no_sandbox \
+        count_into count_in count_pass warm_into",
 };
 
 const RACES: Spec = Spec {
@@ -164,6 +165,9 @@ mod tests {
             .filter(|option| !option.is_hide_set());
         let visible: BTreeSet<_> = visible.map(|option| option.get_id().as_str()).collect();
         assert_eq!(&visible - &selected, ["count"].into());
-        assert_eq!(&selected - &visible, ["count_in", "count_into"].into());
+        assert_eq!(
+            &selected - &visible,
+            ["count_in", "count_into", "count_pass", "warm_into"].into()
+        );
     }
 }

@@ -14,6 +14,7 @@ use super::dirs::SharedDir;
 use super::environment::{exec_with, is_shell_name, words};
 use super::exports::{self, GUEST_DIRECTORIES};
 use super::{Config, ConsoleArg, project};
+use crate::invocation::warn;
 
 impl Config {
     /// Adds the settings that a host program implies: the host's root, the current directory, and a
@@ -31,9 +32,9 @@ impl Config {
             }
             return Ok(self);
         }
-        if !self.payload.install.is_empty() {
-            bail!(
-                "--install adds packages to busybox, and a program after -- is the host's: use --run 'COMMAND', or install the package on the host"
+        if !self.payload.install.is_empty() && self.program.warm_into.is_none() {
+            warn(
+                "warning: --install adds packages to busybox, which a program after -- does not see: use --run 'COMMAND', or install the package on the host",
             );
         }
         self.program.quiet = !self.program.verbose;

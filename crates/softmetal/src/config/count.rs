@@ -34,6 +34,9 @@ pub(crate) struct CountArgs {
     /// The directory in which cargo runs the program.
     #[arg(long, hide = true, requires = "count_into")]
     pub(crate) count_in: Option<PathBuf>,
+    /// This process only runs the pass in this file, and replaces it with the outcome.
+    #[arg(long, hide = true)]
+    pub(crate) count_pass: Option<PathBuf>,
 }
 
 fn percent(text: &str) -> Result<f64, String> {

@@ -1,6 +1,7 @@
 //! The guest command, and the conditions that end a run.
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use clap::Args;
 use linux_guests::initramfs::Caller;
@@ -84,6 +85,9 @@ pub(crate) struct ProgramArgs {
     /// How the command's streams are connected, if the VM has ports for them.
     #[arg(long, hide = true, value_enum)]
     pub(crate) streams: Option<StreamsArg>,
+    /// This process only creates the warm snapshot, in this directory.
+    #[arg(long, hide = true)]
+    pub(crate) warm_into: Option<PathBuf>,
     /// The guest passes signals on to its command.
     #[arg(long, hide = true)]
     pub(crate) supervisor: bool,

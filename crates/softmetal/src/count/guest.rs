@@ -9,6 +9,7 @@ use std::{env, fs};
 use anyhow::{Context, Result, bail};
 use linux_guests::debian;
 use linux_guests::initramfs::quoted;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::cargo;
@@ -20,7 +21,7 @@ use crate::config::{Config, ConsoleArg, EngineArg, StreamsArg, hidden, text};
 use crate::payload;
 
 /// One run of the program. Criterion's benchmarks need up to three.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Pass {
     Only,
     /// Finds the benchmarks.

@@ -7,11 +7,13 @@
 
 use std::collections::VecDeque;
 
+use serde::{Deserialize, Serialize};
+
 /// The most benchmarks, and the most lines between two of them that resemble criterion's.
 const LINES_MAX: usize = 10_000;
 
 /// The benchmarks that have not begun yet.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Listing {
     entries: VecDeque<Entry>,
     /// The program's lines since the last entry that might announce the next.
@@ -19,7 +21,7 @@ pub(super) struct Listing {
     is_too_long: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 struct Entry {
     /// The name, after any unfinished line of the program.
     text: String,

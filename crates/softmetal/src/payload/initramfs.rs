@@ -96,7 +96,7 @@ pub(super) fn starts_aps_late(config: &Config) -> bool {
 }
 
 /// The drivers for all devices but the NIC, in load order.
-fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<PathBuf>> {
     let mut names = Vec::new();
     if config.storage.disk.iter().any(|disk| disk.bus == Bus::Ata) {
         names.extend(["sd_mod", "ata_piix"]);

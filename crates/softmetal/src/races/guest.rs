@@ -48,7 +48,7 @@ pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Opt
         }
     };
     let here = quoted(text(&here)?);
-    let begin = format!("mkdir -p {here}; cd {here} || exit\n");
+    let begin = format!("{STREAM_NAMES}mkdir -p {here}; cd {here} || exit\n");
     config.program.run = Some(match (&pairs, &config.program.run) {
         (None, _) => format!("{begin}{SYMBOLS}while :; do {program} || exit; done"),
         (Some(pairs), before) => {
@@ -190,6 +190,12 @@ fn text(path: &Path) -> Result<&str> {
     text.with_context(|| format!("{} must be UTF-8 to reach the guest", path.display()))
 }
 
+/// The minimal setup lacks these names. A saved race has its own snapshot, so it still replays.
+const STREAM_NAMES: &str = "\
+ln -sf fd/0 /dev/stdin
+ln -sf fd/1 /dev/stdout
+ln -sf fd/2 /dev/stderr
+";
 /// Dumps the kernel's symbols and types. Line feeds are replaced, because the tty is slow with a
 /// hundred thousand of them.
 const SYMBOLS: &str = "\

@@ -12,6 +12,8 @@ use crate::guest_calls::{RAX, RDI, RDX, RSI, path, vcpu};
 #[derive(Debug, Default)]
 pub(crate) struct StreamNames {
     created: Option<&'static str>,
+    /// Which of [`NAMES`] the command has made a symbolic link itself.
+    is_linked: [bool; 2],
     /// The page table and address of a path whose page the kernel had yet to map.
     unread: Option<(u64, u64)>,
 }
@@ -43,6 +45,8 @@ impl StreamNames {
             Some(Sysno::creat) => gpr[RDI],
             Some(Sysno::open) if creates(gpr[RSI]) => gpr[RDI],
             Some(Sysno::openat) if creates(gpr[RDX]) => gpr[RSI],
+            Some(Sysno::symlink) => return self.on_link(&path(cpu, gpr[RSI])),
+            Some(Sysno::symlinkat) => return self.on_link(&path(cpu, gpr[RDX])),
             _ => return,
         };
         let path = path(cpu, address);
@@ -52,10 +56,18 @@ impl StreamNames {
         }
     }
 
+    fn on_link(&mut self, path: &str) {
+        for (name, is_linked) in NAMES.into_iter().zip(&mut self.is_linked) {
+            *is_linked |= name == path;
+        }
+    }
+
     fn check(&mut self, path: &str) {
-        self.created = self
-            .created
-            .or_else(|| NAMES.into_iter().find(|name| *name == path));
+        for (name, is_linked) in NAMES.into_iter().zip(self.is_linked) {
+            if name == path && !is_linked {
+                self.created.get_or_insert(name);
+            }
+        }
     }
 
     /// Describes the output that has gone to a file in the guest, if any.
