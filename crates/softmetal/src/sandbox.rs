@@ -52,6 +52,7 @@ pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
             );
         }
     }
+    check_output_directories(config)?;
     let is_kept = |name: &OsStr| {
         let named = config.program.env.iter().map(String::as_str);
         named.chain(OWN_VARIABLES).any(|kept| name == kept)
@@ -74,6 +75,30 @@ pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
         .envs(env::vars_os().filter(|(name, _)| is_kept(name)))
         .exec();
     Err(error).context("--isolate cannot restart this program")
+}
+
+/// The VMM gets the whole directory of a snapshot or recording, which must not expose other files.
+fn check_output_directories(config: &Config) -> Result<()> {
+    let (state, shares) = (&config.state, config.shared_dirs()?);
+    let log = state.record.as_deref().map(recording::log_path);
+    let outputs = || state.save.iter().chain(&state.record).chain(&log);
+    let own: Vec<_> = outputs().flat_map(|path| path.canonicalize()).collect();
+    for path in outputs().filter(|path| path.is_file() || !path.exists()) {
+        let named = || format!("cannot write {}", path.display());
+        let dir = directory_of(path).canonicalize().with_context(named)?;
+        let is_shared = shares
+            .iter()
+            .any(|share| !share.read_only && dir.starts_with(&share.path));
+        let mut entries = dir.read_dir().with_context(named)?.flatten();
+        if !is_shared && entries.any(|entry| !own.contains(&entry.path())) {
+            bail!(
+                "--isolate would expose the other files in {}: put {} in a directory of its own",
+                dir.display(),
+                path.display()
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Confines this process. Disks, shares and listening sockets must be open, and the engine must
@@ -219,6 +244,17 @@ mod tests {
             ]
         };
         std::thread::scope(|scope| scope.spawn(confined).join().unwrap())
+    }
+
+    #[test]
+    fn isolated_output_needs_its_own_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let line = format!("boot --isolate --record {}/run", dir.path().display());
+        for (name, is_accepted) in [("run", true), ("run.log", true), ("private", false)] {
+            fs::write(dir.path().join(name), "").unwrap();
+            let checked = check_output_directories(&Config::from_line(&line));
+            assert_eq!(checked.is_ok(), is_accepted, "{name}");
+        }
     }
 
     #[test]

@@ -91,11 +91,22 @@ fn is_build_dir(dir: &Path) -> bool {
         || read(&dir.join("CACHEDIR.TAG")).contains("created by cargo")
 }
 
-/// The repository of a linked worktree or a submodule, which is outside of it.
+/// The repository of a linked worktree or a submodule, which is outside of it. A guest can write
+/// `.git`, so the repository must link back.
 fn git_dir(root: &Path) -> Option<PathBuf> {
-    let own = root.join(read(&root.join(".git")).strip_prefix("gitdir:")?.trim());
-    let common = own.join(read(&own.join("commondir")).trim());
-    (common.join("HEAD").is_file() && common.join("objects").is_dir()).then_some(common)
+    let file = root.join(".git");
+    let own = root.join(read(&file).strip_prefix("gitdir:")?.trim());
+    let own = own.canonicalize().ok()?;
+    let resolve = |link: &str| own.join(link.trim()).canonicalize().ok();
+    let common = resolve(&read(&own.join("commondir")))?;
+    let links_back = if common == own {
+        let config = read(&own.join("config"));
+        let mut lines = config.lines().map(str::trim);
+        resolve(lines.find_map(|line| line.strip_prefix("worktree ="))?)? == root
+    } else {
+        own.parent()? == common.join("worktrees") && resolve(&read(&own.join("gitdir")))? == file
+    };
+    (links_back && common.join("objects").is_dir()).then_some(common)
 }
 
 /// The content of a small regular file, or else nothing.
@@ -124,14 +135,33 @@ mod tests {
             (&["out/.rustc_info.json"], &["a/b/c", "out"]),
             (
                 &[
-                    "a/.git=gitdir: ../g/w\r\n",
-                    "g/w/commondir=..\n",
+                    "a/.git=gitdir: ../g/worktrees/w\r\n",
+                    "g/worktrees/w/commondir=../..\n",
+                    "g/worktrees/w/gitdir=../../../a/.git\n",
                     "g/HEAD",
                     "g/objects/x",
                 ],
                 &["a", "g"],
             ),
-            (&["a/.git=gitdir: ../g", "g/other"], &["a"]),
+            (&["a/.git=gitdir: ../g", "g/HEAD", "g/objects/x"], &["a"]),
+            (
+                &[
+                    "a/.git=gitdir: ../g",
+                    "g/config=[core]\n\tworktree = ../a\n",
+                    "g/objects/x",
+                ],
+                &["a", "g"],
+            ),
+            (
+                &[
+                    "a/.git=gitdir: w",
+                    "a/w/commondir=../../g",
+                    "a/w/gitdir=../.git",
+                    "g/HEAD",
+                    "g/objects/x",
+                ],
+                &["a"],
+            ),
         ] {
             let home = tempfile::tempdir().unwrap();
             let home = home.path().canonicalize().unwrap();
