@@ -285,3 +285,15 @@ fn invalid_input_fails_before_boot() {
         assert!(ended.errors.contains(expected), "{ended:?}");
     }
 }
+
+#[test]
+#[ignore = "system test"]
+fn truncated_output_is_reported() {
+    require!(program "apt-get");
+    let script = "echo one; echo two > /dev/stdout";
+    let ended = run(&["--count", "--setup=full", "--", "sh", "-c", script]);
+    assert!(
+        ended.code == Some(0) && ended.errors.contains("truncating /dev/stdout"),
+        "{ended:?}"
+    );
+}

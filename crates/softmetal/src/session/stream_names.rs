@@ -8,23 +8,31 @@ use syscalls::Sysno;
 
 use crate::config::Config;
 use crate::guest_calls::{RAX, RDI, RDX, RSI, path, vcpu};
+use crate::invocation::warn;
 
 #[derive(Debug, Default)]
 pub(crate) struct StreamNames {
     created: Option<&'static str>,
-    /// Which of [`NAMES`] the command has made a symbolic link itself.
+    /// Which of [`NAMES`] the setup or the command has made a symbolic link.
     is_linked: [bool; 2],
+    /// The streams are regular files, as in a count, and no truncation has been reported yet.
+    warns_of_truncation: bool,
     /// The page table and address of a path whose page the kernel had yet to map.
     unread: Option<(u64, u64)>,
 }
 
 impl StreamNames {
-    /// Returns `None` if the guest has these names, or runs no command.
+    /// Returns `None` if no output can be lost through these names.
     pub(crate) fn new(config: &Config) -> Option<Self> {
         // Only the full setup maps owners; a snapshot stores that, and not the setup.
         let is_minimal = config.storage.shown_owner.is_none();
         let has_command = config.program.streams.is_some() && config.state.gdb.is_none();
-        (config.processor.icount && is_minimal && has_command).then(Self::default)
+        let is_counted = config.count.count;
+        (config.processor.icount && (is_minimal || is_counted) && has_command).then(|| Self {
+            is_linked: [!is_minimal; 2],
+            warns_of_truncation: is_counted,
+            ..Self::default()
+        })
     }
 
     /// Handles a stop of the vCPU `number`.
@@ -41,15 +49,23 @@ impl StreamNames {
         }
         let gpr = cpu.registers().gpr;
         let creates = |flags: u64| flags & u64::from(libc::O_CREAT.cast_unsigned()) != 0;
-        let address = match usize::try_from(gpr[RAX]).ok().and_then(Sysno::new) {
-            Some(Sysno::creat) => gpr[RDI],
-            Some(Sysno::open) if creates(gpr[RSI]) => gpr[RDI],
-            Some(Sysno::openat) if creates(gpr[RDX]) => gpr[RSI],
+        let truncate = u64::from(libc::O_TRUNC.cast_unsigned());
+        let (address, flags) = match usize::try_from(gpr[RAX]).ok().and_then(Sysno::new) {
+            Some(Sysno::creat) => (gpr[RDI], truncate),
+            Some(Sysno::open) if creates(gpr[RSI]) => (gpr[RDI], gpr[RSI]),
+            Some(Sysno::openat) if creates(gpr[RDX]) => (gpr[RSI], gpr[RDX]),
             Some(Sysno::symlink) => return self.on_link(&path(cpu, gpr[RSI])),
             Some(Sysno::symlinkat) => return self.on_link(&path(cpu, gpr[RDX])),
             _ => return,
         };
         let path = path(cpu, address);
+        let is_stream =
+            NAMES.contains(&&*path) || path.ends_with("/fd/1") || path.ends_with("/fd/2");
+        if is_stream && flags & truncate != 0 && std::mem::take(&mut self.warns_of_truncation) {
+            warn(format_args!(
+                "warning: truncating {path} erases a counted program's earlier output: write to the descriptor, as in >&2"
+            ));
+        }
         if NAMES.iter().any(|name| name.starts_with(&path)) {
             self.unread = Some((table(), address));
             self.check(&path);
