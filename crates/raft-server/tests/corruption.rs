@@ -111,6 +111,39 @@ fn corruption_while_running_reaches_neither_clients_nor_snapshots() {
 }
 
 #[test]
+fn corrupt_snapshot_is_replaced_without_a_quorum() {
+    let mut cluster = Cluster::new("127.0.93.20", 3, 8_000);
+    let (mut client, key, value) = (cluster.client(1), b"key", &value(0).repeat(10));
+    client.write(Operation::Put { key, value: b"" }).unwrap();
+    cluster.transfer_to(1);
+    cluster.converge();
+    cluster.stop(3);
+    // Server 3 needs the snapshot only once the WAL has dropped a segment.
+    for _ in 0..17 {
+        client
+            .write(Operation::Put {
+                key,
+                value: &vec![0; 1 << 20],
+            })
+            .unwrap();
+    }
+    client.write(Operation::Put { key, value }).unwrap();
+    cluster.converge();
+    cluster.stop(2);
+    cluster.snapshot(1);
+    cluster.stop(1);
+    for path in files(&cluster.data(1)) {
+        if path.extension().is_some_and(|found| found == "snap") {
+            flip_balances(&path);
+        }
+    }
+    cluster.start(1);
+    cluster.start(3);
+    assert!(client.get(key, Linearizable).unwrap().as_ref() == Some(value));
+    cluster.converge();
+}
+
+#[test]
 fn recovery_uses_the_intact_copy() {
     for extension in ["redb", "snap", "log"] {
         let mut cluster = filled("127.0.93.3");

@@ -144,7 +144,9 @@ impl Log {
         snapshot_bytes: u64,
     ) -> Result<bool> {
         let (now, catch_up_bytes) = (self.now(), CATCH_UP_BYTES.min(snapshot_bytes / 2));
-        if !self
+        if last == self.raft().log().snapshot().last() {
+            self.raft_mut().replace_snapshot(now, data.clone());
+        } else if !self
             .driver
             .compact(now, last, data.clone(), catch_up_bytes)?
         {

@@ -170,7 +170,6 @@ impl<P: Program> Server<P> {
             Err(error @ FileError::Damaged(_)) => {
                 self.report_once(&format!("{error}; taking a new snapshot"));
                 self.snapshots.replace_damaged();
-                self.ensure_entry_after_snapshot();
             }
             Err(FileError::Step(error)) => self.handle_invalid_message(from, error)?,
             Err(error @ FileError::Storage(_)) => {

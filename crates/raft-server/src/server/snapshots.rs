@@ -185,6 +185,13 @@ impl Snapshots {
         self.next.is_some()
     }
 
+    /// A leader replaces an unusable snapshot at the same index, because the quorum for a new
+    /// entry may need the follower that waits for this snapshot.
+    fn may_start_at(&self, raft: &Raft, index: Index) -> bool {
+        let current = raft.log().snapshot().last().index;
+        index > current || index == current && self.is_unusable && raft.leader() == Some(raft.id())
+    }
+
     /// Returns the plan for a snapshot if one is due, which the caller must then start.
     pub(super) fn plan(
         &mut self,
@@ -195,7 +202,7 @@ impl Snapshots {
     ) -> Option<Plan> {
         (self.value_bytes, self.peak_bytes) = (value_bytes, self.peak_bytes.max(value_bytes));
         if self.is_building()
-            || applied <= raft.log().snapshot().last().index
+            || !self.may_start_at(raft, applied)
             || self
                 .failed_at
                 .is_some_and(|at| at.elapsed() < RETRY_BACKOFF)
@@ -239,7 +246,8 @@ impl Snapshots {
         plan: Plan,
     ) -> Result<()> {
         // A snapshot from the leader may have arrived during the database commit.
-        if last.index <= raft.log().snapshot().last().index {
+        if !self.may_start_at(raft, last.index) {
+            self.is_requested |= self.is_unusable;
             return Ok(());
         }
         self.applied_bytes = 0;
@@ -329,7 +337,7 @@ impl Snapshots {
         self.failed_at = data.is_err().then(Instant::now);
         let (mut files, data) = (job.previous, data?);
         if files.is_empty() {
-            self.is_unusable = false;
+            (self.is_unusable, self.inspected, self.cleaned) = (false, (0, false), None);
             return Ok(Some((job.last, data)));
         }
         files.extend(files_of(&data)?);
