@@ -1,7 +1,8 @@
 //! Self-contained copies of a group's state (`RAFTBAK` 1).
 //!
-//! A backup is a magic number and [frames](crate::frame): the snapshot's position and size, then its
-//! numbered blocks. `Group::backup` and `Node::restore_group` are the usual way to these functions.
+//! A backup is a magic number and [frames](crate::frame): the snapshot's position and size, then
+//! its numbered blocks. `Group::backup` and `Node::restore_group` are the usual way to these
+//! functions.
 
 use std::fmt;
 use std::fs::File;

@@ -65,7 +65,8 @@ pub enum NodeError {
     Config(String),
     /// Both copies of a vote or of a log's length are lost, so peers cannot repair the log.
     #[error(
-        "the log is damaged beyond repair, and votes may be lost: {REPLACE}; without other nodes, restore a backup"
+        "the log is damaged beyond repair, and votes may be lost: {REPLACE}; without other nodes, \
+         restore a backup"
     )]
     LogDamaged,
     /// This peer has seen a later state of this node.

@@ -265,7 +265,7 @@ impl Host {
         }
         match self.touch(id) {
             Some((group, shared)) => {
-                group.submit(shared, Origin::Local { token, is_remote }, operation)
+                group.submit(shared, Origin::Local { token, is_remote }, operation);
             }
             None => self
                 .shared
@@ -454,7 +454,7 @@ impl Host {
         while let Some(event) = self.shared.peers.events.pop_front() {
             match event {
                 LinkEvent::Down(peer) => {
-                    self.touch_all(|group, shared| group.link_changed(shared, peer, false))
+                    self.touch_all(|group, shared| group.link_changed(shared, peer, false));
                 }
                 LinkEvent::Reset(peer) => self.handle_message(peer, Message::Reset),
                 LinkEvent::Messages(from, batch) => {

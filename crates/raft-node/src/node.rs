@@ -114,7 +114,8 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Like [`create_group`](Self::create_group), but the group starts with the state in the file
-    /// that [`Group::backup`] has written. Call it on one member, in a new cluster or with a new ID.
+    /// that [`Group::backup`] has written. Call it on one member, in a new cluster or with a new
+    /// ID.
     ///
     /// # Errors
     ///

@@ -75,13 +75,15 @@ pub(crate) struct Results {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error(
-        "neither the snapshot nor the storage engine has an intact state: it is fetched from the leader; without one, restore a backup"
+        "neither the snapshot nor the storage engine has an intact state: it is fetched from the \
+         leader; without one, restore a backup"
     )]
     Damaged,
     #[error("this node cannot apply the log ({0}): upgrade it")]
     Outdated(String),
     #[error(
-        "`apply` has failed at command {0}: {1}. If every replica fails there, make `apply` reply instead, and restart"
+        "`apply` has failed at command {0}: {1}. If every replica fails there, make `apply` reply \
+         instead, and restart"
     )]
     Apply(u64, io::Error),
     #[error("the state machine has failed: {0}")]
@@ -209,7 +211,7 @@ impl<M: StateMachine> Replica<M> {
                 )));
             }
             EntryKind::Release(release) => {
-                state.agreed = Some(release.union(state.agreed.unwrap_or_default()))
+                state.agreed = Some(release.union(state.agreed.unwrap_or_default()));
             }
             EntryKind::Digest => self.take_digest(machine, results)?,
             EntryKind::Delete => state.is_deleted = true,

@@ -95,7 +95,8 @@ impl SharedLog {
             (node.id, node.cluster, node.dir_id) = (config.id, config.cluster.clone(), new_dir_id);
         } else if (node.id, &node.cluster) != (config.id, &config.cluster) {
             return Err(NodeError::Config(format!(
-                "the data directory belongs to node {} of cluster {:?}: use these names, or another directory",
+                "the data directory belongs to node {} of cluster {:?}: use these names, or \
+                 another directory",
                 node.id, node.cluster
             )));
         }

@@ -228,7 +228,8 @@ impl<'a> SnapshotReader<'a> {
 
 pub(crate) fn out_of_order(expected: &str) -> io::Error {
     io::Error::other(format!(
-        "expected {expected} in the snapshot: `load` must read all that `save` wrote, in the same order"
+        "expected {expected} in the snapshot: `load` must read all that `save` wrote, in the same \
+         order"
     ))
 }
 

@@ -132,7 +132,7 @@ async fn send_packets(
                 }
             }
             Err(error) if reported.replace(error.kind()) != Some(error.kind()) => {
-                log::warn!("cannot connect to {error}")
+                log::warn!("cannot connect to {error}");
             }
             Err(_) => {}
         }

@@ -168,7 +168,7 @@ fn wrong_state_reaches_no_member_and_no_backup() {
         assert_eq!(
             (sim.read_stale(id, 1), sim.outage(id)),
             (Ok((2, 2)), String::new())
-        )
+        );
     });
 
     let mut sim = with_transient_fault(1, |sim| drop(sim.kill(3)));
@@ -252,4 +252,72 @@ fn engine_that_was_damaged_during_an_upgrade_answers_no_query() {
     sim.start(3);
     sim.run_for(30 * SECOND);
     assert_eq!(sim.read(3, 1), Ok((7, 1)));
+    assert_error(sim.call(3, 1, Request::read_index()), "finish the upgrade");
+    sim.call(2, 1, Request::read_index()).unwrap();
+}
+
+#[test]
+fn slow_digests_keep_a_wrong_state_out_of_a_backup() {
+    let (mut sim, mut bytes) = (
+        Sim::with_group(0, 3, |node| node.config.digest_interval *= 100),
+        Vec::new(),
+    );
+    sim.swap(1, 1);
+    sim.run_for(5 * SECOND);
+    sim.engine(3).extra_fee = 50;
+    sim.swap(1, 2);
+    sim.run_for(200 * MS);
+    sim.engine(3).extra_fee = 0;
+    (1..=3).for_each(|id| sim.node(id).job_time = 6 * SECOND);
+    let snapshot = (0..5).find_map(|_| sim.call(3, 1, Request::snapshot()).ok()?.snapshot);
+    snapshot.unwrap().write_backup(&mut bytes).unwrap();
+    assert_eq!(
+        crate::groups::restore(&bytes).unwrap().read(2, 1),
+        Ok((2, 2))
+    );
+}
+
+#[test]
+fn diverged_engine_is_rebuilt_after_a_restart() {
+    let mut sim = Sim::with_group(0, 3, |node| node.engine.lock().unwrap().is_durable = true);
+    sim.engine(3).extra_fee = 5;
+    sim.swap(1, 7);
+    sim.run_for(13 * SECOND);
+    assert!(sim.outage(3).contains("differs"));
+    sim.shut_down(3);
+    sim.engine(3).extra_fee = 0;
+    sim.start(3);
+    sim.run_for(15 * SECOND);
+    assert_eq!(
+        (sim.read_stale(3, 1), sim.outage(3)),
+        (Ok((7, 1)), String::new())
+    );
+}
+
+#[test]
+fn undecided_difference_is_named_with_its_remedy() {
+    let mut sim = Sim::with_group(0, 4, |_| {});
+    sim.kill(3);
+    sim.engine(2).extra_fee = 5;
+    sim.swap(1, 7);
+    sim.run_for(13 * SECOND);
+    assert_error(
+        sim.call(1, 1, Request::move_member(3, 4, "node-4")),
+        "start or remove",
+    );
+    sim.call(1, 1, Request::remove_member(3)).unwrap();
+    sim.call(1, 1, Request::add_member(4, "node-4")).unwrap();
+    assert_eq!(sim.read_stale(4, 1), Ok((7, 1)));
+}
+
+#[test]
+fn wrong_state_does_not_spread_after_a_shutdown() {
+    let mut sim = with_transient_fault(1, |_| {});
+    sim.shut_down(1);
+    sim.start(1);
+    drop(sim.call(2, 1, Request::transfer_leadership(1)));
+    sim.call(2, 1, Request::move_member(3, 4, "node-4"))
+        .unwrap();
+    sim.run_for(15 * SECOND);
+    assert_eq!(sim.read(4, 1), Ok((2, 2)));
 }

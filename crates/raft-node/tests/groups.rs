@@ -27,7 +27,7 @@ fn groups_share_syncs_packets_and_heartbeats() {
     let members = sim.addresses(&[1, 2, 3]);
     for group in 2..=groups {
         sim.request(1, |host, token| {
-            host.create_group(token, group, &members, None)
+            host.create_group(token, group, &members, None);
         });
     }
     sim.run_for(25 * SECOND);
@@ -112,7 +112,7 @@ pub(crate) fn restore(mut bytes: &[u8]) -> std::io::Result<Sim> {
     (1..=3).for_each(|id| sim.start(id));
     let members = sim.addresses(&[1, 2, 3]);
     sim.request(2, |host, token| {
-        host.create_group(token, 1, &members, Some(imported))
+        host.create_group(token, 1, &members, Some(imported));
     });
     Ok(sim)
 }

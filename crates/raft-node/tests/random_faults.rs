@@ -83,7 +83,7 @@ impl Run {
                         self.history.respond(token, account).unwrap();
                     }
                     (Some((_, Some(value))), Err(Error::Unknown(_))) => {
-                        self.unknown.push((token, value))
+                        self.unknown.push((token, value));
                     }
                     (_, Err(error @ (Error::Failed(_) | Error::Refused(_)))) => panic!("{error}"),
                     (_, Err(_)) => self.history.fail(token).unwrap(),
@@ -168,7 +168,7 @@ impl Run {
             sim.node(id).disk.lock().capacity = None;
             match &sim.nodes[&id].failure {
                 Some(NodeError::LogDamaged | NodeError::Superseded(_)) => {
-                    assert_eq!(id, self.victim, "{}", sim.describe())
+                    assert_eq!(id, self.victim, "{}", sim.describe());
                 }
                 _ => sim.start(id),
             }
@@ -185,7 +185,7 @@ impl Run {
                 12..18 if self.open.len() < CLIENTS_MAX => (1..=3)
                     .for_each(|place| self.invoke(node, group, Some(self.sim.now | place << 40))),
                 kind if self.open.len() < CLIENTS_MAX => {
-                    self.invoke(node, group, (kind < 60).then_some(self.sim.now))
+                    self.invoke(node, group, (kind < 60).then_some(self.sim.now));
                 }
                 _ => {}
             }
@@ -274,10 +274,13 @@ fn simulate(seed: u64) -> (usize, u64) {
 /// `SIM_SEEDS=FIRST..END` chooses the seeds.
 #[test]
 fn histories_are_linearizable_under_all_faults() {
-    let seeds = std::env::var("SIM_SEEDS").map_or(0..test_support::cases(100), |range| {
-        let (first, end) = range.split_once("..").unwrap();
-        first.parse().unwrap()..end.parse().unwrap()
-    });
+    let seeds = std::env::var("SIM_SEEDS").map_or_else(
+        |_| 0..test_support::cases(100),
+        |range| {
+            let (first, end) = range.split_once("..").unwrap();
+            first.parse().unwrap()..end.parse().unwrap()
+        },
+    );
     let run = |seed| std::panic::catch_unwind(|| simulate(seed).0).map_err(|_| seed);
     let (writes, failed): (Vec<_>, Vec<_>) = seeds.map(run).partition(Result::is_ok);
     assert!(failed.is_empty(), "failing seeds: {failed:?}");

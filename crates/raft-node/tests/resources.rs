@@ -121,3 +121,16 @@ fn shutdown_reports_a_state_that_it_cannot_save() {
             .contains("nearly full")
     );
 }
+
+#[test]
+fn full_log_accepts_the_digest_that_its_compaction_needs() {
+    let mut sim = Sim::with_group(0, 3, |node| node.config.log_bytes = 1 << 20);
+    let started = sim.now;
+    for _ in 0..4 {
+        let tokens = [0; 8].map(|key| sim.submit(1, 1, put(key, 300_000)));
+        for token in tokens {
+            sim.wait(token).unwrap();
+        }
+    }
+    assert!(sim.now - started < 4 * SECOND, "{}", sim.now - started);
+}

@@ -28,10 +28,11 @@ pub(super) use requests::Origin;
 use requests::Requests;
 use snapshots::Snapshots;
 
-const DIVERGED: &str = "this replica's state differs from the others': remove this member and add it again. Check that \
-    commands are deterministic, and that changed behaviour has a new version";
+const DIVERGED: &str = "this replica's state differs from the others': remove this member and add \
+    it again. Check that commands are deterministic, and that changed behaviour has a new version";
 
-const CONFLICT: &str = "a member has another group with this ID: create a group with the same members everywhere, and grow it with `add_member`";
+const CONFLICT: &str = "a member has another group with this ID: create a group with the same \
+    members everywhere, and grow it with `add_member`";
 
 /// Proposals and reads are the keys of their requests; a read also carries its query.
 type GroupDriver = Driver<Keys, (u64, Option<Vec<u8>>)>;
@@ -50,7 +51,8 @@ pub(super) struct Group {
     unstored: usize,
     /// The size of the entries since the snapshot.
     log_bytes: u64,
-    /// Raft has dropped its log for lack of a state, but the disk keeps it until a leader sends one.
+    /// Raft has dropped its log for lack of a state, but the disk keeps it until a leader sends
+    /// one.
     is_repairing: bool,
     /// A node that has another group with this ID.
     conflict: Option<NodeId>,
@@ -156,11 +158,11 @@ impl Group {
                     self.send(shared, to, GroupMessage::Read(message));
                 }
                 Event::SendHealth(to, message) => {
-                    self.send(shared, to, GroupMessage::Health(message))
+                    self.send(shared, to, GroupMessage::Health(message));
                 }
                 Event::Write(write) => self.write(shared, write),
                 Event::ProposalAbandoned(keys) => {
-                    keys.into_iter().for_each(|key| self.requests.retry(key))
+                    keys.into_iter().for_each(|key| self.requests.retry(key));
                 }
                 Event::ReadFailed((key, _)) => self.requests.retry_read(key),
                 Event::RoleChanged(Standing::Leader, _) => self.resign(shared),
@@ -194,7 +196,7 @@ impl Group {
             GroupMessage::File(message) => self.receive_file(shared, from, message),
             GroupMessage::Health(message) => self.driver.receive_health(from, message),
             GroupMessage::Forward(id, operation) => {
-                self.submit(shared, Origin::Peer(from, id), *operation)
+                self.submit(shared, Origin::Peer(from, id), *operation);
             }
             GroupMessage::Answer(id, result) => self.receive_answer(shared, from, id, *result),
             GroupMessage::Create(_) => {}
@@ -218,7 +220,7 @@ impl Group {
             _ if self.applier.is_draining => return,
             // The leader repeats the entries. Its first one must pass, so that it can commit.
             Body::Append { entries, .. }
-                if (shared.is_disk_full() || self.is_log_full(shared))
+                if self.lacks_space_for_entries(shared)
                     && entries
                         .iter()
                         .any(|entry| matches!(entry.payload, Payload::Command(_))) =>
@@ -324,7 +326,7 @@ impl Group {
     pub(super) fn finish(&mut self, shared: &mut Shared, job: GroupJob) {
         match job {
             GroupJob::Executed(replica, last, results) => {
-                self.finish_batch(shared, replica, last, results)
+                self.finish_batch(shared, replica, last, results);
             }
             GroupJob::Saved(saved) => self.finish_snapshot(shared, saved),
             GroupJob::Cleaned => self.snapshots.is_busy = false,
@@ -369,7 +371,8 @@ impl Group {
 
     fn outage(&self) -> Option<&str> {
         let raft = self.driver.raft();
-        let lost = "this replica lacks entries that it once had: they are fetched from the leader; without one, restore a backup";
+        let lost = "this replica lacks entries that it once had: they are fetched from the \
+            leader; without one, restore a backup";
         let lost = (raft.log().last() < raft.hard_state().floor).then_some(lost);
         self.meta
             .has_diverged

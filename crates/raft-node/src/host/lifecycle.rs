@@ -35,7 +35,7 @@ impl Host {
         match created {
             Ok(_) => {
                 members.iter().for_each(|(node, address)| {
-                    self.shared.peers.suggest(self.shared.now, *node, address)
+                    self.shared.peers.suggest(self.shared.now, *node, address);
                 });
                 self.shared.log.respond_when_durable(token);
             }
@@ -143,7 +143,8 @@ impl Host {
         origin: u32,
         message: GroupMessage,
     ) {
-        if matches!(&message, GroupMessage::Raft(it) if matches!(it.body, Body::Append { .. } | Body::Heartbeat { .. }))
+        if let GroupMessage::Raft(raft) = &message
+            && matches!(raft.body, Body::Append { .. } | Body::Heartbeat { .. })
             && self.touch(id).is_some_and(|(group, shared)| {
                 group.meta.removal.is_none() && group.yield_to(shared, origin)
             })

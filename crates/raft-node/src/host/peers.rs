@@ -357,7 +357,10 @@ impl Peers {
         if let Body::Heartbeat { to, hello, refused } = &packet.body {
             if hello.cluster != self.hello.cluster || *to != self.node.id || from == *to {
                 let address = hello.address.escape_debug();
-                self.warn(format!("refused node {from} at {address}, which expects node {to} of its cluster here: check names and addresses"));
+                self.warn(format!(
+                    "refused node {from} at {address}, which expects node {to} of its cluster \
+                     here: check names and addresses"
+                ));
                 return Ok(());
             }
             if !self.admit(from, packet.incarnation, hello) {

@@ -1,7 +1,8 @@
 //! Lets concurrent commands share a sync.
 //!
 //! Clients that each wait for a reply tend to split into cohorts that take turns at the disk, so
-//! that each waits for several syncs. Holding one cohort until the previous one is back merges them.
+//! that each waits for several syncs. Holding one cohort until the previous one is back merges
+//! them.
 
 use std::time::Duration;
 

@@ -216,7 +216,7 @@ impl EventLoop {
                 match input {
                     Input::Packet(packet) => self.host.receive(&packet),
                     Input::Request(group, request, responder) => {
-                        self.submit(now, group, request, responder)
+                        self.submit(now, group, request, responder);
                     }
                     Input::Call(call) => call(self),
                     Input::JobsDone => {}
@@ -257,7 +257,7 @@ impl EventLoop {
                 batch = Some(
                     self.commands
                         .hold(now, (token as u64, group, request, is_remote)),
-                )
+                );
             }
             _ => self
                 .host

@@ -108,7 +108,8 @@ impl<M: StateMachine> Replica<M> {
         }
         if !checkpoint.matches(machine)? {
             return Err(mismatch(
-                "the loaded state differs from the saved one: check `clear` and `load`, or raise `VERSION` if a type has changed",
+                "the loaded state differs from the saved one: check `clear` and `load`, or raise \
+                 `VERSION` if a type has changed",
             ));
         }
         self.adopt(&checkpoint);
@@ -135,7 +136,8 @@ impl<M: StateMachine> Replica<M> {
             .is_some_and(|it| it.index == digest.index && it.contradicts(&digest))
         {
             return Err(mismatch(
-                "the log now yields another state than before the restart: if `apply` or a type has changed, raise `VERSION` and branch on `Context::version`",
+                "the log now yields another state than before the restart: if `apply` or a type \
+                 has changed, raise `VERSION` and branch on `Context::version`",
             ));
         }
         machine.persist(&self.checkpoint(hash))?;

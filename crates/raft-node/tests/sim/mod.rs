@@ -214,7 +214,7 @@ impl Sim {
     ) -> Result<Response, Error> {
         let members = self.addresses(members);
         let token = self.request(id, |host, token| {
-            host.create_group(token, group, &members, None)
+            host.create_group(token, group, &members, None);
         });
         self.wait(token)
     }

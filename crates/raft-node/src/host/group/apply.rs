@@ -83,7 +83,9 @@ impl Group {
             self.driver.replay();
         }
         // If the engine has caused the difference, the snapshot and the log still have the truth.
-        let is_in_doubt = self.driver.is_disputed() || self.driver.has_diverged();
+        // The first batch of a start is no rebuild, because it may resume from that engine.
+        let is_in_doubt = (self.driver.is_disputed() || self.driver.has_diverged())
+            && self.applier.state.applied.index > 0;
         if is_in_doubt && !self.applier.has_rebuilt && self.can_rebuild() {
             self.driver.replay();
         }

@@ -246,7 +246,10 @@ impl Group {
         );
         self.applier.scanned = raft.commit();
         let mut entries = (first..=raft.commit()).filter_map(|index| raft.log().entry(index));
-        if entries.any(|entry| matches!(&entry.payload, Payload::Command(bytes) if frame::decode(bytes) == Ok(EntryKind::Delete))) {
+        if entries.any(|entry| match &entry.payload {
+            Payload::Command(bytes) => frame::decode(bytes) == Ok(EntryKind::Delete),
+            _ => false,
+        }) {
             self.remove(shared, Removal::Group);
         }
     }

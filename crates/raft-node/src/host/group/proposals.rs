@@ -96,7 +96,8 @@ impl Group {
             Support::Agreed if agreed.is_some() => {}
             Support::LackingAt(node) => {
                 return Some(Attempt::Done(Err(Error::Refused(format!(
-                    "the version of node {node} lacks this command: upgrade all members first, or correct `StateMachine::required_version`"
+                    "the version of node {node} lacks this command: upgrade all members first, or \
+                     correct `StateMachine::required_version`"
                 )))));
             }
             _ => {
@@ -117,9 +118,7 @@ impl Group {
         }
         (self.is_log_full(shared) && !proposal.frees_space).then(|| {
             let cause = self
-                .snapshots
-                .error
-                .as_deref()
+                .snapshot_obstacle()
                 .unwrap_or("writes arrive faster than snapshots are stored");
             Attempt::Wait(format!("the log is full: {cause}"))
         })

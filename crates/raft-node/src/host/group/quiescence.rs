@@ -197,7 +197,7 @@ impl Group {
                 return quiescence.held_commits.push((to, message));
             }
             Body::Append { .. } | Body::Heartbeat { .. } if !quiescence.followers.contains(&to) => {
-                quiescence.followers.push(to)
+                quiescence.followers.push(to);
             }
             Body::Chunk { .. } => return self.offer_snapshot(shared, to, &message),
             Body::RequestVote { last, .. } if last.index == 0 => {

@@ -128,7 +128,10 @@ impl Requests {
 
     /// Whether `node` waits for the answer to a membership change.
     pub(super) fn has_change_from(&self, node: NodeId) -> bool {
-        self.pending.values().any(|it| matches!((it.origin, &it.operation), (Origin::Peer(from, _), Operation::Change(_)) if from == node))
+        self.pending.values().any(|it| {
+            matches!(it.origin, Origin::Peer(from, _) if from == node)
+                && matches!(it.operation, Operation::Change(_))
+        })
     }
 
     /// Returns whether any request is queued.
@@ -216,7 +219,7 @@ impl Group {
         match origin {
             Origin::Local { token, .. } => shared.outputs.push(Output::Response(token, result)),
             Origin::Peer(node, id) => {
-                self.send(shared, node, GroupMessage::Answer(id, Box::new(result)))
+                self.send(shared, node, GroupMessage::Answer(id, Box::new(result)));
             }
             Origin::Internal => self.requests.has_internal = false,
         }
@@ -332,7 +335,7 @@ impl Group {
         for (key, request) in &mut self.requests.pending {
             match &request.state {
                 State::Running if is_progressing => {
-                    request.deadline = shared.now + shared.request_timeout
+                    request.deadline = shared.now + shared.request_timeout;
                 }
                 _ if shared.now < request.deadline => {}
                 State::Running => expired.push((*key, "no quorum has answered in time".to_owned())),
@@ -401,6 +404,7 @@ impl Group {
             && is_serving
             && is_trusted
             && !self.applier.is_stuck;
+        let is_confirmed = self.driver.is_leader() || self.driver.is_confirmed();
         if let Operation::Propose(Proposal { id: id @ None, .. }) = &mut request.operation
             && self.knows_commit()
         {
@@ -430,15 +434,18 @@ impl Group {
             {
                 return Attempt::Wait(self.describe_wait(shared));
             }
-            Operation::Query(query)
-                if may_read && (self.driver.is_leader() || self.driver.is_confirmed()) =>
-            {
+            Operation::Query(query) if may_read && is_confirmed => {
                 self.driver
-                    .read((key, Some(query.clone())), ReadMode::Quorum)
+                    .read((key, Some(query.clone())), ReadMode::Quorum);
+            }
+            Operation::ReadIndex if may_read && !is_confirmed => {
+                let cause = "too few members of this version can confirm this replica's state: \
+                    use the leader, or finish the upgrade";
+                return Attempt::Wait(cause.to_owned());
             }
             Operation::ReadIndex if may_read => self.driver.read((key, None), ReadMode::Quorum),
             Operation::QueryStale(query) if is_serving => {
-                self.driver.read_stale((key, Some(query.clone())), 0)
+                self.driver.read_stale((key, Some(query.clone())), 0);
             }
             Operation::CommitIndex if self.knows_commit() => {
                 return Attempt::Done(Ok(Response {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raft_log::snapshot_files::{FileError, FileMessage, SnapshotFile, SnapshotFiles};
-use raft_log::{Index, Message, Position, Snapshot, Time};
+use raft_log::{Index, Message, Mode, Position, Snapshot, Time};
 
 use super::Group;
 use super::requests::{Attempt, Origin, Pending};
@@ -45,8 +45,11 @@ pub(super) struct Snapshots {
     has_freed_space: bool,
     /// The size of the latest snapshot that this replica has written.
     bytes: u64,
-    pub(super) error: Option<String>,
+    error: Option<String>,
     retry_at: Time,
+    started_at: Time,
+    /// Until then, a snapshot that no quorum has verified is not offered.
+    withheld_until: Option<Time>,
     /// A new snapshot would restart the transfer, so it waits until then.
     transfer_until: Time,
     pub(super) blocks_sent: u64,
@@ -71,6 +74,8 @@ impl Snapshots {
             bytes: 0,
             error: None,
             retry_at: 0,
+            started_at: 0,
+            withheld_until: None,
             transfer_until: 0,
             blocks_sent: 0,
             damaged: None,
@@ -101,6 +106,11 @@ impl Group {
     /// Whether commands must wait for a compaction. Uncommitted entries cannot be compacted.
     pub(super) fn is_log_full(&self, shared: &Shared) -> bool {
         self.exceeds_budget(shared, 2) && self.driver.raft().commit() > self.snapshot_index()
+    }
+
+    /// Whether a follower drops commands. A candidate needs a digest from the entries that follow.
+    pub(super) fn lacks_space_for_entries(&self, shared: &Shared) -> bool {
+        shared.is_disk_full() || self.is_log_full(shared) && self.snapshots.candidate.is_none()
     }
 
     fn snapshot_file(&self) -> Option<SnapshotFile> {
@@ -169,6 +179,7 @@ impl Group {
     pub(super) fn begin_snapshot(&mut self, shared: &mut Shared, index: Index) -> Save {
         (self.snapshots.is_busy, self.snapshots.has_freed_space) = (true, false);
         (self.snapshots.is_outdated, self.snapshots.has_garbage) = (false, false);
+        self.snapshots.started_at = shared.now;
         Save {
             index,
             file_id: shared.random(),
@@ -197,9 +208,11 @@ impl Group {
         if let Ok((last, data)) = saved
             && !snapshots.is_outdated
         {
+            // A digest can take as long as a snapshot, and may have to wait for another batch.
+            let digest_time = 2 * (shared.now - snapshots.started_at);
             let (needed, adopt_at) = (
                 last.index.min(self.applier.state.last_command),
-                shared.now + shared.request_timeout / 2,
+                shared.now + shared.request_timeout / 2 + digest_time,
             );
             snapshots.candidate = Some(Box::new(Candidate {
                 last,
@@ -296,11 +309,43 @@ impl Group {
             request.deadline = shared.now + shared.request_timeout;
         }
         Attempt::Wait(
-            snapshots
-                .error
-                .clone()
-                .unwrap_or_else(|| self.describe_wait(shared)),
+            self.snapshot_obstacle()
+                .map_or_else(|| self.describe_wait(shared), str::to_owned),
         )
+    }
+
+    /// Why no snapshot can be taken.
+    pub(super) fn snapshot_obstacle(&self) -> Option<&str> {
+        let disputed = "the replicas' states differ, and the voters that could decide do not \
+            answer: start or remove them";
+        let disputed = (self.driver.is_disputed() && self.can_rebuild()).then_some(disputed);
+        self.snapshots.error.as_deref().or(disputed)
+    }
+
+    /// Whether the snapshot was adopted without a quorum's digest, as at a shutdown, and the
+    /// members that need no snapshot can still supply one.
+    fn withholds_snapshot(&mut self, shared: &Shared) -> bool {
+        let (raft, index) = (self.driver.raft(), self.snapshot_index());
+        let needed = match self.applier.index >= index {
+            true => index.min(self.applier.state.last_command),
+            false => index,
+        };
+        if self.meta.verified.map_or(0, |digest| digest.index) >= needed {
+            self.snapshots.withheld_until = None;
+            return false;
+        }
+        let can_verify = raft.log().membership().agreed(|id| {
+            let mut followers = raft.progress();
+            shared.peers.is_up(id)
+                && !followers
+                    .any(|(node, it)| node == id && matches!(it.mode, Mode::Snapshot { .. }))
+        });
+        let limit = shared.now + shared.request_timeout / 2;
+        // The state machine may still load or hash the state.
+        if self.driver.latest_digest().is_none() && self.applier.replica.is_none() {
+            self.snapshots.withheld_until = Some(limit);
+        }
+        can_verify && shared.now < *self.snapshots.withheld_until.get_or_insert(limit)
     }
 
     /// Sends Raft's snapshot message as an offer. Raft repeats it after each heartbeat.
@@ -317,6 +362,7 @@ impl Group {
         match (self.snapshot_file(), FileMessage::offer(message)) {
             (None, _) => (self.snapshots.needs_file, self.snapshots.transfer_until) = (true, 0),
             (_, None) => self.driver.raft_mut().restart_snapshot(to),
+            _ if self.withholds_snapshot(shared) => {}
             (_, Some(offer)) => self.send(shared, to, GroupMessage::File(offer)),
         }
     }
