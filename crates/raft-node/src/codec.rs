@@ -2,10 +2,12 @@
 
 use std::any::{Any, type_name};
 use std::cell::Cell;
+use std::ops::Deref;
 
 use schema_codec::MessageCodec;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smallvec::{Array, SmallVec};
 
 use crate::VALUE_MAX;
 
@@ -49,6 +51,43 @@ pub(crate) fn encode<T: Serialize + DeserializeOwned>(
 pub(crate) fn decode<T: Serialize + DeserializeOwned + 'static>(bytes: &[u8]) -> Result<T, String> {
     let value = with_cached(|codec| codec.decode(bytes));
     value.map_err(|error| format!("cannot decode a `{}`: {error}", type_name::<T>()))
+}
+
+/// An encoded value, inline if it is short. Values cross threads, and freeing another thread's
+/// allocation costs more than a copy.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Encoded<A: Array<Item = u8>>(SmallVec<A>);
+
+pub(crate) type EncodedCommand = Encoded<[u8; 64]>;
+pub(crate) type EncodedResult = Encoded<[u8; 32]>;
+
+impl<A: Array<Item = u8>> From<Vec<u8>> for Encoded<A> {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self(match bytes.len() <= A::size() {
+            true => SmallVec::from_slice(&bytes),
+            false => SmallVec::from_vec(bytes),
+        })
+    }
+}
+
+impl<A: Array<Item = u8>> Deref for Encoded<A> {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl<A: Array<Item = u8>> Serialize for Encoded<A> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self)
+    }
+}
+
+impl<'de, A: Array<Item = u8>> Deserialize<'de> for Encoded<A> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        serde_bytes::deserialize::<Vec<u8>, D>(deserializer).map(Self::from)
+    }
 }
 
 /// Appends one of the node's own values.

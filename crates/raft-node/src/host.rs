@@ -77,6 +77,7 @@ struct Shared {
     peers: Peers,
     log: LogWriter,
     entries: EntryBuilder,
+    request_pool: group::RequestPool,
     /// The size of the groups' logs after their snapshots, and the number of groups.
     log_bytes: u64,
     group_count: u64,
@@ -209,6 +210,7 @@ impl Host {
                 free_bytes: disk.free_bytes(),
                 disk,
                 new_replica,
+                request_pool: group::RequestPool::default(),
                 log_bytes: 0,
                 group_count: 0,
                 have_members_changed: true,

@@ -14,6 +14,7 @@ use raft_log::{Entries, Entry, Index, Payload, Position, Snapshot};
 use schema_codec::MessageCodec;
 use serde::{Deserialize, Serialize};
 
+use crate::codec::EncodedResult;
 use crate::driver::Digest;
 use crate::release::Release;
 use crate::{Context, Error, GroupId, StateMachine, codec};
@@ -61,7 +62,7 @@ pub(crate) struct Save {
 #[derive(Default)]
 pub(crate) struct Results {
     pub(crate) state: Replicated,
-    pub(crate) responses: Vec<(u64, Result<Vec<u8>, Error>)>,
+    pub(crate) responses: Vec<(u64, Result<EncodedResult, Error>)>,
     pub(crate) digests: Vec<Digest>,
     pub(crate) has_checked: bool,
     /// The size of the state, if a digest has measured it.
@@ -171,7 +172,7 @@ impl<M: StateMachine> Replica<M> {
                 || Ok(Vec::new()),
                 |query| answer(&machine, &query, &mut self.answers),
             );
-            results.responses.push((key, answer));
+            results.responses.push((key, answer.map(Into::into)));
         }
         if let Some(save) = batch
             .save
@@ -216,9 +217,11 @@ impl<M: StateMachine> Replica<M> {
             EntryKind::Digest => self.take_digest(machine, results)?,
             EntryKind::Delete => state.is_deleted = true,
         }
-        results
-            .responses
-            .extend(waiting.iter().map(|key| (*key, Ok(Vec::new()))));
+        results.responses.extend(
+            waiting
+                .iter()
+                .map(|key| (*key, Ok(EncodedResult::default()))),
+        );
         Ok(())
     }
 
@@ -263,7 +266,7 @@ impl<M: StateMachine> Replica<M> {
                     }),
                     None => Err(Error::Unknown("the session has expired".to_owned())),
                 };
-                results.responses.push((*key, response));
+                results.responses.push((*key, response.map(Into::into)));
             }
         }
 

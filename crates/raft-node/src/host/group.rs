@@ -24,8 +24,8 @@ use crate::{Error, GroupId, Leadership, NodeId, Status};
 use apply::Applier;
 pub(super) use proposals::EntryBuilder;
 use quiescence::Quiescence;
-pub(super) use requests::Origin;
 use requests::Requests;
+pub(super) use requests::{Origin, RequestPool};
 use snapshots::Snapshots;
 
 const DIVERGED: &str = "this replica's state differs from the others': remove this member and add \

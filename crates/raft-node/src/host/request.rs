@@ -56,8 +56,7 @@ pub(crate) struct Proposal {
     pub(crate) id: Option<CommandId>,
     pub(crate) required: Release,
     pub(crate) frees_space: bool,
-    #[serde(with = "serde_bytes")]
-    pub(crate) bytes: Vec<u8>,
+    pub(crate) bytes: codec::EncodedCommand,
 }
 
 impl Proposal {
@@ -77,7 +76,7 @@ impl Proposal {
             id: None,
             required,
             frees_space: M::frees_space(command),
-            bytes,
+            bytes: bytes.into(),
         }
     }
 }
@@ -182,8 +181,7 @@ impl Request {
 pub struct Response {
     /// The index that the answering replica had reached.
     pub index: u64,
-    #[serde(with = "serde_bytes")]
-    pub(crate) bytes: Vec<u8>,
+    pub(crate) bytes: codec::EncodedResult,
     /// The result of [`Request::snapshot`].
     #[serde(skip)]
     pub snapshot: Option<Box<PinnedSnapshot>>,

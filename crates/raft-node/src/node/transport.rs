@@ -64,7 +64,7 @@ impl Inbox {
                 bytes,
                 ..
             }) if bytes.len() <= VALUE_MAX => {
-                let own = catch_panic(|| (self.describe)(bytes).map_err(io::Error::other));
+                let own = catch_panic(|| (self.describe)(bytes.to_vec()).map_err(io::Error::other));
                 let mut own = own.map_err(|error| error.to_string())?;
                 own.required.version = own.required.version.max(required.version);
                 Ok(Operation::Propose(Proposal { id, ..own }))

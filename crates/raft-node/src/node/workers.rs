@@ -4,8 +4,8 @@
 //! is empty. The event loop wakes more only if the queue stays occupied.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle, Thread};
 use std::time::Duration;
 use std::{io, mem};
 
@@ -22,13 +22,14 @@ const STACK_BYTES: usize = 8 << 20;
 struct State {
     jobs: VecDeque<Job>,
     done: Vec<Done>,
+    /// The parked threads. The last one is woken first, because its caches are warm.
+    idle: Vec<Thread>,
     is_closed: bool,
 }
 
 #[derive(Default)]
 struct Queue {
     state: Mutex<State>,
-    has_jobs: Condvar,
 }
 
 impl Queue {
@@ -37,27 +38,30 @@ impl Queue {
     }
 
     fn work(&self, handle: &Handle) {
+        let this = thread::current();
         loop {
-            let state = self
-                .has_jobs
-                .wait_while(self.lock(), |it| it.jobs.is_empty() && !it.is_closed);
-            let mut next = state
-                .unwrap_or_else(PoisonError::into_inner)
-                .jobs
-                .pop_front();
-            if next.is_none() {
-                return;
-            }
-            while let Some(job) = next {
+            let mut state = self.lock();
+            // A wakeup can be spurious.
+            state.idle.retain(|thread| thread.id() != this.id());
+            while let Some(job) = state.jobs.pop_front() {
+                drop(state);
                 let done = match catch_panic(|| Ok(job.run())) {
                     Ok(done) => done,
                     Err(error) => return drop(handle.send(Input::Abort(Some(error)))),
                 };
-                let mut state = self.lock();
+                state = self.lock();
                 state.done.push(done);
-                next = state.jobs.pop_front();
             }
-            let _stopped = handle.send(Input::JobsDone);
+            if state.is_closed {
+                return;
+            }
+            state.idle.push(this.clone());
+            let has_results = !state.done.is_empty();
+            drop(state);
+            if has_results {
+                let _stopped = handle.send(Input::JobsDone);
+            }
+            thread::park();
         }
     }
 }
@@ -110,10 +114,13 @@ impl Workers {
         self.unfinished += self.new_jobs.len();
         state.jobs.extend(self.new_jobs.drain(..));
         let (has_jobs, has_results) = (!state.jobs.is_empty(), !state.done.is_empty());
-        drop(state);
-        if has_jobs && (was_empty || now >= self.woken_at + patience) {
+        if has_jobs
+            && (was_empty || now >= self.woken_at + patience)
+            && let Some(thread) = state.idle.pop()
+        {
+            drop(state);
             self.woken_at = now;
-            self.queue.has_jobs.notify_one();
+            thread.unpark();
         }
         self.unfinished > 1 && (has_jobs || has_results)
     }
@@ -125,9 +132,9 @@ impl Drop for Workers {
             is_closed: true,
             ..State::default()
         };
-        self.queue.has_jobs.notify_all();
-        self.threads
-            .drain(..)
-            .for_each(|thread| drop(thread.join()));
+        for worker in self.threads.drain(..) {
+            worker.thread().unpark();
+            drop(worker.join());
+        }
     }
 }

@@ -55,6 +55,32 @@ pub(super) struct Pending {
     pub(super) progress: u64,
 }
 
+/// The allocations of ended requests. Requests come in batches that overflow the allocator's
+/// per-thread cache.
+#[derive(Default)]
+#[expect(clippy::vec_box, reason = "the boxes are what is reused")]
+pub(in crate::host) struct RequestPool(Vec<Box<Pending>>);
+
+impl RequestPool {
+    const SIZE: usize = 4_096;
+
+    fn allocate(&mut self, request: Pending) -> Box<Pending> {
+        let Some(mut spare) = self.0.pop() else {
+            return Box::new(request);
+        };
+        *spare = request;
+        spare
+    }
+
+    fn free(&mut self, mut request: Box<Pending>) {
+        if self.0.len() < Self::SIZE {
+            // This drops the command, which may be large.
+            request.operation = Operation::ReadIndex;
+            self.0.push(request);
+        }
+    }
+}
+
 /// The result of an attempt.
 pub(super) enum Attempt {
     Running,
@@ -94,7 +120,6 @@ impl Requests {
             pending: BTreeMap::new(),
             queued: Vec::new(),
             conditions: None,
-
             has_internal: false,
             sweep_at: None,
         }
@@ -193,7 +218,7 @@ impl Group {
         };
         requests
             .pending
-            .insert(requests.last_key, Box::new(request));
+            .insert(requests.last_key, shared.request_pool.allocate(request));
     }
 
     /// Ends a request, unless it has ended before.
@@ -213,6 +238,7 @@ impl Group {
             (self.requests.sweep_at, self.requests.conditions) = (None, None);
         }
         self.respond(shared, request.origin, result);
+        shared.request_pool.free(request);
     }
 
     fn respond(&mut self, shared: &mut Shared, origin: Origin, result: Result<Response, Error>) {

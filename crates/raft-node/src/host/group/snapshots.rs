@@ -291,7 +291,7 @@ impl Group {
                 };
                 Attempt::Done(Ok(Response {
                     index: file.last().index,
-                    bytes: Vec::new(),
+                    bytes: Vec::new().into(),
                     snapshot: Some(Box::new(snapshot)),
                 }))
             }
