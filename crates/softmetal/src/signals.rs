@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossterm::terminal;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1};
+use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level;
 
@@ -23,11 +23,14 @@ static IS_REPEATED: AtomicBool = AtomicBool::new(false);
 static EXTENSION: AtomicU64 = AtomicU64::new(0);
 /// Whether a loop polls for signals, and will shut down cleanly.
 static IS_POLLED: AtomicBool = AtomicBool::new(false);
+/// Whether SIGUSR1 requests a snapshot.
+static IS_USR1_RESERVED: AtomicBool = AtomicBool::new(false);
 
-/// Returns a flag that SIGUSR1 sets.
+/// Returns a flag that SIGUSR1 sets, instead of ending the run.
 pub(crate) fn on_request() -> io::Result<Arc<AtomicBool>> {
     let flag = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(SIGUSR1, Arc::clone(&flag))?;
+    IS_USR1_RESERVED.store(true, Ordering::Relaxed);
     Ok(flag)
 }
 
@@ -80,7 +83,7 @@ fn watch() {
     static WATCHED: Once = Once::new();
     WATCHED.call_once(|| {
         let ignored = ignored();
-        let watched = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
+        let watched = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM];
         // Signals that were ignored at start, as under `nohup`, stay ignored.
         let watched = watched
             .iter()
@@ -91,6 +94,9 @@ fn watch() {
         thread::spawn(move || {
             let mut previous: Option<Instant> = None;
             for signal in signals.forever() {
+                if signal == SIGUSR1 && IS_USR1_RESERVED.load(Ordering::Relaxed) {
+                    continue;
+                }
                 if previous.is_none_or(|previous| previous.elapsed() > DUPLICATE_INTERVAL) {
                     previous = Some(Instant::now());
                     handle(signal);
@@ -104,7 +110,7 @@ fn handle(signal: i32) {
     let is_first = RECEIVED.swap(signal, Ordering::Relaxed) == 0;
     let extension = Duration::from_secs(EXTENSION.load(Ordering::Relaxed));
     let is_fatal = match extension.is_zero() {
-        true => !is_first || signal == SIGQUIT,
+        true => !is_first || !matches!(signal, SIGHUP | SIGINT | SIGTERM),
         false => !is_first && IS_REPEATED.swap(true, Ordering::Relaxed),
     };
     if is_fatal || !IS_POLLED.load(Ordering::Relaxed) {

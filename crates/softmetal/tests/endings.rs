@@ -25,7 +25,8 @@ enum Output {
 const OUTPUTS: [Output; 3] = [Output::Terminal, Output::Pipe, Output::File];
 const PATIENT: &str = "--warm --timeout=300 --grace=300";
 /// The outer shell dies at once, and leaves the cleanup to its child.
-const CLEANS_UP: &str = "sh -c 'trap \"sleep 0.2; echo cleaned; exit 0\" HUP INT QUIT TERM
+const CLEANS_UP: &str =
+    "sh -c 'trap \"sleep 0.2; echo cleaned; exit 0\" HUP INT QUIT TERM USR1 USR2 ALRM
     : > started; while :; do sleep 0.1; done'; true";
 
 /// A run whose command has created the file `started`.
@@ -113,7 +114,15 @@ fn cases<T: Copy>(cases: &[T], with_all: bool) -> Vec<(T, Output)> {
 
 fn signals_reach_the_command(account: &Account, with_all: bool) {
     for (signal, output) in cases(
-        &[Signal::HUP, Signal::INT, Signal::TERM, Signal::QUIT],
+        &[
+            Signal::HUP,
+            Signal::INT,
+            Signal::TERM,
+            Signal::QUIT,
+            Signal::USR1,
+            Signal::USR2,
+            Signal::ALARM,
+        ],
         with_all,
     ) {
         let (status, text) = Running::new(account, output, PATIENT, CLEANS_UP)
