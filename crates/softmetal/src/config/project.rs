@@ -24,6 +24,16 @@ const GO_OPTIONS: [&str; 3] = [
     "-test.gocoverdir=",
     "-test.fuzzcachedir=",
 ];
+/// Those that name an output file. With a profile or `-o`, the test is outside the work directory.
+const GO_FILE_OPTIONS: [&str; 7] = [
+    "-test.blockprofile=",
+    "-test.coverprofile=",
+    "-test.cpuprofile=",
+    "-test.memprofile=",
+    "-test.mutexprofile=",
+    "-test.testlogfile=",
+    "-test.trace=",
+];
 
 /// Returns canonical paths, with the project's root first.
 pub(super) fn writable_dirs(
@@ -47,11 +57,15 @@ pub(super) fn writable_dirs(
         .ancestors()
         .filter(|dir| program.is_file() && is_build_dir(dir));
     let variables = OUTPUT_VARIABLES.into_iter().filter_map(env::var_os);
-    let options = command.iter().filter_map(|word| {
-        GO_OPTIONS
-            .iter()
-            .find_map(|option| word.to_str()?.strip_prefix(option))
-    });
+    let values = |options: &'static [&str]| {
+        let words = command.iter().filter_map(|word| word.to_str());
+        words
+            .filter_map(move |word| options.iter().find_map(|option| word.strip_prefix(option)))
+            .map(Path::new)
+    };
+    // A relative file is in `-test.outputdir`.
+    let files = values(&GO_FILE_OPTIONS).filter(|file| file.is_absolute());
+    let options = values(&GO_OPTIONS).chain(files.filter_map(Path::parent));
     let mut others: Vec<_> = build
         .map(Path::to_owned)
         .chain(git_dir(root))
@@ -123,6 +137,20 @@ fn read(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn finds_directory_of_go_profile() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [here, out] = dirs
+            .each_ref()
+            .map(|dir| dir.path().canonicalize().unwrap());
+        let command = [
+            "test".into(),
+            format!("-test.cpuprofile={}/cpu", out.display()).into(),
+        ];
+        assert!(writable_dirs(&here, None, &command).contains(&out));
+        assert!(!writable_dirs(&here, Some(&out), &command).contains(&out));
+    }
 
     #[test]
     fn finds_project_and_build_directories() {
