@@ -110,7 +110,8 @@ fn fail_to_start(error: &anyhow::Error) -> ExitCode {
         text = format!("{text}: {limit}");
     }
     warn(text);
-    ExitCode::from(BAD_INPUT)
+    let timeout = error.downcast_ref::<warm::TimedOut>();
+    ExitCode::from(timeout.map_or(BAD_INPUT, |timeout| timeout.code))
 }
 
 /// The exit code if the run cannot start, because of the input or the host.

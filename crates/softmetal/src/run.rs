@@ -21,9 +21,10 @@ pub(crate) fn run(config: &Config) -> Result<ExitCode> {
     if let Some(path) = &config.payload.write_initrd {
         write_initrd(config, path).map(|()| ExitCode::SUCCESS)
     } else if config.program.warm {
-        run_vm(&warm::prepare(config, "").inspect_err(|_| {
+        run_vm(&warm::prepare(config, "").inspect_err(|error| {
             // The held lines name the packages, which matter if the boot has failed.
-            if config.program.warm_into.is_none() && signals::pending().is_none() {
+            let is_interrupted = signals::pending().is_some() || error.is::<warm::TimedOut>();
+            if config.program.warm_into.is_none() && !is_interrupted {
                 output::let_out();
             }
         })?)

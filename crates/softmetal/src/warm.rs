@@ -2,6 +2,7 @@
 
 mod reseed;
 
+use std::fmt;
 use std::fs::{self, File, Metadata};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -16,6 +17,25 @@ use sha2::{Digest, Sha256};
 use crate::config::{Config, MachineArg, StreamsArg};
 use crate::session::STEP;
 use crate::{payload, signals, snapshot, subprocess};
+
+/// `--timeout` has ended the boot that creates the snapshot.
+#[derive(Debug)]
+pub(crate) struct TimedOut {
+    seconds: u64,
+    pub(crate) code: u8,
+}
+
+impl fmt::Display for TimedOut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "timed out after {} s while creating the snapshot: raise --timeout for the first run",
+            self.seconds
+        )
+    }
+}
+
+impl std::error::Error for TimedOut {}
 
 /// Returns a configuration that restores a booted VM and sends it `preamble` and the command.
 /// Creates the snapshot on first use; each kernel, executable and hardware has its own.
@@ -74,6 +94,10 @@ fn create_in_subprocess(config: &Config, path: &Path) -> Result<()> {
     let dir = dir.context("cannot create a directory in the cache")?;
     let option = ("--warm-into", dir.path());
     let status = subprocess::run(option, &config.raw_options, &config.program.command)?;
+    if let (Some(TIMED_OUT), Some(seconds)) = (status.code(), config.program.timeout) {
+        let code = config.program.timeout_code;
+        return Err(TimedOut { seconds, code }.into());
+    }
     let new = dir.path().join(path.file_name().unwrap_or_default());
     if !status.success() || !new.symlink_metadata().is_ok_and(|file| file.is_file()) {
         bail!("the boot has created no snapshot ({status})");
@@ -104,7 +128,8 @@ fn create_snapshot(config: &Config) -> Result<()> {
             bail!("ended by a signal");
         }
         if limit.is_some_and(|limit| started.elapsed() > limit) {
-            bail!("timed out after {} s", started.elapsed().as_secs());
+            drop(session);
+            std::process::exit(TIMED_OUT);
         }
     }
     if !config.processor.icount {
@@ -158,6 +183,8 @@ fn size_and_mtime(metadata: &Metadata) -> String {
     format!("{} {}", metadata.len(), changed.as_nanos())
 }
 
+/// The subprocess's exit code after a timeout. `--timeout-code` may equal that of another failure.
+const TIMED_OUT: i32 = 124;
 /// The approximate heap size for the decoded code of a short command.
 const HEAP: usize = 16 << 20;
 const SLICE: Duration = Duration::from_millis(10);

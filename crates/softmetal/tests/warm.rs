@@ -1,10 +1,11 @@
 //! `--warm`. Skipped without apt.
 
+use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use test_support::require;
 
-use crate::common::{RunOutput, boot, run};
+use crate::common::{BOOT, RunOutput, boot, run};
 
 #[test]
 #[ignore = "system test"]
@@ -63,6 +64,28 @@ fn each_kernel_reads_the_input_file() {
     command.stdin(std::fs::File::open("Cargo.toml").unwrap());
     let ended = RunOutput::from(command.output().unwrap());
     assert_eq!(ended.out, "[package]\n[package]\n", "{ended:?}");
+}
+
+#[test]
+#[ignore = "system test"]
+fn timeout_of_the_boot_has_the_timeout_code() {
+    require!(program "apt-get");
+    // This guest never gets ready for commands.
+    let options = [
+        "--append=rdinit=/none root=/dev/vdz rootwait",
+        "--timeout=1",
+        "--timeout-code=9",
+        "--",
+        "true",
+    ];
+    for mode in ["--warm", "--count"] {
+        let ended = RunOutput::from(Command::new(BOOT).arg(mode).args(options).output().unwrap());
+        assert_eq!(ended.code, Some(9), "{ended:?}");
+        assert!(
+            ended.errors.contains("while creating the snapshot"),
+            "{ended:?}"
+        );
+    }
 }
 
 #[test]
