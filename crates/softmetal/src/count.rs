@@ -23,6 +23,7 @@ use machine::Engine;
 
 use crate::config::Config;
 use crate::invocation::warn;
+use crate::session::stream_names::StreamNames;
 use crate::{assembly, kernels, signals, snapshot, subprocess, warm};
 use comparison::Comparison;
 pub(crate) use counter::Counter;
@@ -73,7 +74,7 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
     if !input.is_terminal() && rustix::io::ioctl_fionread(input).is_ok_and(|bytes| bytes > 0) {
         warn("warning: a counted program gets no standard input: let the program read a file");
     }
-    let results = match counted {
+    let mut results = match counted {
         Ok(results) => results,
         Err(code) => {
             warn("the command has failed, so there are no counts");
@@ -83,6 +84,7 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
     if results.sections.is_empty() && !options.sample {
         bail!("nothing was counted: the command has run no benchmark");
     }
+    let lost_output = results.lost_output.take();
     let comparison = Comparison::new(&results, before.as_ref(), options.threshold);
     complain(&comparison);
     let passes = comparison.regressions() == 0 && !comparison.is_disjoint();
@@ -100,7 +102,10 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
     if comparison.is_disjoint() {
         warn("nothing was compared: the baseline has none of these names; use one of this command");
     }
-    Ok(if passes {
+    if let Some(lost) = &lost_output {
+        warn(format_args!("the command was counted, but {lost}"));
+    }
+    Ok(if passes && lost_output.is_none() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
@@ -163,6 +168,7 @@ fn serve_pass(config: &Config, path: &Path) -> Result<ExitCode> {
     let outcome: PassOutcome = match run_once(config, pass) {
         Ok(Ok(results)) => Ok(results),
         Ok(Err(code)) => return Ok(code),
+        Err(error) if error.is::<warm::TimedOut>() => return Ok(crate::fail_to_start(&error)),
         Err(error) if config.program.warm_into.is_some() => return Err(error),
         Err(error) => {
             output::let_out();
@@ -191,10 +197,16 @@ fn run_once(config: &Config, pass: Option<Pass>) -> Result<Counted<PassResults>>
     };
     session.counter = Some(Counter::new(engine, program));
     let code = session.run_in_place(&config);
+    let lost_output = session.stream_names.as_ref().and_then(StreamNames::lost);
     if code != ExitCode::SUCCESS {
+        if let Some(lost) = lost_output {
+            warn(format_args!("the command has ended, and {lost}"));
+        }
         return Ok(Err(code));
     }
     let counter = session.counter.take().context("the counter is gone")?;
     let (sections, next) = counter.finish()?;
-    Ok(Ok((Results::new(setting, sections), next)))
+    let mut results = Results::new(setting, sections);
+    results.lost_output = lost_output;
+    Ok(Ok((results, next)))
 }

@@ -127,7 +127,12 @@ impl Session {
             verdict = format!("{verdict}, but lost data: {lost}");
             code = code.max(FAILURE);
         }
-        let misdirected = self.stream_names.as_ref().and_then(StreamNames::lost);
+        // A count reports this loss after its results, which stay valid.
+        let names = self
+            .stream_names
+            .as_ref()
+            .filter(|_| self.counter.is_none());
+        let misdirected = names.and_then(StreamNames::lost);
         for lost in self.console.lost().into_iter().chain(misdirected) {
             verdict = format!("{verdict}, but {lost}");
             code = code.max(FAILURE);
@@ -415,7 +420,9 @@ impl Session {
                     &mut self.board,
                     100 * STEP,
                     &mut |engine, number, reason| {
-                        if let Some(names) = &mut self.stream_names {
+                        if let Some(names) = &mut self.stream_names
+                            && self.counter.as_ref().is_none_or(Counter::is_running)
+                        {
                             names.handle(engine, number, reason);
                         }
                         if let Some(counter) = &mut self.counter {

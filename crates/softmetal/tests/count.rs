@@ -288,12 +288,35 @@ fn invalid_input_fails_before_boot() {
 
 #[test]
 #[ignore = "system test"]
-fn truncated_output_is_reported() {
+fn overwritten_output_fails_but_is_counted() {
     require!(program "apt-get");
-    let script = "echo one; echo two > /dev/stdout";
-    let ended = run(&["--count", "--setup=full", "--", "sh", "-c", script]);
-    assert!(
-        ended.code == Some(0) && ended.errors.contains("truncating /dev/stdout"),
-        "{ended:?}"
-    );
+    for (script, error) in [
+        ("echo one; echo two > /dev/fd/1", "may have overwritten"),
+        (
+            "echo one >> /proc/self/fd/2; echo two >&2",
+            "may have overwritten",
+        ),
+        ("echo one > /dev/stdout", "/dev/stdout is lost"),
+        ("exec cp /proc/sys/kernel/ostype /dev/fd/1", ""),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("counts.json");
+        let ended = run(&[
+            "--count",
+            "--results",
+            file.to_str().unwrap(),
+            "--",
+            "sh",
+            "-c",
+            script,
+        ]);
+        assert_eq!(ended.code, Some(i32::from(!error.is_empty())), "{ended:?}");
+        assert!(ended.errors.contains(error), "{ended:?}");
+        assert_eq!(ended.out == "Linux\n", error.is_empty(), "{ended:?}");
+        let stored = fs::read_to_string(file).unwrap();
+        assert!(
+            stored.contains("execve") && !stored.contains("lost_output"),
+            "{stored}"
+        );
+    }
 }

@@ -95,6 +95,11 @@ impl Counter {
         }
     }
 
+    /// Whether the guest's system calls are now the program's.
+    pub(crate) fn is_running(&self) -> bool {
+        matches!(self.phase, Phase::Running { .. })
+    }
+
     /// Whether the program has ended, so that its output follows.
     pub(crate) fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Ended(_))

@@ -17,6 +17,9 @@ pub(super) struct Results {
     format: u32,
     pub(super) setting: Setting,
     pub(super) sections: Vec<Section>,
+    /// Why the output is incomplete. Passed between processes, and removed before storing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) lost_output: Option<String>,
 }
 
 /// A benchmark, the code between two markers, or a whole program.
@@ -67,6 +70,7 @@ impl Results {
             format: FORMAT,
             setting,
             sections,
+            lost_output: None,
         }
     }
 
@@ -78,6 +82,7 @@ impl Results {
     /// Adds the results of another program. Cargo may run one program several times.
     pub(super) fn join(&mut self, other: Self) {
         self.setting = other.setting;
+        self.lost_output = self.lost_output.take().or(other.lost_output);
         for mut section in other.sections {
             let name = section.name.clone();
             for number in 2.. {

@@ -1,6 +1,9 @@
 //! Detects output to `/dev/stdout` and `/dev/stderr` in a deterministic guest that lacks them,
 //! where it would go to a new file. Adding the names would change all digests and counts, so the
 //! emulator watches the system calls instead.
+//!
+//! A counted program's streams are regular files. Opening one again by name gives it a second file
+//! offset, and may truncate it, so that two writers overwrite each other's output.
 
 use machine::DbtEngine;
 use machine::x86_dbt::{Cpu, StopReason};
@@ -8,17 +11,21 @@ use syscalls::Sysno;
 
 use crate::config::Config;
 use crate::guest_calls::{RAX, RDI, RDX, RSI, path, vcpu};
-use crate::invocation::warn;
 
 #[derive(Debug, Default)]
 pub(crate) struct StreamNames {
     created: Option<&'static str>,
     /// Which of [`NAMES`] the setup or the command has made a symbolic link.
     is_linked: [bool; 2],
-    /// The streams are regular files, as in a count, and no truncation has been reported yet.
-    warns_of_truncation: bool,
-    /// The page table and address of a path whose page the kernel had yet to map.
-    unread: Option<(u64, u64)>,
+    /// The streams are regular files, as in a count.
+    are_files: bool,
+    /// How often each stream has been opened for writing by name.
+    reopened: [u64; 2],
+    /// Which of the descriptors 1 and 2 any process has written or duplicated. Redirections are not
+    /// tracked, so this errs on the side of reporting a loss.
+    is_used: [bool; 2],
+    /// The page table, path address and flags of an `open` whose path the kernel had yet to map.
+    unread: Option<(u64, u64, u64)>,
 }
 
 impl StreamNames {
@@ -30,7 +37,7 @@ impl StreamNames {
         let is_counted = config.count.count;
         (config.processor.icount && (is_minimal || is_counted) && has_command).then(|| Self {
             is_linked: [!is_minimal; 2],
-            warns_of_truncation: is_counted,
+            are_files: is_counted,
             ..Self::default()
         })
     }
@@ -44,32 +51,45 @@ impl StreamNames {
 
     fn on_system_call(&mut self, cpu: &Cpu) {
         let table = || cpu.state().cr3;
-        if let Some((_, address)) = self.unread.take_if(|unread| unread.0 == table()) {
-            self.check(&path(cpu, address));
+        if let Some((_, address, flags)) = self.unread.take_if(|unread| unread.0 == table()) {
+            self.on_open(&path(cpu, address), flags);
         }
         let gpr = cpu.registers().gpr;
-        let creates = |flags: u64| flags & u64::from(libc::O_CREAT.cast_unsigned()) != 0;
-        let truncate = u64::from(libc::O_TRUNC.cast_unsigned());
         let (address, flags) = match usize::try_from(gpr[RAX]).ok().and_then(Sysno::new) {
-            Some(Sysno::creat) => (gpr[RDI], truncate),
-            Some(Sysno::open) if creates(gpr[RSI]) => (gpr[RDI], gpr[RSI]),
-            Some(Sysno::openat) if creates(gpr[RDX]) => (gpr[RSI], gpr[RDX]),
+            Some(Sysno::creat) => (gpr[RDI], O_CREAT),
+            Some(Sysno::open) => (gpr[RDI], gpr[RSI]),
+            Some(Sysno::openat) => (gpr[RSI], gpr[RDX]),
             Some(Sysno::symlink) => return self.on_link(&path(cpu, gpr[RSI])),
             Some(Sysno::symlinkat) => return self.on_link(&path(cpu, gpr[RDX])),
+            Some(
+                Sysno::write
+                | Sysno::writev
+                | Sysno::pwritev2
+                | Sysno::sendfile
+                | Sysno::dup
+                | Sysno::dup2
+                | Sysno::dup3,
+            ) => return self.on_use(gpr[RDI]),
+            Some(Sysno::fcntl) if matches!(gpr[RSI], F_DUPFD | F_DUPFD_CLOEXEC) => {
+                return self.on_use(gpr[RDI]);
+            }
+            Some(Sysno::splice | Sysno::copy_file_range) => return self.on_use(gpr[RDX]),
             _ => return,
         };
+        if flags & (O_CREAT | O_ACCMODE) == 0 {
+            return;
+        }
         let path = path(cpu, address);
-        let is_stream =
-            NAMES.contains(&&*path) || path.ends_with("/fd/1") || path.ends_with("/fd/2");
-        if is_stream && flags & truncate != 0 && std::mem::take(&mut self.warns_of_truncation) {
-            warn(format_args!(
-                "warning: truncating {path} erases a counted program's earlier output: write to the descriptor, as in >&2"
-            ));
+        let terminator = address.wrapping_add(path.len() as u64);
+        match cpu.read_linear(terminator, &mut [0]) {
+            0 => self.unread = Some((table(), address, flags)),
+            _ => self.on_open(&path, flags),
         }
-        if NAMES.iter().any(|name| name.starts_with(&path)) {
-            self.unread = Some((table(), address));
-            self.check(&path);
-        }
+    }
+
+    fn on_use(&mut self, descriptor: u64) {
+        self.is_used[0] |= descriptor == 1;
+        self.is_used[1] |= descriptor == 2;
     }
 
     fn on_link(&mut self, path: &str) {
@@ -78,21 +98,38 @@ impl StreamNames {
         }
     }
 
-    fn check(&mut self, path: &str) {
-        for (name, is_linked) in NAMES.into_iter().zip(self.is_linked) {
-            if name == path && !is_linked {
-                self.created.get_or_insert(name);
+    fn on_open(&mut self, path: &str, flags: u64) {
+        let is_special = path.starts_with("/dev/") || path.starts_with("/proc/");
+        for (stream, suffix) in ["/fd/1", "/fd/2"].into_iter().enumerate() {
+            let is_name = path == NAMES[stream];
+            if is_name && self.is_linked[stream] || is_special && path.ends_with(suffix) {
+                self.reopened[stream] += 1;
+            } else if is_name && flags & O_CREAT != 0 {
+                self.created.get_or_insert(NAMES[stream]);
             }
         }
     }
 
-    /// Describes the output that has gone to a file in the guest, if any.
-    pub(super) fn lost(&self) -> Option<String> {
+    /// Describes the output that does not reach the host, if any.
+    pub(crate) fn lost(&self) -> Option<String> {
+        if let Some(name) = self.created {
+            return Some(format!(
+                "its output to {name} is lost, because the minimal setup lacks that name: add --setup full, or {ADVICE}"
+            ));
+        }
+        let writers = |stream: usize| self.reopened[stream] + u64::from(self.is_used[stream]);
+        let stream = (0..NAMES.len()).find(|&stream| self.are_files && writers(stream) > 1)?;
         Some(format!(
-            "its output to {} is lost, because the minimal setup lacks that name: add --setup full, or write to /dev/fd/1 and /dev/fd/2",
-            self.created?
+            "opening {} or /dev/fd/{} may have overwritten part of its output: {ADVICE}",
+            NAMES[stream],
+            stream + 1
         ))
     }
 }
 
 const NAMES: [&str; 2] = ["/dev/stdout", "/dev/stderr"];
+const ADVICE: &str = "write to the inherited descriptor, as in >&2";
+const O_ACCMODE: u64 = 0o3;
+const O_CREAT: u64 = 0o100;
+const F_DUPFD: u64 = 0;
+const F_DUPFD_CLOEXEC: u64 = 1030;
