@@ -15,6 +15,8 @@ use crate::View;
 use crate::host::{self, DESCRIPTORS};
 use crate::overrides::{self, Memory, Owner};
 
+const WIDENING_RETRIES: usize = 16;
+
 /// A directory that is exported to a guest.
 ///
 /// Methods take files that came from the same export. Unless they say otherwise, they fail like the
@@ -174,25 +176,43 @@ impl Export {
             Err(Errno::ACCESS) if !self.read_only && self.mapping.is_some() => {}
             result => return result,
         }
-        let mut widened = Vec::new();
-        for &file in files {
-            let Ok(status) = host::status(file) else {
-                continue;
-            };
-            let mode = host::mode(&status);
-            let wider = mode
-                | if host::kind(&status).is_dir() {
-                    0o700
-                } else {
-                    0o600
-                };
-            if wider != mode && host::set_mode(file, wider).is_ok() {
-                widened.push((file, mode));
+        // Another server can take back the permissions that this one found or added.
+        for _ in 0..WIDENING_RETRIES {
+            match with_owner_access(files, &call) {
+                Err(Errno::ACCESS) => {}
+                result => return result,
             }
         }
-        let restore = |result, (file, mode)| host::set_mode(file, mode).and(result);
-        widened.into_iter().fold(call(), restore)
+        Err(Errno::ACCESS)
     }
+}
+
+fn with_owner_access<T>(files: &[&File], call: impl Fn() -> Result<T>) -> Result<T> {
+    let mut widened = Vec::new();
+    for &file in files {
+        let Ok(status) = host::status(file) else {
+            continue;
+        };
+        let mode = host::mode(&status);
+        let wider = mode
+            | if host::kind(&status).is_dir() {
+                0o700
+            } else {
+                0o600
+            };
+        if wider != mode && host::set_mode(file, wider).is_ok() {
+            widened.push((file, mode, wider));
+        }
+    }
+    widened
+        .into_iter()
+        .fold(call(), |result, (file, mode, wider)| {
+            match host::status(file) {
+                // Another process's `chmod` stays. The kernel itself may clear set-ID bits.
+                Ok(now) if (host::mode(&now) ^ wider) & !overrides::SET_ID != 0 => result,
+                _ => host::set_mode(file, mode).and(result),
+            }
+        })
 }
 
 impl Listing<'_> {
@@ -218,5 +238,21 @@ impl Listing<'_> {
         view.is_none_or(|view| {
             view.contains(&self.path.join(OsStr::from_bytes(name)), is_directory)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chmod_during_a_widened_call_is_kept() {
+        let file = tempfile::tempfile().unwrap();
+        let mode = || host::status(&file).map(|status| host::mode(&status));
+        host::set_mode(&file, 0o444).unwrap();
+        assert_eq!(with_owner_access(&[&file], mode), Ok(0o644));
+        assert_eq!(mode(), Ok(0o444));
+        with_owner_access(&[&file], || host::set_mode(&file, 0o400)).unwrap();
+        assert_eq!(mode(), Ok(0o400));
     }
 }
