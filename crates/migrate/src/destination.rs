@@ -186,7 +186,7 @@ pub(crate) fn receive(
     });
     let Some((to, config)) = on_to else {
         guest.wait();
-        return Ok(());
+        return guest.check_devices();
     };
     let running = Running {
         guest,

@@ -144,6 +144,14 @@ impl Guest {
         }
     }
 
+    /// Fails if a disk or the shared directory has lost data here.
+    pub(crate) fn check_devices(&self) -> Result<()> {
+        match self.ask(|machine| Ok(machine.board_mut().take_failures().pop()))? {
+            Some(failure) => Err(failure).context("the guest has lost data"),
+            None => Ok(()),
+        }
+    }
+
     fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut Machine<Engine>) -> io::Result<T> + Send + 'static,

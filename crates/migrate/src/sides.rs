@@ -290,6 +290,7 @@ impl Running {
             };
             say(format_args!("{STAYS}{why}"));
             self.guest.wait();
+            self.guest.check_devices()?;
             bail!("the guest ran to its end here, and did not move");
         }
         let sent = Sent {
@@ -298,7 +299,7 @@ impl Running {
             ..sender.into_vmm().sent
         };
         say(format_args!("{MOVED}{}", serde_json::to_string(&sent)?));
-        Ok(())
+        self.guest.check_devices()
     }
 }
 

@@ -135,3 +135,23 @@ fn invalid_disk_options_are_rejected() {
     cli::ends_with(1, MIGRATE, &["receive", "--disk", "/no/such/disk,rw"]);
     cli::ends_with(2, MIGRATE, &["receive", "--disk", ",rw"]);
 }
+
+#[test]
+#[ignore = "system test"]
+fn source_reports_a_failed_write() {
+    if !can_migrate() {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let image = disk(directory.path(), "disk", 4 << 30) + ",rw";
+    let mut destination = End::start(MIGRATE, &["receive", "--disk", &image]);
+    let address = destination.says("listens at ");
+    // The host refuses writes beyond 2 GiB.
+    let script = "trap '' XFSZ; ulimit -f 2097152
+        \"$0\" send --to $1 --disk \"$2\" --strategy stop-and-copy --after written \\
+            --run 'echo | dd of=/dev/vda bs=1M seek=3000 conv=fsync; echo; echo written'
+        echo status $?";
+    let mut source = End::start("bash", &["-c", script, MIGRATE, &address, &image]);
+    source.says("the guest has lost data");
+    assert_eq!(source.says("status "), "1");
+}
