@@ -24,11 +24,15 @@ impl Failures {
 
     fn report(&mut self, failures: Vec<DeviceFailure>, storage: &StorageArgs) {
         for failure in failures {
-            let text = describe(&failure, storage);
-            if !self.0.contains(&text) {
-                inform_on_new_line(format_args!("the guest has lost data: {text}"));
-                self.0.push(text);
-            }
+            self.add(describe(&failure, storage));
+        }
+    }
+
+    /// Reports a loss, which makes the run fail.
+    pub(crate) fn add(&mut self, text: String) {
+        if !self.0.contains(&text) {
+            inform_on_new_line(format_args!("the guest has lost data: {text}"));
+            self.0.push(text);
         }
     }
 }
@@ -38,7 +42,7 @@ fn describe(failure: &DeviceFailure, storage: &StorageArgs) -> String {
     if failure.device == VirtioDirectory::NAME
         && let Some(share) = storage.share.get(failure.number)
     {
-        return format!("a mapped file in {}: {}", share.display(), failure.error);
+        return format!("a file in {}: {}", share.display(), failure.error);
     }
     let bus = match &*failure.device {
         "virtio disk" => Bus::Virtio,

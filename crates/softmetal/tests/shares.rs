@@ -93,10 +93,7 @@ fn failed_write_back_fails_the_run() {
     mapped.set_len(4 << 30).unwrap();
     let ended = RunOutput::from(command.arg("far").output().unwrap());
     assert_eq!(ended.code, Some(1), "{ended:?}");
-    assert!(
-        ended.errors.contains("lost data: a mapped file in"),
-        "{ended:?}"
-    );
+    assert!(ended.errors.contains("lost data: a file in"), "{ended:?}");
 }
 
 /// `git pack-refs` creates a file that the guest has just found missing, and removes the loose ref.
@@ -158,7 +155,12 @@ mod coherence {
                 errors.contains("changed the same page of \"data\""),
                 "{errors}"
             );
-            assert!(errors.contains("lock on the directory \"./d\""), "{errors}");
+            for text in [
+                "both held the lock on the directory \"./d\"",
+                "split an append to \"torn\"",
+            ] {
+                assert!(errors.contains(text), "{errors}");
+            }
         }
     }
 
@@ -217,4 +219,19 @@ fn restored_guest_keeps_its_files_and_locks() {
             .contains("\"log\": another process holds the lock"),
         "{ended:?}"
     );
+}
+
+#[test]
+#[ignore = "system test"]
+fn sync_and_fsync_reach_the_host() {
+    require!(program "strace");
+    let Some(account) = Account::new(false, "6.1") else {
+        return;
+    };
+    let ended = account.succeed(
+        "strace -f --seccomp-bpf -zy -e trace=syncfs,fsync,fdatasync -o ../calls \\
+            $RUN -- sh -ec 'echo > f; sync; sync f; sync -f f; sync -d f; sync .'
+        grep /project ../calls | grep -o '[a-z]*sync[a-z]*(' | tr -d '\\n'",
+    );
+    assert_eq!(ended.out, "syncfs(fsync(syncfs(fdatasync(fsync(");
 }

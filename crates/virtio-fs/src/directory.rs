@@ -27,7 +27,7 @@ use rustix::fs::{AtFlags, FileType, fsync, readlinkat};
 use rustix::io::{Errno, Result};
 
 use crate::device::{RETRY, Request, Server};
-use directory_locks::Unlisted;
+use directory_locks::{OpenDirectory, Unlisted};
 use locks::Locks;
 use lookup::{Caching, Static};
 use nodes::Nodes;
@@ -51,6 +51,9 @@ pub struct Directory {
     handles: Handles,
     locks: Locks,
     unlisted: Unlisted,
+    /// By node ID.
+    open_directories: FxHashMap<u64, OpenDirectory>,
+    lock_reports: u64,
     agent: Agent,
     /// By thread ID.
     activities: FxHashMap<u32, Activity>,
@@ -63,7 +66,7 @@ pub struct Directory {
     is_mounted: bool,
     has_ended: Arc<AtomicBool>,
     has_lacked_descriptors: bool,
-    write_back_error: Option<io::Error>,
+    failure: Option<io::Error>,
 }
 
 /// What a thread's latest request says about its next one.
@@ -74,6 +77,13 @@ enum Activity {
     Searching(u64),
     /// It is in `read` on this handle. Any other READ comes from a page fault.
     Reading(u64),
+    /// It may be in an append that Linux has split. The rest would have this offset in the guest,
+    /// and belongs at `host_offset`.
+    Appending {
+        handle: u64,
+        offset: u64,
+        host_offset: u64,
+    },
 }
 
 impl Directory {
@@ -92,6 +102,8 @@ impl Directory {
             handles: Handles::default(),
             locks: Locks::default(),
             unlisted: Unlisted::new(),
+            open_directories: FxHashMap::default(),
+            lock_reports: 0,
             agent: Agent::default(),
             activities: FxHashMap::default(),
             stale_open: None,
@@ -100,7 +112,7 @@ impl Directory {
             is_mounted: false,
             has_ended: Arc::default(),
             has_lacked_descriptors: false,
-            write_back_error: None,
+            failure: None,
         })
     }
 
@@ -139,19 +151,12 @@ impl Directory {
             let path = self.nodes.path(id);
             format!("the guest waits for {path:?}, which only one side can map at a time: close the database on the host or in the other run")
         });
-        let conditions = [
-            (
-                self.has_lacked_descriptors,
+        let texts = self
+            .has_lacked_descriptors
+            .then_some(
                 "shared files need more descriptors than the host allows: raise `ulimit -Hn`",
-            ),
-            (
-                self.agent.has_timed_out,
-                "the guest's agent does not respond, so its locks no longer cover mapped files",
-            ),
-        ];
-        let current = conditions.into_iter().filter(|condition| condition.0);
-        let texts = current
-            .map(|condition| condition.1)
+            )
+            .into_iter()
             .chain(self.nodes.export.warning());
         contended.chain(texts.map(String::from)).collect()
     }
@@ -162,9 +167,15 @@ impl Directory {
         self.is_mounted
     }
 
-    /// Takes the error of a failed write of mapped pages, which no program in the guest may notice.
+    /// Takes an error that no program in the guest may notice: a failed write of mapped pages, a
+    /// torn append, or a lock that did not protect its data.
     pub fn take_write_back_error(&mut self) -> Option<io::Error> {
-        self.write_back_error.take()
+        self.failure.take()
+    }
+
+    fn fail(&mut self, message: String) {
+        self.failure
+            .get_or_insert_with(|| io::Error::other(message));
     }
 
     fn dispatch(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
@@ -205,7 +216,7 @@ impl Directory {
             wire::GETLK | wire::SETLK | wire::SETLKW => self.lock(request, reply)?,
             wire::OPENDIR => self.open_directory(node, reply)?,
             wire::READDIR | wire::READDIRPLUS => self.list(request, reply)?,
-            wire::RELEASEDIR => {}
+            wire::RELEASEDIR => self.release_directory(node),
             wire::FSYNC | wire::FSYNCDIR | wire::SYNCFS if self.nodes.export.is_read_only() => {}
             wire::SYNCFS => self.sync_file_systems()?,
             wire::FSYNC => self.sync(fields)?,
@@ -216,7 +227,7 @@ impl Directory {
                 self.own_change(node, |this| this.set_attributes(node, fields, reply))?;
             }
             wire::CREATE | wire::TMPFILE => self.writable(node)?.create(request, reply)?,
-            wire::WRITE => self.own_change(node, |this| this.write(request, reply))?,
+            wire::WRITE => self.own_change(node, |this| this.write(request, previous, reply))?,
             wire::FALLOCATE => self.own_change(node, |this| this.allocate(fields))?,
             wire::COPY_FILE_RANGE => self.writable(node)?.copy(fields, reply)?,
             wire::MKDIR | wire::MKNOD | wire::SYMLINK => {
@@ -315,6 +326,7 @@ impl Directory {
         self.nodes.clear();
         self.handles = Handles::default();
         self.locks.clear();
+        self.open_directories.clear();
         self.agent.waits.clear();
         self.activities.clear();
         self.is_mounted = false;

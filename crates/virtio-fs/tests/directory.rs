@@ -394,3 +394,71 @@ fn second_user_of_a_databases_shared_memory_waits() {
         (Ok(()), Vec::new())
     );
 }
+
+#[test]
+fn torn_append_is_a_failure() {
+    for (size, host_appends, fails) in [(4094, false, false), (9, true, false), (4094, true, true)]
+    {
+        let mut share = Share::new(false);
+        let (node, path) = (share.find("a"), share.path.join("a"));
+        File::create(&path).unwrap().set_len(size).unwrap();
+        let handle = share.open(node, O_RDWR | O_APPEND).unwrap();
+        for offset in [size, size + 2] {
+            share
+                .ask(16, node, &[handle, offset, 2, 0, O_APPEND], "ab")
+                .unwrap();
+            if host_appends {
+                fs::write(&path, share.on_host("a") + "host").unwrap();
+            }
+        }
+        assert_eq!(share.server.take_write_back_error().is_some(), fails);
+    }
+}
+
+#[test]
+fn lock_without_the_agents_response_is_a_failure() {
+    let mut share = Share::new(false);
+    share.server = share.server.with_refresh_agent();
+    let node = share.find("a");
+    let handle = share.open(node, O_RDWR).unwrap();
+    share.ask(15, node, &[handle, 0, 4096], "").unwrap();
+    assert!((0..10_000).any(|_| share.lock(handle).is_ok()));
+    let error = share.server.take_write_back_error().unwrap().to_string();
+    assert!(error.contains("agent did not respond"), "{error}");
+}
+
+#[test]
+fn restore_accepts_a_copy_of_an_open_file_but_no_other_file() {
+    let mut share = Share::new(false);
+    let (node, path) = (share.find("a"), share.path.join("a"));
+    share.open(node, O_RDWR).unwrap();
+    let mtime = fs::metadata(&path).unwrap().modified().unwrap();
+    let state = share.server.state().unwrap();
+    share.replace_on_host("another");
+    let error = share.server.restore(&state).unwrap_err().to_string();
+    assert!(error.contains("\"a\": it was replaced"), "{error}");
+    share.replace_on_host("old");
+    File::open(&path).unwrap().set_modified(mtime).unwrap();
+    share.server.restore(&state).unwrap();
+}
+
+#[test]
+fn reported_directory_lock_excludes_the_host_or_fails() {
+    let mut share = Share::new(false);
+    let host = File::open(&share.path).unwrap();
+    let lock = format!(".virtio-fs-flock-WRITE-{}", host.metadata().unwrap().ino());
+    for host_is_first in [false, true] {
+        share.ask(27, ROOT, &[0], "").unwrap();
+        for name in [&lock, ".virtio-fs-flock-end"].repeat(2) {
+            assert_eq!(share.ask(1, ROOT, &[], name), Err(2), "ENOENT");
+        }
+        assert_eq!(
+            share.server.take_write_back_error().is_some(),
+            host_is_first
+        );
+        let take = || flock(&host, FlockOperation::NonBlockingLockShared);
+        assert_eq!(take().is_ok(), host_is_first);
+        share.ask(29, ROOT, &[0], "").unwrap();
+        take().unwrap();
+    }
+}

@@ -186,10 +186,7 @@ fn drive(mut machine: Machine, mut agent: Agent, commands: &Receiver<VmRequest>)
     if let Some(failure) = failures.first() {
         if failure.device == VirtioDirectory::NAME {
             let reason = format!("data was lost: {}", failure.error);
-            return Err(Error::invalid(
-                "a mapped file in a shared directory",
-                reason,
-            ));
+            return Err(Error::invalid("a file in a shared directory", reason));
         }
         let advice = match failure.error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {

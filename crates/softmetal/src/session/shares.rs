@@ -1,6 +1,6 @@
 //! Requests to the guest that virtio-fs cannot carry, sent on the control port.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use linux_guests::initramfs::Streams;
@@ -15,6 +15,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
 const WAITER_CHECK_INTERVAL_NS: u64 = 100_000_000;
 /// Bounds the guest's work per interval.
 const WAITERS_PER_CHECK: usize = 8;
+const FLOCK_REPORT_INTERVAL_NS: u64 = 100_000_000;
 const REFRESH_INTERVAL_NS: u64 = 1_000_000_000;
 
 /// The schedule of the periodic checks, in guest time.
@@ -22,6 +23,9 @@ const REFRESH_INTERVAL_NS: u64 = 1_000_000_000;
 pub(super) struct Checks {
     refresh_at: u64,
     waiters_at: u64,
+    flocks_at: u64,
+    /// The last report requested for each directory, so that a slow agent gets no backlog.
+    lock_reports: BTreeMap<usize, u64>,
     next_waiter: usize,
     /// The awaited refreshes that have been sent.
     requested: Vec<String>,
@@ -67,7 +71,8 @@ impl Session {
         self.send_request(Streams::SYNC);
         while self.advance(false, SLICE)? == Stop::TimeLimit && !is_synced(self) {
             if started.elapsed() > SYNC_TIMEOUT {
-                warn("the guest does not respond: its last changes to mapped files may be lost");
+                self.failures
+                    .add("it did not respond when asked to write its mapped files".into());
                 break;
             }
         }
@@ -81,6 +86,7 @@ impl Session {
         if self.has_agent() && self.status.has_started() && self.status.code().is_none() {
             self.refresh_open_files(checks);
             self.interrupt_lock_waiters(checks);
+            self.request_directory_locks(checks);
         }
     }
 
@@ -141,6 +147,23 @@ impl Session {
         let changed = root.map_or(0, |slot| slot.device().behind().changed_names());
         if std::mem::replace(&mut checks.changed_names, changed) != changed && changed != 0 {
             self.send_request(Streams::REMOUNT);
+        }
+    }
+
+    /// Asks for the guest's locks on directories, which its kernel does not send to the server.
+    fn request_directory_locks(&mut self, checks: &mut Checks) {
+        if self.board.now() < checks.flocks_at {
+            return;
+        }
+        checks.flocks_at = self.board.now().saturating_add(FLOCK_REPORT_INTERVAL_NS);
+        let requests: Vec<_> = (1..)
+            .zip(directories(&self.board))
+            .filter_map(|(number, directory)| Some((number, directory.wanted_lock_report()?)))
+            .filter(|&(number, report)| checks.lock_reports.insert(number, report) != Some(report))
+            .map(|(number, _)| format!("{}{number}", Streams::FLOCKS))
+            .collect();
+        for request in requests {
+            self.send_request(&request);
         }
     }
 

@@ -311,15 +311,34 @@ def unlocked_mappings_fail_the_run() -> None:
     equal(sh("head -c 4 data"), "host")
 
 
+def directory_locks(host: Side, holder: Side) -> None:
+    take = "d = os.open('d', os.O_RDONLY); fcntl.flock(d, fcntl.LOCK_EX)"
+    holder.expect(take)
+    sh("timeout 100 sh -c 'while flock -n d true; do sleep 0.1; done'")
+    second = guest()
+    # The agent reports by the guest's clock.
+    second.expect(f"{take}; sh('sleep 2')", "")
+    second.end(1)
+    holder.expect("fcntl.flock(d, fcntl.LOCK_UN)")
+    host.expect(take)
+
+
+def torn_append_fails_the_run() -> None:
+    """The server gets the same requests as for one write that crosses the page boundary."""
+    side = guest()
+    Path("torn").write_bytes(bytes(4094))
+    side.expect("f = open('torn', 'a+b', 0); f.write(b'ab')", 2)
+    sh("echo host >> torn")
+    side.expect("f.write(b'cd')", 2)
+    side.end(1)
+
+
 def coherence(seeds: str) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
     with three_sides() as sides:
         host, first, second = sides
         replaced_names(first)
         files_outside_the_share(first)
-        # The run must warn, because this lock cannot be shared.
-        fcntl.flock(os.open("d", os.O_RDONLY), fcntl.LOCK_EX)
-        second.call("sh('flock -n d true')")
         appends(sides)
         locks_protect_data(sides)
         for side in host, first:
@@ -329,6 +348,8 @@ def coherence(seeds: str) -> None:
         first.expect("os.mkdir('many'); hold_files(4); sh('cat many/* | wc -c')", "1196")
         roots_rights(first, second)
         sequences(sides, int(seeds))
+        directory_locks(host, first)
+    torn_append_fails_the_run()
     unlocked_mappings_fail_the_run()
 
 

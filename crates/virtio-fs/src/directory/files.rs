@@ -2,9 +2,9 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use host_directory::host;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{
     FallocateFlags, FileType, OFlags, Timespec, Timestamps, UTIME_OMIT, copy_file_range, fallocate,
@@ -14,6 +14,7 @@ use rustix::io::{Errno, Result, pread, pwrite, retry_on_intr};
 
 use super::lookup::Static;
 use super::open::{Handle, Purpose};
+use super::page_cache::PAGE;
 use super::refresh::Barrier;
 use super::wire::{Fields, put};
 use super::{Activity, Directory};
@@ -52,7 +53,12 @@ impl Directory {
         Ok(())
     }
 
-    pub(super) fn write(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+    pub(super) fn write(
+        &mut self,
+        request: Request<'_>,
+        previous: Option<Activity>,
+        reply: &mut Vec<u8>,
+    ) -> Result<()> {
         let mut fields = Fields(request.arguments);
         let (number, offset, length) = fields.range()?;
         let (flags, _, open_flags, _) =
@@ -65,7 +71,7 @@ impl Directory {
         if flags & WRITE_CACHE != 0 {
             self.write_back(number, offset, data).map_err(|error| {
                 let errno = Errno::from_io_error(&error).unwrap_or(Errno::IO);
-                self.write_back_error = Some(error);
+                self.failure = Some(error);
                 errno
             })?;
         } else if !self.is_acquiring(request.unique) {
@@ -80,6 +86,9 @@ impl Directory {
             self.nodes.get(id)?.pages.explicit_mtime = None;
             written = match purpose {
                 Purpose::Append => write_at(&file, offset, data)?,
+                _ if open_flags.contains(OFlags::APPEND) => {
+                    self.append_through(request.pid, previous, number, offset, data)?
+                }
                 _ => self.write_through(id, &file, offset, data)?,
             };
             // For other handles, Linux sends FSYNC.
@@ -92,6 +101,48 @@ impl Directory {
         }
         put(reply, &[], &[written as u64, 0]);
         Ok(())
+    }
+
+    /// Appends data that has passed the guest's cache. Linux sends the part in an incomplete first
+    /// page separately, and does not say whether more follows. Bypassing the cache would avoid
+    /// that, but makes `mmap` fail.
+    fn append_through(
+        &mut self,
+        pid: u32,
+        previous: Option<Activity>,
+        handle: u64,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<usize> {
+        let (id, file) = (
+            self.handles.get(handle)?.node,
+            self.prepare_write(handle, true)?,
+        );
+        let end = offset.saturating_add(data.len() as u64);
+        if data.len() < PAGE && end.is_multiple_of(PAGE as u64) {
+            let host_offset = host::status(&file)?.stx_size + data.len() as u64;
+            self.note_activity(
+                pid,
+                Activity::Appending {
+                    handle,
+                    offset: end,
+                    host_offset,
+                },
+            );
+        }
+        let written = self.write_through(id, &file, offset, data)?;
+        if let Some(Activity::Appending {
+            handle: earlier,
+            offset: next,
+            host_offset,
+        }) = previous
+            && (earlier, next) == (handle, offset)
+            && host::status(&file)?.stx_size != host_offset + written as u64
+        {
+            let path = self.nodes.path(id);
+            self.fail(format!("another side's write may have split an append to {path:?}; open it with O_WRONLY | O_APPEND, or lock it"));
+        }
+        Ok(written)
     }
 
     /// Writes data that the guest has also put in its pages.
@@ -120,14 +171,12 @@ impl Directory {
         );
         let pages = &mut self.nodes.get(id)?.pages;
         pages.is_mapped = true;
-        if pages.conflicts(&file, offset, data)? {
+        if !pages.write_back(&file, offset, data)? {
             return Err(io::Error::other(format!(
                 "the host or another guest changed the same page of {:?}; lock the file on both sides",
                 self.nodes.path(id)
             )));
         }
-        file.write_all_at(data, offset)?;
-        pages.note_read(offset, data, true);
         if let Some((tv_sec, nanoseconds)) = pages.explicit_mtime {
             let last_access = Timespec {
                 tv_sec: 0,

@@ -54,6 +54,9 @@ impl Directory {
         if let Some(result) = self.look_up_alias(request.pid, name, reply) {
             return result;
         }
+        if self.receive_lock_report(name) {
+            return Err(Errno::NOENT);
+        }
         match self.look_up_name(name, reply) {
             Err(Errno::NOENT) if self.is_static(name) => {
                 // Node 0 also says that the name is missing, and unlike the error it is cached.
@@ -153,6 +156,7 @@ impl Directory {
             return Err(Errno::NOSYS);
         }
         self.nodes.check_not_removed(id)?;
+        self.open_directories.entry(id).or_default().opens += 1;
         let is_cached = id != ROOT && self.nodes.get(id)?.caching == Caching::Static;
         put(
             reply,

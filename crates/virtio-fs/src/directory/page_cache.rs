@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
 
 use host_directory::host::{self, Time};
 use rustix::fs::Statx;
@@ -11,7 +13,7 @@ use twox_hash::XxHash3_64;
 use super::files::read_at;
 use super::refresh::Refreshes;
 
-const PAGE: usize = 4096;
+pub(super) const PAGE: usize = 4096;
 /// Covers 16 GiB of each file.
 const HASHES_MAX: usize = 1 << 22;
 
@@ -88,18 +90,30 @@ impl PageCache {
         Ok(())
     }
 
-    /// Whether writing `data` back would undo changes to `file` that the guest has not seen.
-    pub(super) fn conflicts(&self, file: &File, offset: u64, data: &[u8]) -> Result<bool> {
-        for (page, _, piece) in pieces(offset, data) {
+    /// Writes dirty pages. Returns false at one that has changes which the guest has not seen.
+    ///
+    /// The host has no atomic compare-and-write. So each page is written right after its check, and
+    /// only from its first to its last changed byte.
+    pub(super) fn write_back(&mut self, file: &File, offset: u64, data: &[u8]) -> io::Result<bool> {
+        for (page, start, piece) in pieces(offset, data) {
+            let mut changed = 0..piece.len();
             if let Some(&known) = self.hashes.get(&page) {
                 let content = read_page(file, page)?;
                 // What the host has appended to the last page is not overwritten.
                 if hash(&content) != known && hash(&content[..piece.len()]) != known {
-                    return Ok(true);
+                    return Ok(false);
                 }
+                let differs = |&at: &usize| piece[at] != content[start + at];
+                let first = changed.find(differs);
+                changed = first.map_or(0..0, |at| at..changed.rfind(differs).unwrap_or(at) + 1);
+            }
+            let at = page.saturating_add((start + changed.start) as u64);
+            file.write_all_at(&piece[changed], at)?;
+            if start == 0 {
+                self.insert(page, piece);
             }
         }
-        Ok(false)
+        Ok(true)
     }
 
     /// Forgets the content of the pages that overlap `length` bytes at `offset`.

@@ -41,7 +41,7 @@ impl Refreshes {
 #[derive(Debug, Default)]
 pub(super) struct Agent {
     pub(super) exists: bool,
-    pub(super) has_timed_out: bool,
+    has_timed_out: bool,
     /// The thread that has looked up an alias, and the node that it is about to open.
     pub(super) opening: Option<(u32, u64)>,
     /// By request ID.
@@ -172,6 +172,10 @@ impl Directory {
         }
         wait.polls += 1;
         self.agent.has_timed_out = wait.polls == POLLS_MAX || self.agent.waits.len() == WAITS_MAX;
+        if self.agent.has_timed_out {
+            let path = self.nodes.path(wait.targets[0].0);
+            self.fail(format!("the guest's agent did not respond, so mappings of {path:?} may have missed changes; check the file, and do not stop the agent"));
+        }
         self.agent.waits.insert(unique, wait);
         Err(POSTPONE)
     }

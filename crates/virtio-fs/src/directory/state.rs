@@ -12,7 +12,7 @@ use super::Directory;
 use super::lookup::Caching;
 use super::nodes::{NODES_MAX, Node, ROOT};
 use super::open::Handle;
-use super::page_cache::{PageCache, Version};
+use super::page_cache::{PageCache, Version, version};
 
 /// The total size of the deleted files that a state can hold.
 const DELETED_MAX: u64 = 64 << 20;
@@ -47,8 +47,27 @@ struct NodeState {
     reported: Option<Version>,
     pages: PageCache,
     content: Option<Vec<u8>>,
+    /// Only for an open file with a name.
+    fingerprint: Option<Fingerprint>,
     locks: Vec<Lock>,
     is_reserved: bool,
+}
+
+/// Recognizes a file by its inode, or a copy on another host by its version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+struct Fingerprint {
+    /// With the time of creation, because inode numbers are reused.
+    inode: (u64, host::Time),
+    version: Version,
+}
+
+impl Fingerprint {
+    fn matches(self, other: Self) -> bool {
+        // Archives drop the fractions of a second.
+        let (size, (seconds, _)) = self.version;
+        self.inode == other.inode || [self.version, (size, (seconds, 0))].contains(&other.version)
+    }
 }
 
 impl Directory {
@@ -98,6 +117,8 @@ impl Directory {
         let content = is_deleted
             .then(|| self.deleted_content(id, room))
             .transpose()?;
+        let is_reopened = !is_deleted && self.nodes.get(id)?.opens > 0;
+        let fingerprint = is_reopened.then(|| self.fingerprint(id)).transpose()?;
         let node = self.nodes.get(id)?;
         Ok(NodeState {
             id,
@@ -108,6 +129,7 @@ impl Directory {
             reported: node.reported,
             pages: node.pages.clone(),
             content,
+            fingerprint,
             locks: self
                 .locks
                 .files
@@ -115,6 +137,14 @@ impl Directory {
                 .map(|locks| locks.held().into())
                 .unwrap_or_default(),
             is_reserved: self.locks.is_reserved(id),
+        })
+    }
+
+    fn fingerprint(&mut self, id: u64) -> io::Result<Fingerprint> {
+        let status = self.status(id)?;
+        Ok(Fingerprint {
+            inode: (status.stx_ino, host::time(status.stx_btime)),
+            version: version(&status),
         })
     }
 
@@ -142,8 +172,8 @@ impl Directory {
     ///
     /// # Errors
     ///
-    /// If the state is invalid, an open file is missing, or another process holds one of the locks.
-    /// The directory is then unmounted.
+    /// If the state is invalid, an open file is missing or replaced, or another process holds one
+    /// of the locks. The directory is then unmounted.
     pub fn restore(&mut self, state: &DirectoryState) -> io::Result<()> {
         self.end_session();
         if !state.is_valid() {
@@ -187,6 +217,14 @@ impl Directory {
             opened.map_err(|error| self.named(handle.node, "reopen", &explained(error)))?;
         }
         for saved in &state.nodes {
+            if let Some(old) = saved.fingerprint
+                && !old.matches(self.fingerprint(saved.id)?)
+            {
+                let error = io::Error::other(
+                    "it was replaced; put back the original, or a copy with the same mtime",
+                );
+                return Err(self.named(saved.id, "reopen", &error));
+            }
             let locked = self.restore_locks(saved.id, saved.is_reserved, &saved.locks);
             locked.map_err(|error| self.named(saved.id, "lock", &explained(error)))?;
         }
