@@ -1,6 +1,6 @@
 //! A client for programs that embed no node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -27,6 +27,7 @@ const BACKOFF: Duration = Duration::from_millis(100);
 ///
 /// All its clones, tasks and groups share one connection to a node. If that node fails or lacks a
 /// group, the client repeats the request at the next one; a command is still applied only once.
+/// It learns no addresses, so list every node that a group may move to.
 ///
 /// ```no_run
 /// # use raft_node::{Client, StateMachine};
@@ -107,7 +108,7 @@ impl<M: StateMachine> Client<M> {
     ///
     /// # Errors
     ///
-    /// That of the last attempt, or [`Error::Unknown`] if any attempt may have had an effect.
+    /// As [`query`](Self::query), or [`Error::Unknown`] if any attempt may have had an effect.
     pub async fn propose(&self, group: GroupId, command: &M::Command) -> Result<M::Reply, Error> {
         self.inner
             .propose(group, Operation::propose::<M>(command)?, self.timeout)
@@ -119,7 +120,8 @@ impl<M: StateMachine> Client<M> {
     ///
     /// # Errors
     ///
-    /// That of the last attempt.
+    /// After the retry timeout, [`Error::NoGroup`] if all nodes that were tried lack the group, and
+    /// otherwise [`Error::Unavailable`] with each node's cause. Other errors are not retried.
     pub async fn query(&self, group: GroupId, query: &M::Query) -> Result<M::Answer, Error> {
         self.inner
             .request(group, &Operation::query::<M>(query)?, self.timeout)
@@ -187,10 +189,7 @@ impl Inner {
                 .and_then(|it| it.node)
                 .unwrap_or(state.node)
         };
-        let (mut may_have_run, mut error) = (
-            false,
-            Error::Refused("the client has no addresses".to_owned()),
-        );
+        let (mut may_have_run, mut errors) = (false, BTreeMap::new());
         for node in (0..count).cycle().skip(first) {
             let result = self.send(node, group, operation).await;
             let result = result.unwrap_or_else(|_| {
@@ -202,7 +201,7 @@ impl Inner {
             {
                 let state = &mut *lock(&self.state);
                 let known = state.groups.entry(group).or_default();
-                error = match result {
+                let error = match result {
                     Ok(response) => {
                         (state.node, known.node, known.committed) =
                             (node, Some(node), Some((response.index, started)));
@@ -216,14 +215,16 @@ impl Inner {
                 };
                 // If this request gives up, the next one does not start at the same node.
                 known.node = Some((node + usize::from(error.is_transient())) % count);
+                errors.insert(node, error);
             }
-            if !error.is_transient() || started.elapsed() >= timeout {
+            if !errors[&node].is_transient() || started.elapsed() >= timeout {
                 break;
             }
             if (node + 1) % count == first {
                 sleep(BACKOFF).await;
             }
         }
+        let error = combine(&errors.into_values().collect::<Vec<_>>());
         Err(if may_have_run {
             error.into_unknown()
         } else {
@@ -293,6 +294,25 @@ impl Inner {
     }
 }
 
+/// Makes one error of each node's latest, so that a node that is down or lacks the group does not
+/// hide what the members have answered.
+fn combine(errors: &[Error]) -> Error {
+    if let Some(error) = errors.iter().find(|error| !error.is_transient()) {
+        return error.clone();
+    }
+    match errors {
+        [] => Error::Refused("the client has no addresses".to_owned()),
+        [first, rest @ ..] if rest.iter().all(|error| error == first) => first.clone(),
+        _ => {
+            let causes = errors.iter().map(|error| match error {
+                Error::NoGroup(group) => format!("other nodes have no replica of group {group}"),
+                error => error.to_string(),
+            });
+            Error::Unavailable(Vec::from_iter(causes.collect::<BTreeSet<_>>()).join("; "))
+        }
+    }
+}
+
 /// Ends the requests of a connection with its task, also if the task's runtime is dropped.
 struct OpenRequests(Waiting);
 
@@ -354,5 +374,22 @@ impl<M> fmt::Debug for Client<M> {
         f.debug_tuple("Client")
             .field(&self.inner.addresses)
             .finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_without_the_group_hides_no_other_error() {
+        let after = |error| combine(&[Error::NoGroup(7), error, Error::NoGroup(7)]);
+        for error in [Error::NoGroup(7), Error::Refused("too new".to_owned())] {
+            assert_eq!(after(error.clone()), error);
+        }
+        assert_eq!(
+            after(Error::Unavailable("no leader".to_owned())),
+            Error::Unavailable("no leader; other nodes have no replica of group 7".to_owned())
+        );
     }
 }
