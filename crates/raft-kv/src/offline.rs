@@ -113,7 +113,7 @@ pub(crate) fn recover(args: &RecoverArgs) -> Result<ExitCode> {
         },
     );
     println!(
-        "{data} is the first server of a new cluster, which servers of the old one cannot join. Start it, and add others with empty folders:\n  \
+        "{data} is the first server of a new cluster, which servers of the old one cannot join. Start it, and add others with empty directories:\n  \
          raft-kv server --id {id} --peers {id}=HOST:PORT --data {data}{named}\n  \
          raft-kv server --id N --join --peers {id}=HOST:PORT,N=HOST:PORT --data EMPTY{named}\n  \
          raft-kv admin add N HOST:PORT --to HOST:PORT"
