@@ -23,6 +23,8 @@ use crate::replica::{Batch, Execute, Replica, Save, SnapshotStore, file_of};
 use crate::{GroupId, NodeError, StateMachine, frame, shared_log};
 
 const MAGIC: [u8; 8] = *b"RAFTBAK\x01";
+/// A restored group's log starts this far after the end of its backup.
+pub(crate) const INDEX_GAP: u64 = 1 << 44;
 
 /// A snapshot whose file is kept while this value exists.
 pub struct PinnedSnapshot {
@@ -100,7 +102,7 @@ pub fn import(
     let (last, mut checksum) = (
         Position {
             term: term + (1 << 24),
-            index: index + (1 << 44),
+            index: index + INDEX_GAP,
         },
         0,
     );

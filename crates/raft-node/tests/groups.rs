@@ -150,6 +150,30 @@ fn backup_restores_a_new_cluster_unless_it_is_damaged() {
 }
 
 #[test]
+fn backup_restored_under_a_running_groups_id_does_not_serve() {
+    let (mut sim, mut bytes) = (Sim::with_group(0, 3, |_| {}), Vec::new());
+    sim.create(1, 0, &[1]).unwrap();
+    sim.call(1, 0, propose(&Command::Swap(7))).unwrap();
+    let snapshot = sim.call(1, 0, Request::snapshot()).unwrap().snapshot;
+    snapshot.unwrap().write_backup(&mut bytes).unwrap();
+    sim.call(1, 0, propose(&Command::Swap(8))).unwrap();
+
+    let disk = Arc::new(sim.node(2).disk.clone());
+    let imported = backup::import(disk, 0, 99, 0, &mut &bytes[..]).unwrap();
+    let members = sim.addresses(&[1, 2, 3]);
+    sim.request(2, |host, token| {
+        host.create_group(token, 0, &members, Some(imported));
+    });
+    for id in [2, 3] {
+        assert_error(sim.read(id, 0), "another group");
+        sim.call(id, 0, Request::read_index()).unwrap_err();
+        assert_error(sim.call(id, 0, propose(&Command::Swap(9))), "another group");
+    }
+    sim.call(2, 0, Request::delete()).unwrap();
+    assert_eq!(sim.read(1, 0), Ok((8, 2)));
+}
+
+#[test]
 fn survivor_yields_a_backup_with_writes_that_it_had_not_applied() {
     let (mut sim, file) = (
         Sim::with_group(0, 3, |_| {}),

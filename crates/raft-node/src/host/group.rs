@@ -17,6 +17,7 @@ use raft_log::{
 use super::job::GroupJob;
 use super::message::{GroupMessage, Message};
 use super::{Output, Shared};
+use crate::backup::INDEX_GAP;
 use crate::driver::{Driver, Event};
 use crate::replica::Keys;
 use crate::shared_log::{Change, GroupMeta, Removal};
@@ -32,7 +33,7 @@ const DIVERGED: &str = "this replica's state differs from the others': remove th
     it again. Check that commands are deterministic, and that changed behaviour has a new version";
 
 const CONFLICT: &str = "a member has another group with this ID: create a group with the same \
-    members everywhere, and grow it with `add_member`";
+    members everywhere, grow it with `add_member`, and restore a backup under a new ID";
 
 /// Proposals and reads are the keys of their requests; a read also carries its query.
 type GroupDriver = Driver<Keys, (u64, Option<Vec<u8>>)>;
@@ -192,6 +193,8 @@ impl Group {
     pub(super) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: GroupMessage) {
         match message {
             GroupMessage::Raft(message) => self.receive_raft(shared, from, message),
+            // A follower may not know of the conflict. Its query times out, and is then forwarded.
+            GroupMessage::Read(_) if self.is_contested() => {}
             GroupMessage::Read(message) => self.driver.receive_read(shared.now, from, message),
             GroupMessage::File(message) => self.receive_file(shared, from, message),
             GroupMessage::Health(message) => self.driver.receive_health(from, message),
@@ -382,12 +385,14 @@ impl Group {
             .or_else(|| self.is_contested().then_some(CONFLICT))
     }
 
-    /// Whether a voter has another group with this ID, and this one has no data yet. The other is
-    /// then probably the one that the application means.
+    /// Whether a voter has another group with this ID, and this one has had no command since it
+    /// was created or restored. The other is then probably the one that the application means.
     fn is_contested(&self) -> bool {
+        let state = &self.applier.state;
         self.conflict
             .is_some_and(|node| self.driver.raft().log().membership().is_voter(node))
-            && self.applier.state.last_command == 0
+            && (state.last_command == 0
+                || state.applied.index.saturating_sub(state.last_command) >= INDEX_GAP)
     }
 
     /// Joins another group with this ID, if this replica has never voted or stored an entry.

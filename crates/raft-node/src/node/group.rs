@@ -128,7 +128,8 @@ impl<M: StateMachine> Group<M> {
         run_blocking(move || snapshot.write_backup_file(&path)).await
     }
 
-    /// Deletes the group. Each member destroys its replica, a stopped one when it returns.
+    /// Deletes the group. Each member destroys its replica, a stopped one when it returns. The ID
+    /// cannot be used again.
     pub async fn delete(&self) -> Result<(), Error> {
         self.submit(Request::delete()).await.map(drop)
     }
