@@ -37,9 +37,11 @@ impl NewFile {
         }
         let mut prefix = path.file_name().unwrap_or_default().to_owned();
         prefix.push(".new-");
+        // A private file stays private. The sandbox may deny `chmod`, so the umask still applies.
+        let mode = fs::metadata(&path).map_or(0o666, |old| old.permissions().mode() & 0o666);
         let file = Builder::new()
             .prefix(&prefix)
-            .permissions(Permissions::from_mode(0o666))
+            .permissions(Permissions::from_mode(mode))
             .tempfile_in(parent_dir(&path))?;
         let file = Kind::Unnamed(file);
         Ok(Self { path, file })
@@ -131,6 +133,14 @@ mod tests {
         new.keep().unwrap();
         assert_eq!((fs::read(&path).unwrap(), names()), (b"new".to_vec(), 2));
         assert!(link.is_symlink());
+    }
+
+    #[test]
+    fn private_file_stays_private() {
+        let old = NamedTempFile::new().unwrap();
+        write(old.path(), b"new").unwrap();
+        let mode = fs::metadata(old.path()).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]

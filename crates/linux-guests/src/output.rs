@@ -7,6 +7,7 @@ use std::fmt::Display;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -52,7 +53,9 @@ pub fn escaped(text: &str) -> String {
 ///
 /// If the file cannot be opened for writing.
 pub fn can_write(file: Option<&PathBuf>) -> crate::Result<()> {
-    if let Some(path) = file {
+    // Closing a FIFO would end its reader, and the next open would wait forever.
+    let is_fifo = |path: &PathBuf| path.metadata().is_ok_and(|file| file.file_type().is_fifo());
+    if let Some(path) = file.filter(|path| !is_fifo(path)) {
         let opened = File::options().create(true).append(true).open(path);
         opened.doing(|| format!("write {}", path.display()))?;
     }
@@ -88,4 +91,25 @@ pub fn let_out() {
 fn held() -> MutexGuard<'static, Option<String>> {
     static HELD: Mutex<Option<String>> = Mutex::new(None);
     HELD.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
+
+    use super::*;
+
+    #[test]
+    fn check_does_not_hang_up_on_fifo_reader() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("fifo");
+        mkfifoat(CWD, &path, Mode::RWXU).unwrap();
+        let reader = open(&path, OFlags::NONBLOCK, Mode::empty()).unwrap();
+        can_write(Some(&path)).unwrap();
+        let mut events = [PollFd::new(&reader, PollFlags::IN)];
+        assert_eq!(
+            poll(&mut events, Some(&rustix::event::Timespec::default())),
+            Ok(0)
+        );
+    }
 }

@@ -27,7 +27,7 @@ for p in a b; do
     printf 'package %s\nfunc F() int { return 1 }\nfunc G() int { return 2 }\n' $p > $p/m.go
     printf 'package %s\nimport "testing"\nfunc TestF(t *testing.T) { F() }\n' $p > $p/m_test.go
 done
-go test -vet=off -count=1 -exec "$RUNNER" -coverprofile=c.out ./... >&2
+go test -v -vet=off -count=1 -exec "$RUNNER" -coverprofile=c.out ./... >&2
 sort c.out; rm c.out
 "#;
 const PYTEST: &str = r#"
@@ -58,6 +58,7 @@ fn recipes_work(account: &Account) {
             ["env", WARM].map(|runner| account.succeed(&format!("RUNNER=\"{runner}\"{recipe}")));
         assert!(host.out.contains(expected), "{host:?}");
         assert_eq!(guest.out, host.out, "{guest:?}");
+        assert!(!guest.errors.contains("is not shared"), "{guest:?}");
     }
 }
 
@@ -80,6 +81,11 @@ fn home_is_writable_but_not_kept(account: &Account) {
     assert_eq!(fs::read(account.path("../old/file")).unwrap(), b"one\n");
     let refused = account.run("$RUN --timeout=300 --warm --share .:ro -- touch new");
     assert!(refused.errors.contains("add --share DIR"), "{refused:?}");
+    let lost = account.succeed(&format!("{WARM} touch /tmp/report"));
+    assert!(
+        lost.errors.contains("/tmp/report is not shared"),
+        "{lost:?}"
+    );
 }
 
 for_each_account!(recipes_work);

@@ -32,8 +32,10 @@ impl RamDisk<'_> {
         let files = self.files.map(|files| files.mounts(base, self));
         let has_names = self.files.is_some_and(|files| files.tools) && !self.network.is_empty();
         let names = has_names.then(|| scripts::SETUP_RESOLV_CONF.to_owned());
+        let linked_names = (has_names && self.full_setup)
+            .then(|| scripts::bind_resolv_conf_target("/etc/resolv.conf".as_ref()));
         let overlay = self.overlay.map(Overlay::mount);
-        [root, overlay, files, names]
+        [root, overlay, files, names, linked_names.flatten()]
             .into_iter()
             .flatten()
             .collect()

@@ -90,6 +90,19 @@ case $names in
 esac 2> /dev/null
 ";
 
+/// Covers the links that [`SETUP_RESOLV_CONF`] misses, as on WSL and NixOS. The host resolves them,
+/// because `mount` would follow an absolute link in the initramfs.
+pub(super) fn bind_resolv_conf_target(link: &std::path::Path) -> Option<String> {
+    let target = link.canonicalize().ok().filter(|target| target != link)?;
+    Some(format!(
+        r#"names=/host{}
+{{ [ -e "$names" ] || {{ mkdir -p "${{names%/*}}"; touch "$names"; }}
+mount --bind /etc/resolv.conf "$names"; }} 2> /dev/null
+"#,
+        quoted(target.to_str()?)
+    ))
+}
+
 /// Lets the host's programs resolve the guest's hostname. Falls back to `localhost` if `/etc/hosts`
 /// cannot be replaced.
 pub(super) const SETUP_HOSTS: &str = "\
@@ -267,3 +280,19 @@ done 2> /dev/null
 [ $running -gt 2 ] && exec /bin/busybox poweroff
 exec /bin/busybox poweroff -f
 ";
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn resolv_conf_is_bound_at_end_of_links() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name| dir.path().canonicalize().unwrap().join(name);
+        std::fs::write(path("file"), "").unwrap();
+        for (link, target) in [("first", "second"), ("second", "file")] {
+            std::os::unix::fs::symlink(path(target), path(link)).unwrap();
+        }
+        let script = super::bind_resolv_conf_target(&path("first")).unwrap();
+        assert!(script.contains(path("file").to_str().unwrap()), "{script}");
+        assert_eq!(super::bind_resolv_conf_target(&path("file")), None);
+    }
+}

@@ -143,6 +143,24 @@ impl Config {
         )
     }
 
+    /// The first path among the command's arguments that is in one of the guest's own temporary
+    /// directories, where a write succeeds but never reaches the host.
+    pub(crate) fn unshared_argument(&self) -> Option<PathBuf> {
+        let shares = self.shared_dirs().ok()?;
+        let mounts = shares.iter().map(|share| Path::new(&share.at));
+        // The overlay reports its own changes.
+        let mounts = mounts.chain(self.storage.home.iter().map(|home| Path::new(home.path())));
+        let var_tmp = self.has_full_setup().then_some("/var/tmp");
+        let own = GUEST_MOUNTS.into_iter().chain(["/dev/shm"]).chain(var_tmp);
+        let arguments = self.program.command.iter().skip(1);
+        arguments
+            .filter_map(|argument| named_path(argument.to_str()?))
+            .find(|path| {
+                own.clone().any(|dir| path.starts_with(dir))
+                    && !mounts.clone().any(|dir| path.starts_with(dir))
+            })
+    }
+
     /// Whether a share makes `dir` available at its host path.
     fn is_shared(&self, dir: &Path) -> Result<bool> {
         let contains_dir = |other: &SharedDir| {
@@ -161,6 +179,15 @@ impl Config {
         }
         Ok(())
     }
+}
+
+/// The absolute path in `PATH`, `-oPATH`, `NAME=PATH` or `FORMAT:PATH`.
+fn named_path(argument: &str) -> Option<PathBuf> {
+    let (prefix, path) = argument.split_at(argument.find('/')?);
+    let is_short_option = prefix.len() == 2 && prefix.starts_with('-');
+    let is_value = prefix.ends_with(['=', ':']) && !prefix.contains(char::is_whitespace);
+    let is_url = path.starts_with("//");
+    ((prefix.is_empty() || is_short_option || is_value) && !is_url).then(|| path.into())
 }
 
 /// The directory to share if the guest's own `/tmp` or `/run` would hide `program`. It is the
@@ -244,6 +271,27 @@ mod tests {
         let output = Command::new("sh").args(["-c", &script]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stdout), value);
         assert_eq!(script.matches("export").count(), 1, "{script}");
+    }
+
+    #[test]
+    fn finds_unshared_argument() {
+        for (argument, expected) in [
+            ("--junitxml=/tmp/x", Some("/tmp/x")),
+            ("--cov-report=xml:/run/x", Some("/run/x")),
+            ("-o/dev/shm/x", Some("/dev/shm/x")),
+            ("/tmp", Some("/tmp")),
+            ("-test.testlogfile=/tmp/shared/log", None),
+            ("/tmpfile", None),
+            ("./tmp/x", None),
+            ("http://tmp/x", None),
+            ("/dev/null", None),
+            ("dd of=/tmp/scratch", None),
+        ] {
+            let mut config = Config::from_line("boot --share /usr:/tmp/shared");
+            config.program.command = vec!["/tmp/program".into(), argument.into()];
+            let expected = expected.map(PathBuf::from);
+            assert_eq!(config.unshared_argument(), expected, "{argument}");
+        }
     }
 
     #[test]

@@ -31,6 +31,15 @@ impl Session {
     pub(super) fn print_hints(&self, config: &Config) {
         self.report_discarded();
         let code = self.status.code();
+        if config.storage.host_tools
+            && code.is_some()
+            && let Some(path) = config.unshared_argument()
+        {
+            warn(format_args!(
+                "{} is not shared with the host, so any output there was discarded: use a path in the project, or add --share DIR",
+                path.display()
+            ));
+        }
         // Go writes the message in lower case.
         let was_read_only = || self.console.has_printed("ead-only file system");
         if config.storage.host_tools && code.is_some_and(|code| code != 0) && was_read_only() {
