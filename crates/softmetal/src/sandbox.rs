@@ -195,8 +195,8 @@ fn allow_outputs(sandbox: &mut Sandbox, config: &Config) -> Result<()> {
         sandbox
             .allow(Calls::ChangeNames)
             .allow_path(directory_of(socket), Access::Remove);
-        // A client may name any file for `screendump`.
-        if (devices.gpu.is_some() || devices.screen.is_some()) && !config.program.isolate {
+        // A client may name any file for `screendump`, which needs a GPU.
+        if devices.gpu.is_some() && !config.program.isolate {
             sandbox.allow_path("/", Access::Write);
         }
     }
@@ -264,6 +264,10 @@ mod tests {
         assert_eq!(
             rights("--engine dbt --net-outside"),
             [true, true, false, false, true]
+        );
+        assert_eq!(
+            rights("--engine dbt --qmp socket --screen /dev/null"),
+            [true, true, false, false, false]
         );
         let is_system = env::current_dir().unwrap().starts_with("/usr");
         assert_eq!(
