@@ -29,8 +29,7 @@ impl NewFile {
     ///
     /// When its directory cannot be written.
     pub fn create(path: &Path) -> io::Result<Self> {
-        // Replace a symlink's target rather than the link.
-        let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let path = target(path);
         if fs::metadata(&path).is_ok_and(|there| !there.is_file()) {
             let file = Kind::Stream(File::options().write(true).open(&path)?);
             return Ok(Self { path, file });
@@ -71,6 +70,20 @@ impl NewFile {
         sync_name(&self.path)?;
         Ok(file)
     }
+}
+
+/// The file that a replacement of `path` writes: the end of its symbolic links, which need not
+/// exist.
+#[must_use]
+pub fn target(path: &Path) -> PathBuf {
+    let mut path = path.to_owned();
+    // A loop of links has another error.
+    while fs::metadata(&path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        && let Ok(link) = fs::read_link(&path)
+    {
+        path = parent_dir(&path).join(link);
+    }
+    fs::canonicalize(&path).unwrap_or(path)
 }
 
 /// Makes the directory entry of an already synced file durable.
@@ -133,6 +146,14 @@ mod tests {
         new.keep().unwrap();
         assert_eq!((fs::read(&path).unwrap(), names()), (b"new".to_vec(), 2));
         assert!(link.is_symlink());
+    }
+
+    #[test]
+    fn dangling_link_gets_its_target() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("file", dir.path().join("link")).unwrap();
+        write(&dir.path().join("link"), b"new").unwrap();
+        assert_eq!(fs::read(dir.path().join("file")).unwrap(), b"new");
     }
 
     #[test]

@@ -305,6 +305,7 @@ pub(crate) fn prepare(
         console,
         snapshot: SnapshotWriter::new(config)?,
         save_failed: false,
+        was_save_requested: false,
         input_mode,
         status,
         start: config.program.start.clone(),

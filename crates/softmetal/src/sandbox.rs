@@ -204,9 +204,7 @@ fn allow_outputs(sandbox: &mut Sandbox, config: &Config) -> Result<()> {
 }
 
 fn directory_of(file: &Path) -> PathBuf {
-    let mut path = file
-        .canonicalize()
-        .unwrap_or_else(|_| Path::new(".").join(file));
+    let mut path = Path::new(".").join(linux_guests::new_file::target(file));
     path.pop();
     path
 }

@@ -43,6 +43,7 @@ pub(crate) struct Session {
     pub(crate) snapshot: Option<SnapshotWriter>,
     /// A requested snapshot has failed.
     pub(crate) save_failed: bool,
+    pub(crate) was_save_requested: bool,
     pub(crate) input_mode: InputMode,
     /// The command's status, as reported by the guest.
     pub(crate) status: GuestStatus,
@@ -397,6 +398,7 @@ impl Session {
         let Some(snapshot) = &self.snapshot else {
             return;
         };
+        self.was_save_requested = true;
         if let Err(error) = snapshot.save(&mut self.engine, &mut self.board, self.status.code()) {
             inform_on_new_line(format_args!("{error:#}"));
             self.save_failed = true;

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use test_support::require;
 
 use crate::common::account::{Account, for_each_account};
-use crate::common::run;
+use crate::common::{TempFile, kernel, run};
 use crate::terminal::terminal;
 
 #[derive(Clone, Copy, Debug)]
@@ -301,4 +301,16 @@ fn deterministic_guest_reports_lost_output_and_resets() {
     }
     let ended = run(&["--setup=minimal", "--run", "echo text > /dev/stdout"]);
     assert_eq!(ended.out, "text\n", "{ended:?}");
+}
+
+#[test]
+fn save_without_a_trigger_is_reported() {
+    let guest = TempFile::new("guest", &kernel(|_| {}));
+    let ended = run(&[
+        "-k",
+        guest.path(),
+        "--save",
+        &format!("{}.vm", guest.path()),
+    ]);
+    assert!(ended.errors.contains("no snapshot was taken"), "{ended:?}");
 }

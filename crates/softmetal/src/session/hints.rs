@@ -30,6 +30,9 @@ impl Session {
 
     pub(super) fn print_hints(&self, config: &Config) {
         self.report_discarded();
+        if self.snapshot.is_some() && !self.was_save_requested {
+            warn("no snapshot was taken: --save needs the text of --expect, SIGUSR1 or Ctrl-A s");
+        }
         let code = self.status.code();
         if config.storage.host_tools
             && code.is_some()
