@@ -462,3 +462,54 @@ fn reported_directory_lock_excludes_the_host_or_fails() {
         take().unwrap();
     }
 }
+
+#[test]
+fn write_back_is_still_checked_after_truncate_punch_and_copy() {
+    for opcode in [4, 43, 47] {
+        for host_writes in [false, true] {
+            let mut share = Share::new(false);
+            let (node, path) = (share.find("a"), share.path.join("a"));
+            fs::write(&path, [b'o'; 8192]).unwrap();
+            let handle = share.open(node, O_RDWR).unwrap();
+            share.ask(15, node, &[handle, 0, 8192], "").unwrap();
+            let words: &[u64] = match opcode {
+                4 => &[8, 0, 5000, 0, 0, 0, 0, 0, 0, 0, 0],
+                43 => &[handle, 5000, 10, 3],
+                _ => &[handle, 8190, node, handle, 0, 1 << 20],
+            };
+            share.ask(opcode, node, words, "").unwrap();
+            if host_writes {
+                fs::write(&path, share.on_host("a").to_uppercase()).unwrap();
+            }
+            let result = share.ask(16, node, &[handle, 4096, 1 << 32 | 1, 0, 0], "n");
+            assert_eq!(result.is_err(), host_writes, "{opcode}");
+        }
+    }
+}
+
+#[test]
+fn unlock_and_append_wait_for_a_mapping_of_pages_that_were_read() {
+    for appends in [false, true] {
+        let mut share = Share::new(false);
+        share.server = share.server.with_refresh_agent();
+        let node = share.find("a");
+        let [handle, log] = [O_RDWR, 1 | O_APPEND].map(|flags| share.open(node, flags).unwrap());
+        let finish = |share: &mut Share| match appends {
+            true => share.write(log, false, O_APPEND, "er"),
+            false => share.ask(32, 0, &[handle, 1, 0, 0, 2, 0], "").map(drop),
+        };
+        share.lock(handle).unwrap();
+        share.ask(3, node, &[1, handle], "").unwrap();
+        share.ask(15, node, &[handle, 0, 4096], "").unwrap();
+        assert_eq!(finish(&mut share), Err(RETRY));
+        share.find(&share.server.awaited_files()[0]);
+        let refresh = share.open(node, 0).unwrap();
+        share.write(handle, true, 0, "new").unwrap();
+        let arguments = refresh.to_le_bytes();
+        let mut release = Request::new(18, node, &arguments);
+        release.unique = 99;
+        share.server.handle(release, &mut Vec::new()).unwrap();
+        finish(&mut share).unwrap();
+        assert_eq!(share.on_host("a"), if appends { "newer" } else { "new" });
+    }
+}

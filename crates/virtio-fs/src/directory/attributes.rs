@@ -143,13 +143,20 @@ impl Directory {
         }
         if has(SIZE) {
             if size < host::status(&file)?.stx_size {
-                self.nodes.get(id)?.pages.forget(size, u64::MAX);
+                let node = self.nodes.get(id)?;
+                node.pages.note_zeros(&node.open, size, u64::MAX);
             }
-            match has(HANDLE) {
+            let result = match has(HANDLE) {
                 // The file may have lost its write permission since it was opened.
-                true => ftruncate(&self.descriptor(handle)?.file, size)?,
-                false => ftruncate(self.nodes.export.reopen(&file, OFlags::WRONLY)?, size)?,
-            }
+                true => ftruncate(&self.descriptor(handle)?.file, size),
+                false => self
+                    .nodes
+                    .export
+                    .reopen(&file, OFlags::WRONLY)
+                    .and_then(|file| ftruncate(file, size)),
+            };
+            let pages = &mut self.nodes.get(id)?.pages;
+            result.inspect_err(|_| pages.forget(size, u64::MAX))?;
         }
         if has(ATIME | MTIME) {
             let times = Timestamps {

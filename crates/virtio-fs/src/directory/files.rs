@@ -66,7 +66,11 @@ impl Directory {
         let (data, open_flags) = (fields.bytes(length)?, OFlags::from_bits_retain(open_flags));
         let Handle { node: id, purpose } = self.handles.get(number)?;
         // A mapping does not see a write that bypasses the cache, and its write-back would undo it.
-        let bypasses_mapping = purpose == Purpose::Append && self.nodes.get(id)?.pages.is_mapped;
+        let pages = &self.nodes.get(id)?.pages;
+        let bypasses_mapping = purpose == Purpose::Append
+            && (pages.is_mapped
+                || pages.is_mappable_from(offset)
+                || self.agent.waits.contains_key(&request.unique));
         let mut written = length;
         if flags & WRITE_CACHE != 0 {
             self.write_back(number, offset, data).map_err(|error| {
@@ -201,27 +205,27 @@ impl Directory {
         let (handle, offset, length) = (fields.u64()?, fields.u64()?, fields.u64()?);
         let mode = FallocateFlags::from_bits_retain(fields.u32()?);
         let file = self.prepare_write(handle, false)?;
-        if !FallocateFlags::KEEP_SIZE.contains(mode) {
-            self.nodes
-                .get(self.handles.get(handle)?.node)?
-                .pages
-                .forget(offset, length);
+        let allocate = || fallocate(&file, mode, offset, length);
+        if FallocateFlags::KEEP_SIZE.contains(mode) {
+            return retry_on_intr(allocate);
         }
-        retry_on_intr(|| fallocate(&file, mode, offset, length))
+        let node = self.nodes.get(self.handles.get(handle)?.node)?;
+        node.pages.note_zeros(&node.open, offset, length);
+        retry_on_intr(allocate).inspect_err(|_| node.pages.forget(offset, length))
     }
 
     pub(super) fn copy(&mut self, mut fields: Fields<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let (source, mut from, _) = (fields.u64()?, fields.u64()?, fields.u64()?);
         let (target, mut to) = (fields.u64()?, fields.u64()?);
         let length = fields.u64()?.min(COPY_MAX) as usize;
-        self.nodes
-            .get(self.handles.get(target)?.node)?
-            .pages
-            .forget(to, length as u64);
+        let (id, start) = (self.handles.get(target)?.node, to);
         let target = self.prepare_write(target, false)?;
         let source = &self.descriptor(source)?.file;
         let copy = || copy_file_range(source, Some(&mut from), &target, Some(&mut to), length);
-        put(reply, &[], &[retry_on_intr(copy)? as u64, 0]);
+        let copied = retry_on_intr(copy)? as u64;
+        // Programs ask for more than the source has, and the guest keeps the pages after the copy.
+        self.nodes.get(id)?.pages.forget(start, copied);
+        put(reply, &[], &[copied, 0]);
         Ok(())
     }
 

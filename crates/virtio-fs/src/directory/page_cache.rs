@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 
 use host_directory::host::{self, Time};
 use rustix::fs::Statx;
@@ -44,6 +45,10 @@ pub(super) struct PageCache {
     pub(super) has_pages: bool,
     /// FUSE does not report `mmap`, but page faults and write-back show it.
     pub(super) is_mapped: bool,
+    /// Mapping a cached page causes no request, so the first unlock after an open forces a
+    /// write-back to find out. Doing so at each unlock would cost databases a time slice each.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(super) is_probed: bool,
     /// An mtime that the guest has set, and that the write-back of older stores must keep.
     pub(super) explicit_mtime: Option<Time>,
     pub(super) refreshes: Refreshes,
@@ -88,6 +93,36 @@ impl PageCache {
             }
         }
         Ok(())
+    }
+
+    /// Notes that a range is about to be zeroed or cut off. The guest drops the pages inside it,
+    /// but keeps those at its ends, whose write-back must still be checked.
+    pub(super) fn note_zeros(&mut self, files: &[Arc<File>], offset: u64, length: u64) {
+        let (size, end) = (PAGE as u64, offset.saturating_add(length));
+        let first = offset
+            .checked_next_multiple_of(size)
+            .unwrap_or(end)
+            .min(end);
+        let last = (end - end % size).max(first);
+        if first < last {
+            self.forget(first, last - first);
+        }
+        for (from, to) in [(offset, first), (last, end)] {
+            let zeros = &[0; PAGE][..usize::try_from(to - from).unwrap_or(0)];
+            if from < to
+                && !files
+                    .iter()
+                    .any(|file| self.note_write(file, from, zeros).is_ok())
+            {
+                self.forget(from, to - from);
+            }
+        }
+    }
+
+    /// Whether the guest could store to a page at or after `offset` without any request.
+    pub(super) fn is_mappable_from(&self, offset: u64) -> bool {
+        let page = offset - offset % PAGE as u64;
+        self.has_pages && self.hashes.range(page..).next().is_some()
     }
 
     /// Writes dirty pages. Returns false at one that has changes which the guest has not seen.

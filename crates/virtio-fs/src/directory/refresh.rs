@@ -155,7 +155,7 @@ impl Directory {
             let ids = only.map_or_else(|| distinct(self.handles.nodes()), |id| vec![id]);
             let targets = ids
                 .into_iter()
-                .filter_map(|id| Some((id, self.request_refresh(id, barrier)?)));
+                .filter_map(|id| Some((id, self.request_refresh(id, barrier, only.is_some())?)));
             Wait {
                 barrier,
                 targets: targets.collect(),
@@ -181,16 +181,18 @@ impl Directory {
     }
 
     /// The refresh of the node after which `barrier` holds. It may have finished already.
-    fn request_refresh(&mut self, id: u64, barrier: Barrier) -> Option<u64> {
+    fn request_refresh(&mut self, id: u64, barrier: Barrier, is_append: bool) -> Option<u64> {
         let node = self
             .nodes
             .get(id)
             .ok()
             .filter(|_| !self.locks.is_reserved(id))?;
         let is_mapped = node.pages.is_mapped && node.pages.has_pages;
+        let is_mappable = node.pages.is_mappable_from(0);
         let is_needed = match barrier {
+            _ if is_mappable && is_append => true,
             _ if is_mapped && node.read_write_opens > 0 => true,
-            Barrier::Release => false,
+            Barrier::Release => is_mappable && !std::mem::replace(&mut node.pages.is_probed, true),
             Barrier::Acquire => is_mapped && node.caching == Caching::Never || is_outdated(node),
         };
         let refreshes = &mut node.pages.refreshes;
