@@ -224,6 +224,28 @@ def locks_protect_data(sides: list[Side]) -> None:
     at_once(sides, "m.close(); f.close()")
 
 
+def locks_cover_pages_that_were_read(host: Side, side: Side) -> None:
+    """The server cannot see these mappings, and the host's second store changes no mtime."""
+
+    def locked(side: Side, code: str, expected: object = None) -> None:
+        side.expect(f"fcntl.flock(f, fcntl.LOCK_EX); {code}", expected)
+        side.expect("fcntl.flock(f, fcntl.LOCK_UN)")
+
+    read = "os.pread(f.fileno(), 1, 0)"
+    Path("stored").write_text("a")
+    side.expect("f = open('stored', 'r+b')")
+    locked(side, read, b"a")
+    locked(side, f"{read}; m = mmap.mmap(f.fileno(), 0); m[:] = b'b'")
+    equal(Path("stored").read_text(), "b")
+    Path("loaded").write_text("a")
+    host.expect("f = open('loaded', 'r+b'); m = mmap.mmap(f.fileno(), 0); m[:] = b'b'")
+    side.expect("m.close(); f = open('loaded', 'rb')")
+    locked(side, f"{read}; m = mmap.mmap(f.fileno(), 0, prot=mmap.PROT_READ); m[:]", b"b")
+    locked(host, "m[:] = b'c'")
+    locked(side, "m[:]", b"c")
+    at_once([host, side], "m.close(); f.close()")
+
+
 def deadlock() -> list[bool]:
     """Two processes want each other's byte. Returns which got it."""
 
@@ -341,6 +363,7 @@ def coherence(seeds: str) -> None:
         files_outside_the_share(first)
         appends(sides)
         locks_protect_data(sides)
+        locks_cover_pages_that_were_read(host, first)
         for side in host, first:
             side.expect("deadlock()", [False, True])
         dirty_pages(first)

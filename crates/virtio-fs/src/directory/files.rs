@@ -15,7 +15,7 @@ use rustix::io::{Errno, Result, pread, pwrite, retry_on_intr};
 use super::lookup::Static;
 use super::open::{Handle, Purpose};
 use super::page_cache::PAGE;
-use super::refresh::Barrier;
+use super::refresh::{Barrier, Scope};
 use super::wire::{Fields, put};
 use super::{Activity, Directory};
 use crate::Request;
@@ -80,7 +80,7 @@ impl Directory {
             })?;
         } else if !self.is_acquiring(request.unique) {
             if bypasses_mapping {
-                self.await_agent(request.unique, Barrier::Release, Some(id))?;
+                self.await_agent(request.unique, Barrier::Release, Scope::File(id))?;
             }
             // The guest's offset would overwrite the host's recent appends.
             let file = self.prepare_write(number, open_flags.contains(OFlags::APPEND))?;
@@ -101,7 +101,7 @@ impl Directory {
             }
         }
         if bypasses_mapping && written == length {
-            self.await_agent(request.unique, Barrier::Acquire, Some(id))?;
+            self.await_agent(request.unique, Barrier::Acquire, Scope::File(id))?;
         }
         put(reply, &[], &[written as u64, 0]);
         Ok(())

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use host_directory::{Export, FileLocks, Lock, LockClass, LockKind};
 use rustc_hash::FxHashMap;
 use rustix::io::{Errno, Result};
 
-use super::refresh::Barrier;
+use super::refresh::{Barrier, Scope};
 use super::wire::{self, Fields, put};
 use super::{Directory, POSTPONE};
 use crate::Request;
@@ -26,6 +27,8 @@ const POLLS_BEFORE_WARNING: u32 = 600;
 /// mapping at once, which works only within one kernel, so a guest reserves the whole file. The
 /// name must decide, because the locks are taken before the first page fault.
 const SHARED_MEMORY_SUFFIXES: [&[u8]; 3] = [b"-shm", b"lock.mdb", b".mdb-lock"];
+/// `SQLite`'s "Database File Format", section "The Lock-Byte Page".
+const SQLITE_LOCK_BYTES: Range<u64> = 0x4000_0000..0x4000_0200;
 
 #[derive(Debug, Default)]
 pub(super) struct Locks {
@@ -171,14 +174,14 @@ impl Directory {
     ) -> Result<()> {
         let unique = request.unique;
         if self.is_acquiring(unique) {
-            self.await_agent(unique, Barrier::Acquire, None)?;
+            self.await_agent(unique, Barrier::Acquire, scope_of(&lock))?;
             if !self.locks.is_reserved(id) {
                 return Ok(());
             }
         } else if self.needs_reservation(id, &lock) {
             let (locks, export) = self.file_locks(id)?;
             locks.reserve(export)?;
-            self.after_grant(unique)?;
+            self.after_grant(unique, &lock)?;
         }
         if request.opcode == wire::GETLK {
             let (locks, _) = self.file_locks(id)?;
@@ -199,7 +202,7 @@ impl Directory {
         locks.set(export, lock)?;
         match lock.kind == LockKind::Unlocked || locks.is_reserved() {
             true => Ok(()),
-            false => self.after_grant(unique),
+            false => self.after_grant(unique, &lock),
         }
     }
 
@@ -216,9 +219,9 @@ impl Directory {
     }
 
     /// A lock may protect any file, so all cached pages are outdated.
-    fn after_grant(&mut self, unique: u64) -> Result<()> {
+    fn after_grant(&mut self, unique: u64, lock: &Lock) -> Result<()> {
         self.locks.grants += 1;
-        self.await_agent(unique, Barrier::Acquire, None)
+        self.await_agent(unique, Barrier::Acquire, scope_of(lock))
     }
 
     /// Waits for the guest's stores if an exclusive lock is about to pass to the host.
@@ -233,12 +236,20 @@ impl Directory {
             .files
             .get(&id)
             .filter(|locks| !locks.is_reserved());
-        let mut held = locks.into_iter().flat_map(FileLocks::held);
-        match self.agent.waits.contains_key(&unique)
-            || held.any(|lock| lock.kind == LockKind::Exclusive && is_released(lock))
+        let held = locks.into_iter().flat_map(FileLocks::held);
+        let released = held.filter(|lock| lock.kind == LockKind::Exclusive && is_released(lock));
+        let widest = released
+            .map(scope_of)
+            .max_by_key(|scope| *scope == Scope::CachedFiles);
+        // A postponed request keeps its first scope.
+        match widest.or(self
+            .agent
+            .waits
+            .contains_key(&unique)
+            .then_some(Scope::MappedFiles))
         {
-            true => self.await_agent(unique, Barrier::Release, None),
-            false => Ok(()),
+            Some(scope) => self.await_agent(unique, Barrier::Release, scope),
+            None => Ok(()),
         }
     }
 
@@ -289,6 +300,14 @@ impl Directory {
             }
         };
         Ok((locks, &self.nodes.export))
+    }
+}
+
+/// `SQLite` changes a database only with `write`, so its transactions need not wait for the agent.
+fn scope_of(lock: &Lock) -> Scope {
+    match SQLITE_LOCK_BYTES.contains(&lock.start) && SQLITE_LOCK_BYTES.contains(&lock.end) {
+        true => Scope::MappedFiles,
+        false => Scope::CachedFiles,
     }
 }
 

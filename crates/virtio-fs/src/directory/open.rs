@@ -215,7 +215,6 @@ impl Directory {
         }
         let node = self.nodes.get(handle.node)?;
         node.opens += 1;
-        node.pages.is_probed &= handle.purpose != Purpose::ReadWrite;
         node.read_write_opens += usize::from(handle.purpose == Purpose::ReadWrite);
         self.handles.open.insert(number, handle);
         Ok(())
@@ -289,9 +288,6 @@ impl Directory {
     /// Closes a file, which also releases the locks that were taken through it.
     pub(super) fn release(&mut self, unique: u64, number: u64) -> Result<()> {
         let Handle { node: id, purpose } = self.handles.get(number)?;
-        let node = self.nodes.get(id)?;
-        // A mapping keeps its file open, so none is left to find.
-        node.pages.is_probed |= purpose == Purpose::ReadWrite && node.read_write_opens == 1;
         self.release_locks(unique, id, |lock| lock.handle == number)?;
         self.close_descriptor(number, id);
         self.handles.open.remove(&number);

@@ -45,10 +45,6 @@ pub(super) struct PageCache {
     pub(super) has_pages: bool,
     /// FUSE does not report `mmap`, but page faults and write-back show it.
     pub(super) is_mapped: bool,
-    /// Mapping a cached page causes no request, so the first unlock after an open forces a
-    /// write-back to find out. Doing so at each unlock would cost databases a time slice each.
-    #[cfg_attr(feature = "serde", serde(skip))]
-    pub(super) is_probed: bool,
     /// An mtime that the guest has set, and that the write-back of older stores must keep.
     pub(super) explicit_mtime: Option<Time>,
     pub(super) refreshes: Refreshes,

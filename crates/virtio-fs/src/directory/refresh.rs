@@ -64,6 +64,16 @@ pub(super) enum Barrier {
     Acquire,
 }
 
+/// The open files that a barrier covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    File(u64),
+    /// All with cached pages, because mapping those causes no request.
+    CachedFiles,
+    /// Those that the guest is known to have mapped, or that have changed on the host.
+    MappedFiles,
+}
+
 impl Directory {
     /// Extends the guarantees of locks to mapped files. In return, an agent in the guest must open
     /// the [`awaited_files`](Self::awaited_files) promptly, or at least the
@@ -140,22 +150,25 @@ impl Directory {
             .is_some_and(|wait| wait.barrier == Barrier::Acquire)
     }
 
-    /// Postpones the request `unique` until `barrier` holds for all open files, or `only` for one.
+    /// Postpones the request `unique` until `barrier` holds.
     pub(super) fn await_agent(
         &mut self,
         unique: u64,
         barrier: Barrier,
-        only: Option<u64>,
+        scope: Scope,
     ) -> Result<()> {
         let wait = self.agent.waits.remove(&unique);
         if !self.agent.exists || self.agent.has_timed_out || self.has_ended() {
             return Ok(());
         }
         let mut wait = wait.unwrap_or_else(|| {
-            let ids = only.map_or_else(|| distinct(self.handles.nodes()), |id| vec![id]);
+            let ids = match scope {
+                Scope::File(id) => vec![id],
+                _ => distinct(self.handles.nodes()),
+            };
             let targets = ids
                 .into_iter()
-                .filter_map(|id| Some((id, self.request_refresh(id, barrier, only.is_some())?)));
+                .filter_map(|id| Some((id, self.request_refresh(id, barrier, scope)?)));
             Wait {
                 barrier,
                 targets: targets.collect(),
@@ -181,19 +194,20 @@ impl Directory {
     }
 
     /// The refresh of the node after which `barrier` holds. It may have finished already.
-    fn request_refresh(&mut self, id: u64, barrier: Barrier, is_append: bool) -> Option<u64> {
+    fn request_refresh(&mut self, id: u64, barrier: Barrier, scope: Scope) -> Option<u64> {
         let node = self
             .nodes
             .get(id)
             .ok()
             .filter(|_| !self.locks.is_reserved(id))?;
-        let is_mapped = node.pages.is_mapped && node.pages.has_pages;
-        let is_mappable = node.pages.is_mappable_from(0);
+        let may_be_mapped =
+            node.pages.has_pages && (node.pages.is_mapped || scope != Scope::MappedFiles);
         let is_needed = match barrier {
-            _ if is_mappable && is_append => true,
-            _ if is_mapped && node.read_write_opens > 0 => true,
-            Barrier::Release => is_mappable && !std::mem::replace(&mut node.pages.is_probed, true),
-            Barrier::Acquire => is_mapped && node.caching == Caching::Never || is_outdated(node),
+            _ if may_be_mapped && node.read_write_opens > 0 => true,
+            Barrier::Release => false,
+            Barrier::Acquire => {
+                may_be_mapped && node.caching == Caching::Never || is_outdated(node)
+            }
         };
         let refreshes = &mut node.pages.refreshes;
         let target = refreshes.started.saturating_add(is_needed.into());
