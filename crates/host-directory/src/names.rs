@@ -123,12 +123,20 @@ impl Export {
                 })
             }
             kind if is_device(kind) && self.mapping.is_some() => {
-                let mode = mode & 0xffff & !creator.umask;
+                // A default ACL replaces the umask, and the host applies it.
+                let has_acl = self.xattr(directory, DEFAULT_ACL).is_ok();
+                let on_host = if has_acl { mode & 0o777 } else { 0o600 };
+                let umask = creator.umask;
                 let creator = Creator {
                     umask: 0,
                     ..creator
                 };
-                let file = self.create(directory, Some(name), OFlags::RDONLY, 0o600, creator)?;
+                let file = self.create(directory, Some(name), OFlags::RDONLY, on_host, creator)?;
+                let denied = match has_acl {
+                    true => 0o777 & !host::mode(&host::status(&file)?),
+                    false => umask,
+                };
+                let mode = mode & 0xffff & !denied;
                 self.update(&file, |stored| stored.mode = Some((mode, device)))?;
                 host::reference(&file)
             }

@@ -6,6 +6,7 @@ use rustix::buffer::spare_capacity;
 use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::{Errno, Result};
 
+use crate::attributes::is_device;
 use crate::overrides::SET_ID;
 use crate::{Export, host};
 
@@ -59,10 +60,11 @@ impl Export {
         value: &[u8],
         flags: XattrFlags,
     ) -> Result<()> {
-        let set_id_bits = host::mode(&self.attributes(file)?) & SET_ID;
+        let old = self.attributes(file)?;
+        let set_id_bits = host::mode(&old) & SET_ID;
         self.set_host_xattr(file, &self.host_name(name)?, value, flags)?;
-        // An ACL changes the mode, which would cancel the stored bits.
-        if name == ACCESS_ACL && set_id_bits != 0 {
+        // An ACL changes the host's mode, and a stored mode must follow it.
+        if name == ACCESS_ACL && (set_id_bits != 0 || is_device(host::kind(&old))) {
             self.set_mode(file, host::mode(&host::status(file)?) | set_id_bits)?;
         }
         Ok(())

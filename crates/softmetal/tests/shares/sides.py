@@ -322,6 +322,11 @@ def roots_rights(first: Side, second: Side) -> None:
     second.expect(f"sh({script!r})", expected)
     second.expect("sh('echo >> root/f'); os.getxattr('root/f', 'security.capability')", "ENODATA")
     equal(sh("stat -c %A root/f root/staged root/null"), "-r--r--r-- -rwxr-xr-x -rw-------")
+    # `cp -a` sets the mode through an ACL.
+    first.expect("sh('cp -a root/null root/copy')", "")
+    first.expect(f"os.setxattr('root/lower', 'system.posix_acl_default', {acl!r})")
+    first.expect("sh('mknod root/lower/null c 1 3')", "")
+    second.expect("sh('stat -c %A root/copy root/lower/null')", "crw-rw-rw- crw-r-----")
 
 
 def unlocked_mappings_fail_the_run() -> None:
