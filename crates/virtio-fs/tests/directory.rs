@@ -132,6 +132,8 @@ fn cached_name_of_a_program_is_checked_when_it_is_used() {
     assert_eq!(timeouts(&mut share), [0; 3]);
     fs::write(share.path.join("a"), [0; 20_000]).unwrap();
     fs::set_permissions(share.path.join("a"), Permissions::from_mode(0o755)).unwrap();
+    assert_eq!(timeouts(&mut share), [0; 3]);
+    fs::write(share.path.join("a"), b"\x7fELF".repeat(5000)).unwrap();
     assert_eq!(timeouts(&mut share), [0, 0, 1]);
     let node = share.find("a");
     share.replace_on_host("new");

@@ -4,11 +4,13 @@
 //! changes out of order: git creates `packed-refs` and then removes a loose ref, and a guest that
 //! sees only the removal finds no branch.
 
+use std::fs::File;
 use std::mem::MaybeUninit;
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use host_directory::host;
-use rustix::fs::{FileType, RawDir, SeekFrom, Statx, seek};
+use rustix::fs::{FileType, OFlags, RawDir, SeekFrom, Statx, seek};
 use rustix::io::{Errno, Result};
 
 use super::Directory;
@@ -81,7 +83,7 @@ impl Directory {
         let file = self.nodes.export.look_up(&directory, name.1)?;
         let status = self.nodes.export.attributes(&file)?;
         let id = self.nodes.look_up(name, &status)?;
-        let caching = self.caching(name, &status);
+        let caching = self.caching(name, &file, &status);
         self.nodes.get(id)?.caching = caching;
         if caching != Caching::Static {
             self.nodes.hold(id, Arc::new(file));
@@ -99,7 +101,19 @@ impl Directory {
         }
     }
 
-    fn caching(&self, name: Name<'_>, status: &Statx) -> Caching {
+    /// Locks do not refresh a program's pages, so data with an execute bit must not count as one.
+    fn is_elf(&self, file: &File, status: &Statx) -> bool {
+        let open = |flags| self.nodes.export.reopen(file, flags | OFlags::NONBLOCK);
+        let mut magic = [0; 4];
+        // A lookup should change neither the mode, to get access, nor the atime.
+        host::mode(status) & 0o400 != 0
+            && open(OFlags::RDONLY | OFlags::NOATIME)
+                .or_else(|_| open(OFlags::RDONLY))
+                .is_ok_and(|file| file.read_exact_at(&mut magic, 0).is_ok())
+            && magic == *b"\x7fELF"
+    }
+
+    fn caching(&self, name: Name<'_>, file: &File, status: &Statx) -> Caching {
         let is_code = || {
             host::mode(status) & 0o111 != 0
                 || name.1.split(|&byte| byte == b'.').any(|part| part == b"so")
@@ -109,7 +123,10 @@ impl Directory {
             _ if self.is_static(name) => Caching::Static,
             FileType::Directory if has_static_parent => Caching::MountPoint,
             FileType::RegularFile
-                if !has_static_parent && status.stx_size >= PROGRAM_SIZE_MIN && is_code() =>
+                if !has_static_parent
+                    && status.stx_size >= PROGRAM_SIZE_MIN
+                    && is_code()
+                    && self.is_elf(file, status) =>
             {
                 Caching::Program
             }
