@@ -8,7 +8,7 @@ mod worker;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 
@@ -79,6 +79,7 @@ pub struct Threads {
     persisted: Mutex<BTreeSet<(ContextId, RddId, RddId)>>,
     stats: ExecutorStats,
     last_worker: AtomicU64,
+    has_injected_loss: AtomicBool,
     /// Set if jobs share workers.
     pool: Option<SharedPool>,
     directory: tempfile::TempDir,
@@ -126,6 +127,7 @@ impl Threads {
             persisted: Mutex::default(),
             stats: ExecutorStats::default(),
             last_worker,
+            has_injected_loss: AtomicBool::new(false),
             pool: None,
             directory,
         })

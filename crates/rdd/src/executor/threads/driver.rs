@@ -101,7 +101,14 @@ impl<'a> Driver<'a> {
         self.running.remove(&attempt);
         let event = self.job.attempt_ended(attempt, outcome);
         self.handle(event);
-        if self.executor.options.faults.lose_worker_at == Some(self.executor.counts().finished) {
+        // Other jobs count too, so this one can miss a number, or see the same as another.
+        if let Some(at @ 1..) = self.executor.options.faults.lose_worker_at
+            && self.executor.counts().finished >= at
+            && !self
+                .executor
+                .has_injected_loss
+                .swap(true, Ordering::Relaxed)
+        {
             self.lose_a_worker();
         }
     }
