@@ -242,11 +242,8 @@ impl Directory {
             .map(scope_of)
             .max_by_key(|scope| *scope == Scope::CachedFiles);
         // A postponed request keeps its first scope.
-        match widest.or(self
-            .agent
-            .waits
-            .contains_key(&unique)
-            .then_some(Scope::MappedFiles))
+        let is_postponed = self.agent.waits.contains_key(&unique);
+match widest.or_else(|| is_postponed.then_some(Scope::MappedFiles))
         {
             Some(scope) => self.await_agent(unique, Barrier::Release, scope),
             None => Ok(()),
