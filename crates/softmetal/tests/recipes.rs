@@ -12,7 +12,8 @@ const CARGO: &str = r#"
 mkdir -p rust/member/tests; cd rust
 printf '[workspace]\nmembers = ["member"]\nresolver = "2"\n' > Cargo.toml
 printf '[package]\nname = "member"\nedition = "2021"\n' > member/Cargo.toml
-[ -e member/tests/t.rs ] || echo '#[test] fn writes() {
+[ -e member/tests/t.rs ] || echo '#[test] // Of this project, not of our workspace.
+fn writes() {
     std::fs::write(concat!(env!("CARGO_TARGET_TMPDIR"), "/x"), "target ").unwrap();
     std::fs::write("../x", is_x86_feature_detected!("avx2").to_string()).unwrap();
 }' > member/tests/t.rs
