@@ -221,7 +221,8 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `renameat2`. `RENAME_WHITEOUT` needs mapped owners, and takes two steps on the host.
+    /// Those of `renameat2`. `RENAME_WHITEOUT` needs mapped owners, and takes two steps on the
+    /// host.
     pub fn rename(
         &self,
         old: (&File, &[u8]),
@@ -272,7 +273,8 @@ impl Export {
     }
 }
 
-/// Files can be created also where owners are not mapped, or the file system has no owners or modes.
+/// Files can be created also where owners are not mapped, or the file system has no owners or
+/// modes.
 fn unless_unsupported(result: Result<()>) -> Result<()> {
     match result {
         Err(Errno::PERM | Errno::ACCESS | Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),

@@ -62,8 +62,8 @@ fn virtio_fs_obstacle(config: &Config) -> Option<&'static str> {
         .find_map(|(applies, text)| applies.then_some(text))
 }
 
-/// Whether 9p directories are mounted without a cache. Where none is writable, a cache loses nothing
-/// and stays, because stored digests and counts depend on it.
+/// Whether 9p directories are mounted without a cache. Where none is writable, a cache loses
+/// nothing and stays, because stored digests and counts depend on it.
 pub(crate) fn use_uncached_9p(config: &Config) -> bool {
     config.storage.share_protocol != Some(ShareProtocol::P9Mmap)
         && config

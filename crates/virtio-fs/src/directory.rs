@@ -256,8 +256,8 @@ impl Directory {
         self.activities.insert(pid, activity);
     }
 
-    /// Fails with `ESTALE` if the request may have reached its node by an outdated name in `parent`.
-    /// Linux then resolves the path again.
+    /// Fails with `ESTALE` if the request may have reached its node by an outdated name in
+    /// `parent`. Linux then resolves the path again.
     fn check_cached_name(&mut self, request: Request<'_>, parent: u64) -> Result<()> {
         let is_by_path = match request.opcode {
             wire::GETATTR => attributes::read_handle(request).is_none(),

@@ -22,7 +22,8 @@ impl Folder {
         let value = match name {
             b"" => self.export.xattr_names(&fid.path)?,
             _ => match self.export.xattr(&fid.path, name) {
-                // Linux asks for each program's capabilities, and stored counts depend on the answer.
+                // Linux asks for each program's capabilities, and stored counts depend on the
+                // answer.
                 Err(Errno::NODATA) if !name.starts_with(b"user.") => Err(Errno::OPNOTSUPP),
                 value => value,
             }?,

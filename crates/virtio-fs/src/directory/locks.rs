@@ -23,8 +23,8 @@ const WAITERS_MAX: usize = 768;
 const DEADLOCK_LENGTH_MAX: usize = 10;
 /// Repetitions of a request, about 3 s, after which the user learns what it waits for.
 const POLLS_BEFORE_WARNING: u32 = 600;
-/// The files through which `SQLite` and LMDB share memory. Their locks let several processes use the
-/// mapping at once, which works only within one kernel, so a guest reserves the whole file. The
+/// The files through which `SQLite` and LMDB share memory. Their locks let several processes use
+/// the mapping at once, which works only within one kernel, so a guest reserves the whole file. The
 /// name must decide, because the locks are taken before the first page fault.
 const SHARED_MEMORY_SUFFIXES: [&[u8]; 3] = [b"-shm", b"lock.mdb", b".mdb-lock"];
 /// `SQLite`'s "Database File Format", section "The Lock-Byte Page".
@@ -243,8 +243,7 @@ impl Directory {
             .max_by_key(|scope| *scope == Scope::CachedFiles);
         // A postponed request keeps its first scope.
         let is_postponed = self.agent.waits.contains_key(&unique);
-match widest.or_else(|| is_postponed.then_some(Scope::MappedFiles))
-        {
+        match widest.or_else(|| is_postponed.then_some(Scope::MappedFiles)) {
             Some(scope) => self.await_agent(unique, Barrier::Release, scope),
             None => Ok(()),
         }

@@ -128,7 +128,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Keeps a file that has lost a name: the guest may have mounted it, or opened it with `O_PATH`.
+    /// Keeps a file that has lost a name: the guest may have mounted it, or opened it with
+    /// `O_PATH`.
     fn record_unlink(&mut self, (file, before): (File, Statx), name: Name<'_>) -> Result<()> {
         let Some(id) = self.nodes.of_file(&before) else {
             return Ok(());
