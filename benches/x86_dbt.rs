@@ -6,7 +6,7 @@ use std::arch::naked_asm;
 
 use criterion::{Criterion, Throughput};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Isolated, Ram, Segment, Vendor};
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Isolated, Ram, Segment, Vendor};
 
 /// Position-independent code that takes a buffer and a number of iterations.
 type Program = unsafe extern "sysv64" fn(*mut u8, u64) -> u64;
@@ -78,7 +78,7 @@ fn programs(criterion: &mut Criterion) {
         let mut on_host = || unsafe { program(data.as_mut_ptr(), ITERATIONS) };
         for (engine, threshold) in [("translator", Some(16)), ("interpreter", None)] {
             let mut cpu = vcpu(program);
-            cpu.set_translation(threshold);
+            cpu.jit_mut().set_threshold(threshold);
             assert_eq!(call(&mut cpu), on_host(), "{name}, {engine}");
             group.throughput(Throughput::Elements(cpu.ticks()));
             group.bench_function(engine, |b| b.iter(|| call(&mut cpu)));
@@ -116,7 +116,7 @@ fn call(cpu: &mut Cpu) -> u64 {
     // RSP, RBP, RSI and RDI.
     registers.gpr[4..8].copy_from_slice(&[STACK, 0, ITERATIONS, DATA]);
     cpu.set_registers(&registers);
-    cpu.wake();
-    assert_eq!(cpu.run(&mut Isolated, u64::MAX), Exit::Halt);
+    cpu.vmm_mut().wake();
+    assert_eq!(cpu.resume(&mut Isolated, u64::MAX), ExitReason::Halt);
     cpu.registers().gpr[0]
 }

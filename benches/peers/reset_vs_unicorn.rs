@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use unicorn_engine::{Arch, Context, ContextMode, Mode, Prot, Unicorn};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Checkpoint, Cpu, Cpuid, Exit, Features, Isolated, Ram, SavedCpu, Segment, Vendor};
+use x86_dbt::{
+    Checkpoint, Cpu, Cpuid, ExitReason, Features, Isolated, Ram, SavedCpu, Segment, Vendor,
+};
 
 const PAGE: u64 = 4096;
 /// Number of pages that a run writes to.
@@ -90,7 +92,10 @@ impl Ours {
         state.segments[1] = Segment::flat(0x08, 0xa008);
         state.registers.rip = CODE;
         cpu.set_state(&state);
-        assert_eq!(cpu.run(&mut Isolated, INSTRUCTIONS), Exit::Deadline);
+        assert_eq!(
+            cpu.resume(&mut Isolated, INSTRUCTIONS),
+            ExitReason::Deadline
+        );
         Self {
             memory: cpu.ram().checkpoint(),
             start: cpu.save(),
@@ -105,8 +110,8 @@ impl Target for Ours {
     }
 
     fn run(&mut self) {
-        let exit = self.cpu.run(&mut Isolated, INSTRUCTIONS);
-        assert_eq!(exit, Exit::Deadline);
+        let exit = self.cpu.resume(&mut Isolated, INSTRUCTIONS);
+        assert_eq!(exit, ExitReason::Deadline);
     }
 
     fn go_back(&mut self) {

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use cpu_time::{child_time, thread_time};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Isolated, Ram, Segment, Vendor};
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Isolated, Ram, Segment, Vendor};
 
 // The header of the image, as in `kernels/start.S`.
 const BASE: u64 = 0x40_0000;
@@ -149,9 +149,9 @@ fn ours(image: &[u8], number: u64, turns: u64) -> (u64, f64) {
     state.registers.rip = word(image, ENTRY);
     cpu.set_state(&state);
     let before = thread_time();
-    let exit = cpu.run(&mut Isolated, u64::MAX);
+    let exit = cpu.resume(&mut Isolated, u64::MAX);
     let seconds = thread_time() - before;
-    assert_eq!(exit, Exit::Halt, "{cpu:?}");
+    assert_eq!(exit, ExitReason::Halt, "{cpu:?}");
     (
         memory.read_obj(GuestAddress(RESULT)).expect("inside RAM"),
         seconds,

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Isolated, Ram, Segment, Vendor};
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Isolated, Ram, Segment, Vendor};
 
 use cpu_time::{child_time, thread_time};
 
@@ -111,7 +111,7 @@ impl Image {
         let cpuid = Cpuid::new(Vendor::Amd, Features::DEFAULT, 1_000_000_000);
         let mut cpu = Cpu::new(cpuid, ram).expect("executable memory");
         if !translate {
-            cpu.set_translation(None);
+            cpu.jit_mut().set_threshold(None);
         }
         let mut state = cpu.state();
         (state.cr0, state.cr3, state.cr4) = (0x8000_0033, self.word(TABLES), 0x620);
@@ -121,9 +121,9 @@ impl Image {
         state.registers.rip = self.word(ENTRY);
         cpu.set_state(&state);
         let before = thread_time();
-        let exit = cpu.run(&mut Isolated, u64::MAX);
+        let exit = cpu.resume(&mut Isolated, u64::MAX);
         let seconds = thread_time() - before;
-        assert_eq!(exit, Exit::Halt, "{cpu:?}");
+        assert_eq!(exit, ExitReason::Halt, "{cpu:?}");
         let result = memory.read_obj(GuestAddress(RESULT)).expect("inside RAM");
         Run { result, seconds }
     }

@@ -7,7 +7,8 @@ use kvm_bindings::{
     KVM_X86_SHADOW_INT_STI, kvm_debugregs, kvm_dtable, kvm_regs, kvm_segment, kvm_sregs,
     kvm_vcpu_events,
 };
-use x86_dbt::{Registers, SavedCpu, SavedTlb, Segment, State, TableRegister, VectorState};
+use x86_dbt::mmu::SavedTlb;
+use x86_dbt::{Msr, Registers, SavedCpu, Segment, State, TableRegister, VectorState};
 
 use crate::Foreign;
 use crate::segments::{segment, table};
@@ -129,7 +130,7 @@ pub fn to_kvm(saved: &SavedCpu, tsc: u64) -> Result<VcpuState, Foreign> {
             ..kvm_debugregs::default()
         },
         msrs,
-        tsc: tsc.wrapping_add(state.msrs[IN_STATE]),
+        tsc: tsc.wrapping_add(state[Msr::TscOffset]),
         events: events(saved),
         halted: state.halted,
     })
@@ -159,7 +160,7 @@ pub fn from_kvm(kvm: &VcpuState, tsc: u64, mut blank: SavedCpu) -> Result<SavedC
     state.debug[..4].copy_from_slice(&kvm.debug.db);
     (state.debug[6], state.debug[7]) = (kvm.debug.dr6, kvm.debug.dr7);
     state.msrs[..IN_STATE].copy_from_slice(&kvm.msrs[..IN_STATE]);
-    state.msrs[IN_STATE] = kvm.tsc.wrapping_sub(tsc);
+    state[Msr::TscOffset] = kvm.tsc.wrapping_sub(tsc);
     // MXCSR_MASK is a property of the CPU, not guest state.
     let mask = <[u8; 4]>::try_from(&state.fx[MXCSR_MASK]).expect("four bytes");
     state.fx = kvm.fx;

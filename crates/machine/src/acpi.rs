@@ -3,7 +3,8 @@
 use guest_boot::{AcpiTables, PciRoot};
 use pc_board::{APIC_TIMER_HZ, TSC_HZ};
 use vtd::Capabilities;
-use x86_dbt::{CRYSTAL_HZ, Cpuid, Features, Vendor};
+use x86_dbt::cpuid::CRYSTAL_HZ;
+use x86_dbt::{Cpuid, Features, Vendor};
 
 /// Builds the tables for `processors` vCPUs and an optional IOMMU, as an image to load at
 /// [`ACPI_TABLES`](crate::layout::ACPI_TABLES). The RSDP comes first; the MP table is at

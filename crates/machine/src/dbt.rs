@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 
 use pc_board::{Board, Chipset, TSC_HZ};
 use vm_memory::GuestMemoryMmap;
-use x86_dbt::{
-    Counters, Cpu, Cpuid, ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC, Features, PagingObserver,
-    Registers, Segment, State, SvmCounters, TableRegister, TlbCounters, TranslatorCounters, Vendor,
-};
+use x86_dbt::cpuid::{ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC};
+use x86_dbt::jit::TranslatorCounters;
+use x86_dbt::mmu::{PagingObserver, TlbCounters};
+use x86_dbt::nested::SvmCounters;
+use x86_dbt::{Counters, Cpu, Cpuid, Features, Registers, Segment, State, TableRegister, Vendor};
 
 use crate::memory::for_each_chunk;
 use crate::processors::{SavedVcpu, Switch, Turns, VcpuSet, Workers};
@@ -76,7 +77,7 @@ pub enum CpuModel {
 pub enum V3Error {
     /// The host CPU lacks x86-64-v3.
     #[error(transparent)]
-    Host(#[from] x86_dbt::LacksV3),
+    Host(#[from] x86_dbt::cpuid::LacksV3),
     /// The vCPUs cannot be created.
     #[error(transparent)]
     Engine(#[from] EngineError),
@@ -242,8 +243,8 @@ impl DbtEngine {
     ///
     /// If [shadow paging](Self::set_shadow_paging) is on.
     pub fn with_direct(mut self, after: u64) -> Result<Self, DirectError> {
-        let shadow = self.processors.bootstrap().shadow_config();
-        assert!(shadow.is_none(), "{}", x86_dbt::ShadowError::Native);
+        let shadow = self.processors.bootstrap().mmu().shadow_config();
+        assert!(shadow.is_none(), "{}", x86_dbt::mmu::ShadowError::Native);
         let plan = NativeConfig {
             memory: self.ram.clone(),
             has_v3: self.processors.bootstrap().vector_state().is_some(),
@@ -297,7 +298,7 @@ impl DbtEngine {
     fn with_cpuid(mut self, cpuid: Cpuid) -> Result<Self, EngineError> {
         (self.cpuid, self.ahead) = (cpuid, None);
         let start = self.processors.bootstrap().state();
-        let shadow = self.processors.bootstrap().shadow_config();
+        let shadow = self.processors.bootstrap().mmu().shadow_config();
         self.processors = VcpuSet::new(self.new_cpus()?);
         self.processors.bootstrap().set_state(&start);
         self.keep_shadow_paging(shadow);
@@ -316,7 +317,10 @@ impl DbtEngine {
     /// SYSCALL, SYSENTER and INT n that the guest has executed.
     #[must_use]
     pub fn system_calls(&self) -> u64 {
-        self.processors.cpus().map(Cpu::system_calls).sum()
+        self.processors
+            .cpus()
+            .map(|cpu| cpu.profile().system_calls())
+            .sum()
     }
 
     /// Statistics of nested SVM guests.
@@ -324,7 +328,7 @@ impl DbtEngine {
     pub fn svm_cost(&self) -> SvmCounters {
         let mut all = SvmCounters::default();
         for cpu in self.processors.cpus() {
-            all += &cpu.svm_stats();
+            all += &cpu.nested().svm_counters();
         }
         all
     }
@@ -342,7 +346,7 @@ impl DbtEngine {
             let saved = saved.len();
             return Err(MachineStateError::Processors { saved, own });
         }
-        let shadow = self.processors.bootstrap().shadow_config();
+        let shadow = self.processors.bootstrap().mmu().shadow_config();
         let restored = match self.ahead.take() {
             Some(ahead) => self.processors.restore(ahead, saved),
             None if self.processors.have_decoded_nothing() => self.processors.go_back(saved, None),
@@ -481,7 +485,7 @@ impl DbtEngine {
 
     /// Sets the observer of the BSP's page tables.
     pub fn observe_paging(&mut self, observer: Box<dyn PagingObserver>) {
-        self.processors.bootstrap().observe_paging(observer);
+        self.processors.bootstrap().mmu_mut().set_observer(observer);
     }
 
     /// Execution statistics so far.
@@ -495,9 +499,9 @@ impl DbtEngine {
             translator: TranslatorCounters::default(),
         };
         for cpu in self.processors.cpus() {
-            cost.stats += cpu.stats();
-            cost.tlb += cpu.tlb_stats();
-            cost.translator += cpu.translator_stats();
+            cost.stats += cpu.counters();
+            cost.tlb += cpu.mmu().tlb_counters();
+            cost.translator += cpu.jit().counters();
         }
         cost
     }

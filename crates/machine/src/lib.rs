@@ -63,7 +63,7 @@ pub use stop::{EngineError, Stop};
 pub use vm_replay;
 pub use vtd::iotlb::IotlbCounters;
 pub use vtd::{Capabilities, Counters, Features};
-pub use x86_dbt::PagingObserver;
+pub use x86_dbt::mmu::PagingObserver;
 pub use {pc_board, vm_snapshot, x86_dbt};
 
 // The board and its devices.

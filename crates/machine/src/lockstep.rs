@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use pc_board::Board;
 use vm_memory::{GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion};
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 use crate::dbt::DbtEngine;
 use crate::memory::{CHUNK, chunk};
@@ -94,9 +94,9 @@ impl Lockstep {
                 return Ok(Stop::Outcome(outcome));
             }
             match exit {
-                Exit::Shutdown => return Ok(Stop::Shutdown),
-                Exit::Halt if !self.skip_idle(board) => return Ok(Stop::Halted),
-                Exit::Halt | Exit::Deadline => {}
+                ExitReason::Shutdown => return Ok(Stop::Shutdown),
+                ExitReason::Halt if !self.skip_idle(board) => return Ok(Stop::Halted),
+                _ => {}
             }
             if Instant::now() >= end {
                 return Ok(Stop::TimeLimit);
@@ -110,7 +110,12 @@ impl Lockstep {
         subject.processors.skip_idle(board) && reference.processors.skip_idle(&mut self.board)
     }
 
-    fn compare(&mut self, from: u64, exit: Exit, expected: Exit) -> Result<(), EngineError> {
+    fn compare(
+        &mut self,
+        from: u64,
+        exit: ExitReason,
+        expected: ExitReason,
+    ) -> Result<(), EngineError> {
         self.compared += 1;
         let subject = &self.subject.engine.processors;
         let reference = &self.reference.engine.processors;

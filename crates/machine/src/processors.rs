@@ -6,11 +6,12 @@ mod round_robin;
 mod schedule;
 
 use apic::LocalApic;
+use native_programs::NativePrograms;
 use pc_board::Board;
 use serde::{Deserialize, Serialize};
-use x86_dbt::{
-    Cpu, Exit, InvalidState, SavedCpu, State, StopReason, SvmState, VectorState, VmxState,
-};
+use x86_dbt::debug::StopReason;
+use x86_dbt::nested::{SvmState, VmxState};
+use x86_dbt::{Cpu, ExitReason, InvalidState, NativeTime, Platform, SavedCpu, State, VectorState};
 
 pub(crate) use parallel::Workers;
 pub(crate) use round_robin::Round;
@@ -106,17 +107,27 @@ impl VcpuSet {
 
     /// Runs `budget` instructions. Multiple vCPUs may overshoot by up to one round.
     ///
-    /// [`Exit::Halt`] means that none can continue, [`Exit::Shutdown`] that one of them shut down.
-    pub(crate) fn run(&mut self, board: &mut Board, budget: u64) -> Exit {
+    /// [`ExitReason::Halt`] means that none can continue, [`ExitReason::Shutdown`] that one of them shut down.
+    pub(crate) fn run(&mut self, board: &mut Board, budget: u64) -> ExitReason {
         match &mut self.all[..] {
-            [only] => only.cpu.run(board, budget),
+            [only] => only.run(None, board, budget).0,
             _ => self.run_round_robin(board, budget, false),
         }
     }
 
+    /// Runs the only vCPU, with native execution of its programs.
+    pub(crate) fn run_natively(
+        &mut self,
+        native: &mut NativePrograms,
+        board: &mut Board,
+        budget: u64,
+    ) -> ExitReason {
+        self.all[0].run(Some(native), board, budget).0
+    }
+
     /// Runs at most `budget` instructions, stopping mid-round when they are used up or at a debug
     /// stop.
-    pub(crate) fn run_exactly(&mut self, board: &mut Board, budget: u64) -> Exit {
+    pub(crate) fn run_exactly(&mut self, board: &mut Board, budget: u64) -> ExitReason {
         match &mut self.all[..] {
             [only] => {
                 let left =
@@ -124,7 +135,7 @@ impl VcpuSet {
                 let budget = self
                     .step_target
                     .map_or(budget, |step_target| left(step_target).min(budget));
-                only.cpu.run(board, budget)
+                only.run(None, board, budget).0
             }
             _ => self.run_round_robin(board, budget, true),
         }
@@ -190,12 +201,12 @@ impl VcpuSet {
 
     /// Each vCPU's SVM state, if enabled.
     pub(crate) fn svm_states(&self) -> impl Iterator<Item = Option<SvmState>> {
-        self.cpus().map(Cpu::svm_state)
+        self.cpus().map(|cpu| cpu.nested().svm_state())
     }
 
     /// Each vCPU's VMX state, if enabled.
     pub(crate) fn vmx_states(&self) -> impl Iterator<Item = Option<VmxState>> {
-        self.cpus().map(Cpu::vmx_state)
+        self.cpus().map(|cpu| cpu.nested().vmx_state())
     }
 
     /// Each vCPU's AVX state, if x86-64-v3 is enabled.
@@ -227,7 +238,7 @@ impl VcpuSet {
     pub(crate) fn has_stopped(&mut self) -> bool {
         if self.stop.is_none() {
             let mut all = self.all.iter_mut().enumerate();
-            self.stop = all.find_map(|(number, one)| Some((number, one.cpu.take_stop()?)));
+            self.stop = all.find_map(|(number, one)| Some((number, one.take_debug_event()?)));
         }
         self.stop.is_some()
     }
@@ -249,7 +260,7 @@ impl VcpuSet {
 
     /// Whether no vCPU has decoded a block yet, so that no cached code can be stale.
     pub(crate) fn have_decoded_nothing(&self) -> bool {
-        self.cpus().all(|cpu| cpu.stats().blocks_decoded == 0)
+        self.cpus().all(|cpu| cpu.counters().blocks_decoded == 0)
     }
 
     pub(crate) fn cpus_mut(&mut self) -> impl ExactSizeIterator<Item = &mut Cpu> {
@@ -262,7 +273,7 @@ impl VcpuSet {
 
     pub(crate) fn set_translation(&mut self, after: Option<u32>) {
         for processor in &mut self.all {
-            processor.cpu.set_translation(after);
+            processor.cpu.jit_mut().set_threshold(after);
         }
     }
 }
@@ -275,16 +286,39 @@ impl Vcpu {
         }
     }
 
+    /// Runs the vCPU. Returns how the run ended, and whether debug events are pending.
+    fn run<P: Platform + NativeTime>(
+        &mut self,
+        native: Option<&mut NativePrograms>,
+        platform: &mut P,
+        budget: u64,
+    ) -> (ExitReason, bool) {
+        // Callers that do not ask for debug events run past them.
+        self.cpu.pending_exits().for_each(drop);
+        let first = match native {
+            Some(native) => native.resume(&mut self.cpu, platform, budget),
+            None => self.cpu.resume(platform, budget),
+        };
+        self.cpu.vmm_mut().defer_debug_exits(first)
+    }
+
+    fn take_debug_event(&mut self) -> Option<StopReason> {
+        self.cpu.pending_exits().find_map(|exit| match exit {
+            ExitReason::Debug(reason) => Some(reason),
+            _ => None,
+        })
+    }
+
     /// Handles a pending INIT or SIPI. A vCPU that is not waiting for a SIPI ignores it.
     fn handle_init_and_sipi(&mut self, lapic: &mut LocalApic) {
         if lapic.take_init() {
-            self.cpu.init();
+            self.cpu.vmm_mut().init();
             self.activity = Activity::AwaitsStartUp;
         }
         if let Some(vector) = lapic.take_start_up()
             && self.activity == Activity::AwaitsStartUp
         {
-            self.cpu.start_up(vector);
+            self.cpu.vmm_mut().sipi(vector);
             self.activity = Activity::Runs;
         }
     }
@@ -302,7 +336,7 @@ impl Vcpu {
     }
 
     fn is_interruptible(&self) -> bool {
-        self.cpu.is_interruptible()
+        self.cpu.vmm().is_interruptible()
     }
 }
 

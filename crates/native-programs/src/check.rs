@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use user_stubs::Exit as StubExit;
-use x86_dbt::{Checkpoint, Cpu, Isolated, State, StopReason, UserContext, Vector};
+use x86_dbt::debug::StopReason;
+use x86_dbt::native::UserContext;
+use x86_dbt::{Checkpoint, Cpu, ExitReason, Isolated, State, Vector};
 
 /// The results of comparing native runs with the emulator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,7 +66,7 @@ impl Checker {
     /// Skips a run whose end point cannot be reproduced.
     pub(crate) fn skip(&mut self, cpu: &Cpu, start: &RunStart) {
         self.found.unfinished += 1;
-        cpu.ram().forget(start.checkpoint);
+        cpu.ram().remove_checkpoint(start.checkpoint);
     }
 
     /// Repeats a run in the emulator and compares the results. `cpu` holds the native result on
@@ -89,7 +91,7 @@ impl Checker {
         differences.extend(registers(&native, &emulated, exit));
         let emulated = pages(cpu, start.checkpoint);
         differences.extend(memory(native_pages, emulated));
-        cpu.ram().forget(start.checkpoint);
+        cpu.ram().remove_checkpoint(start.checkpoint);
         if differences.is_empty() {
             self.found.same += 1;
             return;
@@ -117,10 +119,10 @@ fn pages(cpu: &Cpu, since: Checkpoint) -> Vec<(u64, Vec<u8>)> {
 
 impl RunStart {
     fn go_back(&self, cpu: &mut Cpu) {
-        cpu.ram().go_back(self.checkpoint);
+        cpu.ram().restore(self.checkpoint);
         // The tables must be walked again for their accessed bits.
-        cpu.flush_tlb();
-        cpu.set_user_context(&self.user);
+        cpu.mmu_mut().flush_tlb();
+        cpu.native_mut().set_context(&self.user);
     }
 
     /// The status flags that are undefined after `length` instructions. Single-steps a growing tail
@@ -132,13 +134,13 @@ impl RunStart {
             latest = latest.min(length);
             self.go_back(cpu);
             let began = cpu.ticks();
-            cpu.run(&mut Isolated, length - latest);
+            cpu.resume(&mut Isolated, length - latest);
             let (mut written, mut undefined) = (0, 0);
             while cpu.ticks() - began < length {
-                let (changed, new) = cpu.next_status_flags();
+                let (changed, new) = cpu.native().next_status_flags();
                 written |= changed;
                 undefined = undefined & !changed | new;
-                cpu.step(&mut Isolated);
+                cpu.debug_mut().step(&mut Isolated);
             }
             if wanted & !written == 0 || latest == length {
                 return undefined;
@@ -169,15 +171,17 @@ fn run_to(cpu: &mut Cpu, exit: StubExit, rip: u64) -> Vec<String> {
     // These instructions trap only in the stub, so the emulator needs a breakpoint.
     let is_emulated = reads_host(cpu, rip);
     if is_emulated {
-        cpu.add_stop(rip);
+        cpu.debug_mut().add_breakpoint(rip);
     }
-    cpu.set_exception_stops(u32::MAX);
-    cpu.set_system_call_stops(true);
-    cpu.run(&mut Isolated, LENGTH_MAX);
-    let stop = cpu.take_stop();
-    cpu.set_exception_stops(0);
-    cpu.set_system_call_stops(false);
-    cpu.remove_stop(rip);
+    cpu.debug_mut().catch_exceptions(u32::MAX);
+    cpu.debug_mut().catch_system_calls(true);
+    let stop = match cpu.resume(&mut Isolated, LENGTH_MAX) {
+        ExitReason::Debug(stop) => Some(stop),
+        _ => None,
+    };
+    cpu.debug_mut().catch_exceptions(0);
+    cpu.debug_mut().catch_system_calls(false);
+    cpu.debug_mut().remove_breakpoint(rip);
     let is_same = match (exit, stop) {
         (StubExit::Exception { vector: 6 | 13 }, Some(StopReason::Address(_))) => is_emulated,
         (StubExit::SystemCall, Some(StopReason::SystemCall { .. })) => true,

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use pc_platform::{NativeTime, Platform};
 use user_stubs::OneProcessor;
 use vm_memory::GuestMemoryMmap;
-use x86_dbt::{Cpu, Exit, UserContext, UserStops, UserUnfit};
+use x86_dbt::native::{UserContext, UserStops, UserUnfit};
+use x86_dbt::{Cpu, ExitReason};
 
 use crate::backoff::{Backoffs, StackPage};
 use crate::check::{Checker, Checks};
@@ -133,41 +134,61 @@ impl NativePrograms {
         self.check.as_ref().map(|check| &check.found)
     }
 
-    /// Like [`Cpu::run`], but runs programs natively where profitable. Such runs never repeat
-    /// exactly, so this also turns on [`Cpu::set_speculative_walks`].
-    pub fn run<P>(&mut self, cpu: &mut Cpu, platform: &mut P, budget: u64) -> Exit
+    /// Like [`Cpu::resume`], but runs programs natively where profitable. Such runs never repeat
+    /// exactly, so this also turns on [`set_speculative_walks`](x86_dbt::mmu::Mmu::set_speculative_walks).
+    pub fn resume<P>(&mut self, cpu: &mut Cpu, platform: &mut P, budget: u64) -> ExitReason
     where
         P: Platform + NativeTime,
     {
         self.run_on(cpu, platform, budget)
     }
 
+    #[doc(hidden)]
+    #[deprecated(since = "0.1.0", note = "use `resume`")]
+    #[expect(deprecated, reason = "the released signature")]
+    pub fn run<P>(&mut self, cpu: &mut Cpu, platform: &mut P, budget: u64) -> x86_dbt::Exit
+    where
+        P: Platform + NativeTime,
+    {
+        cpu.pending_exits().for_each(drop);
+        let first = self.resume(cpu, platform, budget);
+        cpu.vmm_mut().defer_debug_exits(first).0.into()
+    }
+
     /// Not generic, so that it is compiled once, with this crate's optimization level.
-    fn run_on(&mut self, cpu: &mut Cpu, platform: &mut dyn NativePlatform, budget: u64) -> Exit {
+    fn run_on(
+        &mut self,
+        cpu: &mut Cpu,
+        platform: &mut dyn NativePlatform,
+        budget: u64,
+    ) -> ExitReason {
+        if let Some(exit) = cpu.pending_exits().next() {
+            return exit;
+        }
         let end = cpu.ticks().saturating_add(budget);
         let started = Instant::now();
         if let Some(huge_pages) = &mut self.huge_pages {
             huge_pages.gather(started);
         }
         self.evict_idle(started);
-        cpu.set_speculative_walks(true);
+        cpu.mmu_mut().set_speculative_walks(true);
         self.set_stops(cpu);
         loop {
             if let Some(mut context) = self.user_code(cpu, platform) {
                 match self.enter(cpu, platform, &mut context) {
                     Some(exit) => return exit,
                     None if platform.is_over() || started.elapsed() > SLICE => {
-                        return Exit::Deadline;
+                        return ExitReason::Deadline;
                     }
                     None => continue,
                 }
             }
             let left = end.saturating_sub(cpu.ticks());
             if left == 0 {
-                return Exit::Deadline;
+                return ExitReason::Deadline;
             }
             let exit = self.run_translated(cpu, platform, left);
-            if exit != Exit::Deadline || !cpu.has_come_to_user() || platform.is_over() {
+            if exit != ExitReason::UserMode || cpu.ticks() >= end || platform.is_over() {
                 self.sample_program(cpu);
                 return exit;
             }
@@ -175,15 +196,20 @@ impl NativePrograms {
     }
 
     /// Runs the translator, and measures the current program if it is profiled.
-    fn run_translated(&mut self, cpu: &mut Cpu, platform: &mut dyn Platform, budget: u64) -> Exit {
-        let root = cpu.page_table_root();
+    fn run_translated(
+        &mut self,
+        cpu: &mut Cpu,
+        platform: &mut dyn Platform,
+        budget: u64,
+    ) -> ExitReason {
+        let root = cpu.mmu().page_table_root();
         if self.profiler.root() != Some(root) {
-            return cpu.run(platform, budget);
+            return cpu.resume(platform, budget);
         }
         let (started, first) = (Instant::now(), cpu.ticks());
-        let exit = cpu.run(platform, budget);
+        let exit = cpu.resume(platform, budget);
         let sample = Sample {
-            user: cpu.began_with_user(),
+            user: cpu.native().initial_user_instructions(),
             instructions: cpu.ticks() - first,
             time: started.elapsed(),
         };
@@ -217,12 +243,12 @@ impl NativePrograms {
 
     /// The user-mode registers, if the current program should run natively now.
     fn user_code(&mut self, cpu: &mut Cpu, platform: &mut dyn NativeTime) -> Option<UserContext> {
-        let root = cpu.page_table_root();
+        let root = cpu.mmu().page_table_root();
         let is_known = self.native_roots().any(|native| native == root);
         if !is_known && self.after > 0 || platform.is_interrupted() || platform.is_over() {
             return None;
         }
-        let context = match cpu.user_context() {
+        let context = match cpu.native().context() {
             Ok(context) => context,
             Err(UserUnfit::Busy) => return None,
             Err(reason) => {
@@ -242,9 +268,9 @@ impl NativePrograms {
 
     /// Reports the program in which a run ended to the profiler.
     fn sample_program(&mut self, cpu: &mut Cpu) {
-        let root = cpu.page_table_root();
+        let root = cpu.mmu().page_table_root();
         let is_known = self.native_roots().any(|native| native == root);
-        if !is_known && cpu.user_context().is_ok() && self.is_eligible(cpu) {
+        if !is_known && cpu.native().context().is_ok() && self.is_eligible(cpu) {
             self.profiler.observe(root, cpu.ticks());
             self.set_stops(cpu);
         }
@@ -252,7 +278,7 @@ impl NativePrograms {
 
     /// Whether the current program is outside its backoff period.
     fn is_eligible(&mut self, cpu: &Cpu) -> bool {
-        let root = cpu.page_table_root();
+        let root = cpu.mmu().page_table_root();
         self.backoff
             .check(root, |linear| cpu.physical_address(linear));
         self.backoff
@@ -308,7 +334,7 @@ impl NativePrograms {
         let stack = cpu.physical_address(linear);
         let stack = stack.map(|gpa| StackPage { linear, gpa });
         self.backoff
-            .add(cpu.page_table_root(), stack, Instant::now());
+            .add(cpu.mmu().page_table_root(), stack, Instant::now());
     }
 
     fn count_fallback(&mut self, reason: &str) {
@@ -333,7 +359,7 @@ impl NativePrograms {
             self.affinity = None;
         }
         let roots: Vec<_> = self.native_roots().chain(self.profiler.root()).collect();
-        cpu.set_user_stops(match self.after {
+        cpu.native_mut().set_address_spaces(match self.after {
             0 => UserStops::Always,
             // Paused stubs need the invalidations, too.
             _ if roots.is_empty() && self.spaces.is_empty() => UserStops::Never,

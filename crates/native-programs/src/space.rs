@@ -13,8 +13,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use user_stubs::{FILES_MAX, Stub, StubError};
+use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, PRESENT, WRITE};
-use x86_dbt::{Cpu, UserChanges};
+use x86_dbt::native::UserChanges;
 
 use crate::cost::CostTracker;
 use crate::files::MemoryFiles;
@@ -117,11 +118,12 @@ impl AddressSpace {
                 continue;
             };
             let mut entries = [0; 512];
-            cpu.user_entries(number * REGION, &mut entries);
+            cpu.native()
+                .page_table_entries(number * REGION, &mut entries);
             let mut outdated = Vec::new();
             for ((at, &mapped), &entry) in (0..).zip(region).zip(&entries) {
                 // Pages with new code are not listed if there were too many changes.
-                let writes_code = || mapped & WRITE != 0 && cpu.has_code(mapped & ADDRESS);
+                let writes_code = || mapped & WRITE != 0 && cpu.native().has_code(mapped & ADDRESS);
                 if mapped != 0 && (!is_still_valid(mapped, entry) || writes_code()) {
                     outdated.push(number * REGION + at * PAGE);
                 }

@@ -7,7 +7,8 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use machine::DbtEngine;
-use machine::x86_dbt::{Cpu, Registers, WatchKind, WatchedAddress, Watchpoint};
+use machine::x86_dbt::debug::{WatchKind, WatchedAddress, Watchpoint};
+use machine::x86_dbt::{Cpu, Registers};
 
 use crate::kernel::{Kernel, SizeArgument};
 use crate::registers::{RAX, RDI, RSP};
@@ -159,7 +160,7 @@ impl Bounds {
         }
         for watchpoint in object.watchpoints().filter(|_| self.is_watched) {
             for cpu in engine.all_processors() {
-                cpu.watch(watchpoint);
+                cpu.debug_mut().add_watchpoint(watchpoint);
             }
         }
         self.objects.push(object);
@@ -172,7 +173,7 @@ impl Bounds {
             let object = self.objects.remove(at);
             for watchpoint in object.watchpoints().filter(|_| self.is_watched) {
                 for cpu in engine.all_processors() {
-                    cpu.unwatch(&watchpoint);
+                    cpu.debug_mut().remove_watchpoint(&watchpoint);
                 }
             }
         }

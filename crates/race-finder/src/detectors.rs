@@ -11,7 +11,8 @@ mod sleeps;
 
 use std::sync::Arc;
 
-use machine::x86_dbt::StopReason;
+use machine::x86_dbt::ExitReason;
+use machine::x86_dbt::debug::StopReason;
 use machine::{DbtEngine, Machine, Progress, Stop};
 
 use crate::access_pairs::Access;
@@ -124,9 +125,9 @@ impl Detectors {
             false => Vec::new(),
         };
         for cpu in machine.parts_mut().0.all_processors() {
-            cpu.set_stops(&addresses);
+            cpu.debug_mut().set_breakpoints(&addresses);
             if !watches {
-                cpu.set_exempt_code(&[]);
+                cpu.debug_mut().set_exempt_code(&[]);
             }
         }
     }
@@ -178,7 +179,7 @@ impl Detectors {
         if (notes, has_owners, has_sleeps) != before {
             let stops = self.stops();
             for cpu in machine.parts_mut().0.all_processors() {
-                cpu.set_stops(&stops);
+                cpu.debug_mut().set_breakpoints(&stops);
             }
         }
         self.race_region = match watch_mode {
@@ -199,8 +200,8 @@ impl Detectors {
             None => &self.kernel.lists,
         };
         for cpu in machine.parts_mut().0.all_processors() {
-            cpu.set_exempt_code(exempt);
-            cpu.set_watches(&all);
+            cpu.debug_mut().set_exempt_code(exempt);
+            cpu.debug_mut().set_watchpoints(&all);
         }
     }
 
@@ -255,7 +256,7 @@ impl Detectors {
     /// Processes the allocator's own writes to watched memory, which do not stop a vCPU.
     fn handle_allocator_writes(&mut self, engine: &mut DbtEngine) {
         for cpu in engine.all_processors() {
-            for (linear, length) in cpu.take_exempt_accesses() {
+            for (linear, length) in cpu.debug_mut().take_exempt_accesses() {
                 self.known.freed.list(linear, length);
             }
         }
@@ -269,7 +270,7 @@ impl Detectors {
         // One instruction may have made several accesses.
         loop {
             let cpu = engine.all_processors().nth(number)?;
-            let Some(reason) = cpu.take_stop() else {
+            let Some(ExitReason::Debug(reason)) = cpu.pending_exits().next() else {
                 return found;
             };
             found = found.or_else(|| self.check_stop(engine, number, reason));

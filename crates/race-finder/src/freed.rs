@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use machine::DbtEngine;
-use machine::x86_dbt::{Cpu, WatchKind, WatchedAddress, Watchpoint};
+use machine::x86_dbt::Cpu;
+use machine::x86_dbt::debug::{WatchKind, WatchedAddress, Watchpoint};
 
 use crate::kernel::Slabs;
 use crate::stack::Stack;
@@ -61,7 +62,7 @@ impl Freed {
             self.remove(engine, oldest, 1);
         }
         for cpu in engine.all_processors() {
-            cpu.watch(object.watchpoint());
+            cpu.debug_mut().add_watchpoint(object.watchpoint());
         }
         self.objects.push(object);
     }
@@ -86,7 +87,7 @@ impl Freed {
             at += found;
             let object = self.objects.remove(at);
             for cpu in engine.all_processors() {
-                cpu.unwatch(&object.watchpoint());
+                cpu.debug_mut().remove_watchpoint(&object.watchpoint());
             }
         }
     }

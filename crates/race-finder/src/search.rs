@@ -298,7 +298,7 @@ impl Search {
     /// Starts to record which functions run: see [`functions_run`](Self::functions_run).
     pub fn note_functions(&mut self, machine: &mut Machine) {
         let processors = machine.parts_mut().0.all_processors();
-        processors.for_each(|processor| processor.note_new_code(true));
+        processors.for_each(|processor| processor.profile_mut().record_new_code(true));
     }
 
     /// Returns the start addresses of the kernel functions that have run since
@@ -306,7 +306,7 @@ impl Search {
     pub fn functions_run(&mut self, machine: &mut Machine) -> BTreeSet<u64> {
         let symbols = self.kernel.symbols();
         let processors = machine.parts_mut().0.all_processors();
-        let code = processors.flat_map(|processor| processor.take_new_code());
+        let code = processors.flat_map(|processor| processor.profile_mut().take_new_code());
         code.filter_map(|address| symbols.start(address)).collect()
     }
 

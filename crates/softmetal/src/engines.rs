@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use anyhow::bail;
 use linux_guests::output::{complain, say};
-use machine::x86_dbt::ClusterPolicy;
+use machine::x86_dbt::vmm::ClusterPolicy;
 use machine::{
     Chipset, Controllers, CpuModel, DbtEngine, Decision, Engine, EngineChoice, KvmEngine, Probe,
     StartState,

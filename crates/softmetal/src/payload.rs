@@ -256,7 +256,7 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
 }
 
 fn read_linux(config: &Config, path: &Path) -> anyhow::Result<KernelImage> {
-    machine::x86_dbt::warm_up(HEAP);
+    machine::x86_dbt::vmm::warm_up(HEAP);
     let image = read(&config.payload, path)?;
     if config.payload.custom_kernel().is_some() && !is_linux(&image) {
         bail!(

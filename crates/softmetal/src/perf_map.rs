@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::invocation::warn;
 use anyhow::{Context, Result, ensure};
 use linux_guests::output::say;
-use machine::x86_dbt::set_code_listener;
+use machine::x86_dbt::jit::set_code_listener;
 
 /// The largest symbol file. A distribution's kernel has about 10 MiB.
 const FILE_MAX: u64 = 256 << 20;

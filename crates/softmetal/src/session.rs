@@ -416,7 +416,7 @@ impl Session {
             }
             if self.counter.is_some() || self.stream_names.is_some() {
                 for cpu in engine.all_processors() {
-                    cpu.set_system_call_stops(true);
+                    cpu.debug_mut().catch_system_calls(true);
                 }
                 let stop = engine.run_with_stops(
                     &mut self.board,

@@ -79,7 +79,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
             cache::keep_newest(&dir, SNAPSHOTS_MAX);
         }
     }
-    machine::x86_dbt::warm_up(HEAP);
+    machine::x86_dbt::vmm::warm_up(HEAP);
     log::debug!("restoring {}", path.display());
     let mut restored = config.clone();
     restored.state.restore = Some(path);

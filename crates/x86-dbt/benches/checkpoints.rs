@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use common::{DATA, machine};
 use iced_x86::code_asm::*;
-use x86_dbt::{Cpu, Exit, Isolated};
+use x86_dbt::{Cpu, ExitReason, Isolated};
 
 /// Increments a word in each of `pages` pages, then halts.
 fn touch(pages: u32) -> Cpu {
@@ -28,7 +28,7 @@ fn touch(pages: u32) -> Cpu {
 
 fn run(cpu: &mut Cpu) -> Duration {
     let start = Instant::now();
-    assert_eq!(cpu.run(&mut Isolated, u64::MAX), Exit::Halt);
+    assert_eq!(cpu.resume(&mut Isolated, u64::MAX), ExitReason::Halt);
     start.elapsed()
 }
 
@@ -46,7 +46,7 @@ fn first_writes() {
         let checkpoint = with.then(|| cpu.ram().checkpoint());
         cpu.restore(&start).unwrap();
         let time = run(&mut cpu);
-        checkpoint.map(|checkpoint| cpu.ram().forget(checkpoint));
+        checkpoint.map(|checkpoint| cpu.ram().remove_checkpoint(checkpoint));
         time
     };
     let plain = (0..50).map(|_| again(false)).collect();
@@ -60,12 +60,12 @@ fn first_writes() {
         let checkpoint = cpu.ram().checkpoint();
         cpu.restore(&start).unwrap();
         let time = run(&mut cpu);
-        cpu.ram().forget(checkpoint);
+        cpu.ram().remove_checkpoint(checkpoint);
         time
     };
     let used = (0..50).map(|_| again()).collect();
     print("the same, into memory that was used before", used, PAGES);
-    cpu.ram().forget(all);
+    cpu.ram().remove_checkpoint(all);
 }
 
 fn resets(pages: u32) {
@@ -75,7 +75,7 @@ fn resets(pages: u32) {
     for _ in 0..5000 {
         runs.push(run(&mut cpu));
         let begin = Instant::now();
-        assert!(cpu.ram().go_back(checkpoint).unwrap() >= pages as usize);
+        assert!(cpu.ram().restore(checkpoint).unwrap() >= pages as usize);
         let middle = Instant::now();
         cpu.restore(&start).unwrap();
         memory.push(middle - begin);

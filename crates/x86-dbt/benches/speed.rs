@@ -22,11 +22,11 @@ fn measure(name: &str, share: u64, cpu: &mut Cpu) {
         return;
     }
     let instructions = INSTRUCTIONS / share;
-    cpu.run(&mut Isolated, instructions);
+    cpu.resume(&mut Isolated, instructions);
     let best = (0..ROUNDS)
         .map(|_| {
             let start = Instant::now();
-            cpu.run(&mut Isolated, instructions);
+            cpu.resume(&mut Isolated, instructions);
             start.elapsed()
         })
         .min()
@@ -72,6 +72,6 @@ fn main() {
     });
     measure("calls of the interpreter", 10, &mut calls);
     let mut interpreted = machine(|a| sweep(a, 16, 4));
-    interpreted.set_translation(None);
+    interpreted.jit_mut().set_threshold(None);
     measure("all interpreted", 10, &mut interpreted);
 }

@@ -7,7 +7,7 @@
 use iced_x86::code_asm::*;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use x86_dbt::{
-    Clock, Cpu, Cpuid, Exit, Features, InterruptSource, Mmio, PortIo, Ram, Segment, Vendor,
+    Clock, Cpu, Cpuid, ExitReason, Features, InterruptSource, Mmio, PortIo, Ram, Segment, Vendor,
 };
 
 /// The only device: a port that receives results.
@@ -89,7 +89,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     cpu.set_state(&state);
 
     let mut results = Results::default();
-    assert_eq!(cpu.run(&mut results, u64::MAX), Exit::Halt);
+    assert_eq!(cpu.resume(&mut results, u64::MAX), ExitReason::Halt);
     println!("{:#x} after {} instructions", results.0[0], cpu.retired());
     let squares = (1..=1_000_000u32).fold(0u32, |sum, n| sum.wrapping_add(n.wrapping_mul(n)));
     assert_eq!(results.0, [squares]);

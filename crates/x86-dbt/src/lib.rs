@@ -1,4 +1,5 @@
 #![doc = include_str!("../README.md")]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![expect(
     clippy::cast_possible_truncation,
     reason = "an operand is what is left of a register when it is cut to the operand's width"
@@ -11,62 +12,69 @@ compile_error!(
 
 mod budget;
 mod codegen;
+mod compat;
 mod cpu;
 mod exec;
+mod invalid_state;
 mod isolated;
-mod jit;
+pub mod jit;
 mod memory;
 mod warm_up;
 
 use pc_platform as platform;
 use x86_native::{alu, arena, flags};
 
-pub use budget::RealTimeBudget;
-pub use codegen::cluster::{Cluster, ClusterPolicy, ClusterRole};
-pub use codegen::treatment::Treatment;
-pub use cpu::cpuid::{
-    CRYSTAL_HZ, Cpuid, CpuidEntry, ECX_PCID, ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC, EDX_FXSR,
-    EDX_MTRR, EDX_SSE, EDX_VME, Features, InvalidPhysicalBits, LacksV3, Vendor,
-};
+#[doc(hidden)]
+pub use compat::*;
+pub use cpu::TableRegister;
+pub use cpu::cpuid::{Cpuid, Features, Vendor};
 pub use cpu::exception::{Exception, Vector};
-pub use cpu::saved::{InvalidState, SavedCpu, SavedSpace, SavedTlb, SavedTranslation};
 pub use cpu::segment::Segment;
-pub use cpu::send::SendCpu;
-pub use cpu::state::{Registers, State};
-pub use cpu::vector_state::VectorState;
-pub use cpu::vmm::Interruptibility;
-pub use cpu::{Counters, Cpu, TableRegister};
-pub use exec::counting::InstructionCounts;
-pub use exec::observe::PagingObserver;
-pub use exec::run::Exit;
-pub use exec::shadow_paging::ShadowError;
-pub use exec::single::{Incomplete, InstructionUnit, LinearMemory, Progress};
-pub use exec::stop_reason::StopReason;
-pub use exec::svm::{
-    ExitCost, NestedWalkCounters, NestedWalks, SavedSvm, Sensitive, SvmCounters, SvmState,
-};
-pub use exec::user::{UserContext, UserUnfit};
-pub use exec::user_changes::{UserChanges, UserStops};
-pub use exec::vmx::{SavedVmx, VmxState};
-pub use exec::watchpoints::{WatchKind, WatchedAddress, Watchpoint};
+pub use cpu::state::{Msr, Registers, State};
+pub use exec::exit::ExitReason;
+pub use exec::saved::SavedCpu;
+pub use exec::send::SendCpu;
+pub use exec::vector_state::VectorState;
+pub use exec::{Counters, Cpu};
 pub use guest_paging;
+pub use invalid_state::InvalidState;
 pub use isolated::Isolated;
-pub use jit::{
-    GeneratedCode, GuestInstruction, HostCode, HotCode, Translation, TranslatorCounters,
-    set_code_listener,
-};
 pub use memory::kick::Kicker;
-pub use memory::ram::{Ram, RamError, WriteNotice};
-pub use memory::remote_code::{CodeNews, RemoteCode};
-pub use memory::tlb::TlbCounters;
+pub use memory::ram::{Ram, RamError};
 pub use memory::undo::Checkpoint;
 pub use pc_platform::{
     Clock, InterruptSource, Mmio, MsrAnswer, NativeTime, Platform, PortIo, SteadyTsc,
 };
 pub use vm_memory;
-pub use warm_up::{grow_thread_heap, warm_up};
 
-/// x87, MMX, SSE and AVX instructions, executed by the host's own: re-exports of [`x86_native`].
+/// Feature bits, entries and errors of a [`Cpuid`].
+pub mod cpuid {
+    pub use crate::cpu::cpuid::{
+        CRYSTAL_HZ, CpuidEntry, ECX_PCID, ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC, EDX_FXSR,
+        EDX_MTRR, EDX_SSE, EDX_VME, InvalidPhysicalBits, LacksV3,
+    };
+}
+
+/// Breakpoints, watchpoints and single steps, which the guest cannot observe.
+pub mod debug {
+    pub use crate::exec::stop_reason::StopReason;
+    pub use crate::exec::views::Debugger;
+    pub use crate::exec::watchpoints::{WatchKind, WatchedAddress, Watchpoint};
+}
+
+/// The TLB, shadow paging, and memory that others write.
+pub mod mmu {
+    pub use crate::exec::observe::PagingObserver;
+    pub use crate::exec::shadow_paging::ShadowError;
+    pub use crate::exec::views::Mmu;
+    pub use crate::memory::ram::WriteNotice;
+    pub use crate::memory::remote_code::{CodeChanges, RemoteCode};
+    pub use crate::memory::tlb::TlbCounters;
+    pub use crate::memory::tlb::saved::{SavedSpace, SavedTlb, SavedTranslation};
+}
+
+/// Execution on the host's processor: of whole programs ([`Native`](native::Native)), and of x87
+/// and vector instructions (re-exports of [`x86_native`]).
 pub mod native {
     pub use x86_native::{
         ARENA_BYTES, FCW_DEFAULT, FSW_B, FSW_ES, FxState, MXCSR_DEFAULT, MXCSR_FLAGS, MXCSR_MASK,
@@ -74,16 +82,33 @@ pub mod native {
         X87_EXCEPTIONS, host_supports, x87_opcode,
     };
     pub(crate) use x86_native::{FxFormat, Vex, rflags, undefined_flags};
+
+    pub use crate::exec::user::{UserContext, UserUnfit};
+    pub use crate::exec::user_changes::{UserChanges, UserStops};
+    pub use crate::exec::views::Native;
 }
 
-/// The former name of [`Counters`].
-#[deprecated(since = "0.1.0", note = "renamed to `Counters`")]
-pub type Stats = Counters;
+/// State and counters of nested virtualization: SVM and VMX.
+pub mod nested {
+    pub use crate::exec::svm::{
+        ExitCost, NestedWalkCounters, NestedWalks, SavedSvm, Sensitive, SvmCounters, SvmState,
+    };
+    pub use crate::exec::views::Nested;
+    pub use crate::exec::vmx::{SavedVmx, VmxState};
+}
 
-/// The former name of [`TlbCounters`].
-#[deprecated(since = "0.1.0", note = "renamed to `TlbCounters`")]
-pub type TlbStats = TlbCounters;
+/// Instruction counts and edge coverage.
+pub mod profile {
+    pub use crate::exec::counting::InstructionCounts;
+    pub use crate::exec::views::Profiler;
+}
 
-/// The former name of [`TranslatorCounters`].
-#[deprecated(since = "0.1.0", note = "renamed to `TranslatorCounters`")]
-pub type TranslatorStats = TranslatorCounters;
+/// For VMMs: event injection, real-time budgets, and emulation of single instructions.
+pub mod vmm {
+    pub use crate::budget::RealTimeBudget;
+    pub use crate::codegen::cluster::{Cluster, ClusterPolicy, ClusterRole};
+    pub use crate::exec::single::{Incomplete, InstructionUnit, LinearMemory, Progress};
+    pub use crate::exec::views::Vmm;
+    pub use crate::exec::vmm::Interruptibility;
+    pub use crate::warm_up::{grow_thread_heap, warm_up};
+}

@@ -4,7 +4,9 @@
 use crate::common::{CODE, Guest};
 use iced_x86::Mnemonic;
 use iced_x86::code_asm::*;
-use x86_dbt::{Cluster, ClusterPolicy, Exit, TranslatorCounters};
+use x86_dbt::ExitReason;
+use x86_dbt::jit::TranslatorCounters;
+use x86_dbt::vmm::{Cluster, ClusterPolicy};
 
 /// A device without RAM: physical address 1 GiB, mapped by a large page at 2 MiB.
 const DEVICE: u64 = 0x20_0000;
@@ -31,12 +33,12 @@ fn run(first: u64, second: u64, translate: Option<u32>) -> (Guest, TranslatorCou
     let mut guest = Guest::long_mode(two_targets);
     // The second 2 MiB map the device.
     guest.load(0x10_2008, &(0x4000_0000u64 | 0x87).to_le_bytes());
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     let mut state = guest.cpu.state();
     (state.registers.gpr[6], state.registers.gpr[7]) = (first, second);
     guest.cpu.set_state(&state);
-    assert_eq!(guest.run(), Exit::Halt);
-    let stats = guest.cpu.translator_stats();
+    assert_eq!(guest.run(), ExitReason::Halt);
+    let stats = guest.cpu.jit().counters();
     (guest, stats)
 }
 
@@ -86,14 +88,14 @@ fn port_runs(a: &mut CodeAssembler) {
 fn a_cluster_of_port_accesses_is_one_call_of_the_interpreter() {
     let run = |translate| {
         let mut guest = Guest::long_mode(port_runs);
-        guest.cpu.set_translation(translate);
-        assert_eq!(guest.run(), Exit::Halt);
+        guest.cpu.jit_mut().set_threshold(translate);
+        assert_eq!(guest.run(), ExitReason::Halt);
         guest
     };
     let (translated, interpreted) = (run(Some(2)), run(None));
     assert_eq!(translated.cpu.state(), interpreted.cpu.state());
     assert_eq!(translated.bare.ports, interpreted.bare.ports);
-    let stats = translated.cpu.translator_stats();
+    let stats = translated.cpu.jit().counters();
     assert!(stats.clusters > 50, "{stats:?}");
     // OUT, INC, NOT, OUT, OUT.
     assert!(stats.simulated >= 5 * stats.clusters, "{stats:?}");
@@ -104,7 +106,7 @@ fn run_cluster_serves_external_vmm() {
     let mut guest = Guest::long_mode(port_runs);
     // Runs to the first OUT, at which hardware would cause an exit to the VMM.
     for _ in 0..3 {
-        assert_eq!(guest.cpu.step(&mut guest.bare), None);
+        assert_eq!(guest.cpu.debug_mut().step(&mut guest.bare), None);
     }
     let rip = guest.cpu.registers().rip;
     let mut code = [0; 64];
@@ -115,11 +117,20 @@ fn run_cluster_serves_external_vmm() {
     let cluster = Cluster::at(&code, rip, 64, ClusterPolicy::default(), exits);
     assert_eq!((cluster.exits, cluster.is_loop), (3, false));
     assert!(cluster.is_worth_it());
-    let ran = guest.cpu.run_cluster(&mut guest.bare, &cluster, 100);
+    let ran = guest
+        .cpu
+        .vmm_mut()
+        .run_cluster(&mut guest.bare, &cluster, 100);
     assert_eq!(ran, u64::try_from(cluster.instructions).unwrap());
     assert_eq!(guest.cpu.registers().rip, cluster.rip.end);
     assert_eq!(guest.bare.ports, [(0x70, 60), (0x71, 195), (0x80, 195)]);
     assert!(guest.cpu.registers().rip > CODE);
     // At any other instruction `run_cluster` does nothing.
-    assert_eq!(guest.cpu.run_cluster(&mut guest.bare, &cluster, 100), 0);
+    assert_eq!(
+        guest
+            .cpu
+            .vmm_mut()
+            .run_cluster(&mut guest.bare, &cluster, 100),
+        0
+    );
 }

@@ -3,7 +3,7 @@
 
 use crate::common::{CODE, Guest};
 use iced_x86::code_asm::*;
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 /// PML4 tables of the two address spaces, each followed by its other tables, one page each.
 pub(crate) const ROOTS: [u64; 2] = [0x10_0000, 0x11_0000];
@@ -79,12 +79,12 @@ fn run(translate: Option<u32>, loads: [u64; 2]) -> (u64, u64, u64) {
     for (at, amount) in [(0x5000, 1), (0x6000, 1000), (0x7000, 1_000_000)] {
         function(&guest, at, amount);
     }
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     let mut registers = guest.cpu.registers();
     assert_eq!(registers.rip, CODE);
     (registers.gpr[0], registers.gpr[3]) = (0, 0);
     guest.cpu.set_registers(&registers);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     (guest.gpr(0), guest.gpr(3), guest.cpu.retired())
 }
 
@@ -108,9 +108,9 @@ fn block_chaining_follows_remapped_page() {
         function(&guest, at, amount);
     }
     let before = guest.gpr(0);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.gpr(0) - before, 10_000 * 1001);
-    let entries = guest.cpu.translator_stats().entries;
+    let entries = guest.cpu.jit().counters().entries;
     assert!(entries < 500, "{entries} entries");
 }
 
@@ -152,8 +152,8 @@ fn calls_from_a_page_that_goes(translate: Option<u32>) -> (u64, u64) {
         code.ret().unwrap();
         guest.load(at, &code.assemble(SHARED).unwrap());
     }
-    guest.cpu.set_translation(translate);
-    assert_eq!(guest.run(), Exit::Halt);
+    guest.cpu.jit_mut().set_threshold(translate);
+    assert_eq!(guest.run(), ExitReason::Halt);
     (guest.gpr(0), guest.cpu.retired())
 }
 
@@ -225,7 +225,7 @@ fn read_again(forget: impl Fn(&mut CodeAssembler)) -> u64 {
     }
     guest.load(DESCRIPTOR, &2u64.to_le_bytes());
     guest.load(DESCRIPTOR + 8, &SHARED.to_le_bytes());
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     guest.gpr(0)
 }
 

@@ -6,7 +6,8 @@ use crate::translator::{data, program, start, step};
 use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use x86_dbt::{Exit, TranslatorCounters};
+use x86_dbt::ExitReason;
+use x86_dbt::jit::TranslatorCounters;
 
 /// The lowest 512 GiB are mapped again at each multiple of this address in the lower half of the
 /// address space.
@@ -81,7 +82,7 @@ proptest! {
         steps.insert(half, jump_over(gap));
         let run = |translate| {
             let mut guest = guest(&program(&steps), 4);
-            guest.cpu.set_translation(translate);
+            guest.cpu.jit_mut().set_threshold(translate);
             start(&mut guest, seed);
             let mut endings = Vec::new();
             for &home in &homes {
@@ -90,10 +91,10 @@ proptest! {
                 }
                 go(&mut guest, home);
                 for (&budget, _) in budgets.iter().cycle().zip(0..20) {
-                    let exit = guest.cpu.run(&mut guest.bare, budget);
+                    let exit = guest.cpu.resume(&mut guest.bare, budget);
                     let ports = std::mem::take(&mut guest.bare.ports);
                     endings.push((exit, guest.cpu.state(), guest.cpu.retired(), data(&guest), ports));
-                    if exit != Exit::Deadline {
+                    if exit != ExitReason::Deadline {
                         break;
                     }
                 }
@@ -126,18 +127,18 @@ fn sums(translate: Option<u32>, leaves: bool) -> (Vec<u64>, u64, TranslatorCount
         a.dq(&[7]).unwrap();
     });
     let mut guest = guest(&code, 9);
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     let mut sums = Vec::new();
     for home in 1..9 {
         if leaves {
             leave_others(&guest, home);
         }
         go(&mut guest, home);
-        assert_eq!(guest.run(), Exit::Halt);
+        assert_eq!(guest.run(), ExitReason::Halt);
         sums.push(guest.gpr(0));
     }
-    let stats = guest.cpu.stats();
-    (sums, stats.blocks_decoded, guest.cpu.translator_stats())
+    let stats = guest.cpu.counters();
+    (sums, stats.blocks_decoded, guest.cpu.jit().counters())
 }
 
 #[test]
@@ -180,8 +181,8 @@ fn merged_checks_handle_displacement_limit() {
             a.jne(again).unwrap();
             a.hlt().unwrap();
         });
-        guest.cpu.set_translation(translate);
-        assert_eq!(guest.run(), Exit::Halt);
+        guest.cpu.jit_mut().set_threshold(translate);
+        assert_eq!(guest.run(), ExitReason::Halt);
         (
             guest.gpr(0),
             guest.read_u64(STACK - 48),

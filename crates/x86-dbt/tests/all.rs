@@ -8,6 +8,9 @@ mod branches;
 mod checkpoints;
 mod cold_code;
 mod common;
+mod compat;
+mod exits;
+
 mod control_flow;
 mod coverage;
 mod deferred_io;

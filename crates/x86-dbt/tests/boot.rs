@@ -4,7 +4,7 @@
 use iced_x86::IcedError;
 use iced_x86::code_asm::*;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Ram, Vendor};
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Vendor};
 
 use crate::common::{Bare, assembled};
 
@@ -121,13 +121,17 @@ fn small_guest_boots_from_reset() {
         }
         let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 1_000_000_000);
         let mut cpu = Cpu::new(cpuid, Ram::new(memory).unwrap()).unwrap();
-        cpu.set_translation(threshold);
+        cpu.jit_mut().set_threshold(threshold);
         let mut board = Bare {
             deadline: 1_000_000,
             ..Bare::default()
         };
-        assert_eq!(cpu.run(&mut board, u64::MAX), Exit::Halt, "{threshold:?}");
+        assert_eq!(
+            cpu.resume(&mut board, u64::MAX),
+            ExitReason::Halt,
+            "{threshold:?}"
+        );
         assert_eq!(board.ports, b"1229".map(|digit| (COM1, digit.into())));
-        assert_eq!(cpu.translated_by_width()[2] > 0, threshold.is_some());
+        assert_eq!(cpu.jit().translated_by_width()[2] > 0, threshold.is_some());
     }
 }

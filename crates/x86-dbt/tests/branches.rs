@@ -3,7 +3,7 @@
 
 use crate::common::Guest;
 use iced_x86::code_asm::*;
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 /// A loop of 300 iterations with a branch that goes one way 64 times, and then the other way.
 /// Between its targets there is code that is never executed.
@@ -35,8 +35,8 @@ fn guest() -> Guest {
 fn branch_changing_direction_matches_interpreter() {
     let run = |translate, budget| {
         let mut guest = guest();
-        guest.cpu.set_translation(translate);
-        while guest.run_for(budget) == Exit::Deadline {}
+        guest.cpu.jit_mut().set_threshold(translate);
+        while guest.run_for(budget) == ExitReason::Deadline {}
         (guest.cpu.registers(), guest.cpu.ticks())
     };
     let expected = run(None, u64::MAX);
@@ -50,7 +50,7 @@ fn branch_changing_direction_matches_interpreter() {
 #[test]
 fn unreached_code_is_not_translated() {
     let mut guest = guest();
-    assert_eq!(guest.run(), Exit::Halt);
-    let stats = guest.cpu.translator_stats();
+    assert_eq!(guest.run(), ExitReason::Halt);
+    let stats = guest.cpu.jit().counters();
     assert!((10..30).contains(&stats.instructions), "{stats:?}");
 }

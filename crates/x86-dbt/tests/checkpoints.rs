@@ -5,7 +5,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseResult;
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::{Checkpoint, Cpu, Cpuid, Exit, Features, Ram, SavedCpu, Vendor};
+use x86_dbt::{Checkpoint, Cpu, Cpuid, ExitReason, Features, Ram, SavedCpu, Vendor};
 
 use crate::common::{CODE, Guest, dirty_pages};
 use crate::saved::memory;
@@ -73,13 +73,13 @@ fn changed_pages(before: &[u8], now: &[u8]) -> Vec<u64> {
 fn check(case: &Case) -> TestCaseResult {
     let mut guest = guest(&case.steps);
     let mut platform = Recorder::new(case.period);
-    guest.cpu.set_translation(case.translate);
+    guest.cpu.jit_mut().set_threshold(case.translate);
     let ram = guest.cpu.ram().clone();
     let mut kept: Vec<Kept> = Vec::new();
     for act in &case.acts {
         match act {
             Act::Run(budget) => {
-                guest.cpu.run(&mut platform, *budget);
+                guest.cpu.resume(&mut platform, *budget);
             }
             Act::Checkpoint => kept.push(Kept {
                 checkpoint: ram.checkpoint(),
@@ -95,15 +95,15 @@ fn check(case: &Case) -> TestCaseResult {
                 let to = &kept[at];
                 let changed = changed_pages(&to.memory, &memory(&guest));
                 prop_assert_eq!(ram.changed_since(to.checkpoint), Some(changed.clone()));
-                prop_assert_eq!(ram.go_back(to.checkpoint), Some(changed.len()));
+                prop_assert_eq!(ram.restore(to.checkpoint), Some(changed.len()));
                 guest.cpu.restore(&to.cpu).unwrap();
                 platform = to.platform.clone();
                 prop_assert!(memory(&guest) == to.memory, "memory differs");
             }
             Act::Forget(which) if !kept.is_empty() => {
                 let gone = kept.remove(which.index(kept.len())).checkpoint;
-                prop_assert!(ram.forget(gone) && !ram.forget(gone));
-                prop_assert_eq!((ram.go_back(gone), ram.copies(gone)), (None, None));
+                prop_assert!(ram.remove_checkpoint(gone) && !ram.remove_checkpoint(gone));
+                prop_assert_eq!((ram.restore(gone), ram.copies(gone)), (None, None));
             }
             Act::Write { at, by_device } => {
                 let bytes = [0x90; 4];
@@ -122,8 +122,8 @@ fn check(case: &Case) -> TestCaseResult {
     let mut twin = crate::saved::restored(&guest);
     let mut other = platform.clone();
     for _ in 0..5 {
-        let exit = guest.cpu.run(&mut platform, 200);
-        prop_assert_eq!(twin.cpu.run(&mut other, 200), exit);
+        let exit = guest.cpu.resume(&mut platform, 200);
+        prop_assert_eq!(twin.cpu.resume(&mut other, 200), exit);
         prop_assert_eq!(twin.cpu.save(), guest.cpu.save());
         prop_assert!(memory(&twin) == memory(&guest), "memory differs");
     }
@@ -148,20 +148,20 @@ fn repeated_run_reuses_page_copies_and_code() {
         a.jne(again).unwrap();
         a.hlt().unwrap();
     });
-    guest.cpu.set_translation(Some(0));
+    guest.cpu.jit_mut().set_threshold(Some(0));
     let (checkpoint, start) = (guest.cpu.ram().checkpoint(), guest.cpu.save());
     let mut decoded = Vec::new();
     for _ in 0..4 {
-        assert_eq!(guest.run(), Exit::Halt);
+        assert_eq!(guest.run(), ExitReason::Halt);
         assert_eq!(guest.read_u64(0x2_0000), 100);
         // The data, and three page tables.
         assert_eq!(guest.cpu.ram().copies(checkpoint), Some(103));
-        assert_eq!(guest.cpu.ram().go_back(checkpoint), Some(103));
+        assert_eq!(guest.cpu.ram().restore(checkpoint), Some(103));
         guest.cpu.restore(&start).unwrap();
         guest.bare.retired = 0;
         decoded.push((
-            guest.cpu.stats().blocks_decoded,
-            guest.cpu.translator_stats().units,
+            guest.cpu.counters().blocks_decoded,
+            guest.cpu.jit().counters().units,
         ));
     }
     assert_eq!(decoded[1], decoded[3]);
@@ -175,7 +175,7 @@ fn unused_page_copies_are_freed() {
     ram.write_notice().before_write(0, 200 * 4096);
     ram.before_write(2 << 20, u64::MAX);
     assert_eq!(ram.copies(checkpoint), Some(200));
-    assert_eq!(ram.go_back(checkpoint), Some(0));
+    assert_eq!(ram.restore(checkpoint), Some(0));
     assert_eq!(ram.copies(checkpoint), Some(0));
 }
 
@@ -189,7 +189,7 @@ fn rollback_marks_pages_dirty() {
     cpu.ram().before_write(0x5000, 1);
     memory.write_slice(&[1], GuestAddress(0x5000)).unwrap();
     dirty_pages(&memory);
-    assert_eq!(cpu.ram().go_back(checkpoint), Some(1));
+    assert_eq!(cpu.ram().restore(checkpoint), Some(1));
     assert_eq!(dirty_pages(&memory), [5]);
 }
 
@@ -214,11 +214,11 @@ fn rollback_undoes_remapping() {
         guest.load(0x10_3008, &0x9003_u64.to_le_bytes());
         guest.load(0x7000, &[7]);
         guest.load(0x8000, &[8]);
-        guest.cpu.set_translation(translate);
+        guest.cpu.jit_mut().set_threshold(translate);
         let (checkpoint, start) = (guest.cpu.ram().checkpoint(), guest.cpu.save());
         let mut ends = Vec::new();
         for _ in 0..4 {
-            assert_eq!(guest.run(), Exit::Halt);
+            assert_eq!(guest.run(), ExitReason::Halt);
             assert_eq!(
                 [guest.gpr(3), guest.gpr(1), guest.read_u64(0x9000)],
                 [7, 8, 8]
@@ -226,7 +226,7 @@ fn rollback_undoes_remapping() {
             // The accessed and dirty bits.
             assert_eq!(guest.read_u64(0x10_3008) & 0x60, 0x60);
             ends.push(guest.cpu.save());
-            guest.cpu.ram().go_back(checkpoint);
+            guest.cpu.ram().restore(checkpoint);
             guest.cpu.restore(&start).unwrap();
             guest.bare.retired = 0;
             assert_eq!(guest.cpu.save(), start);

@@ -2,7 +2,7 @@
 
 use crate::common::Guest;
 use iced_x86::code_asm::*;
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 const FAR: u64 = 0x4_0000;
 
@@ -32,9 +32,9 @@ fn assert_cold_code_is_dropped(jumps: usize) {
     code.extend([0xeb, 0].repeat(jumps));
     code.extend([0xc6, 0x47, 2, 0xc2, 0xff, 0xc9, 0x74, 2, 0xff, 0xe7, 0xf4]);
     guest.load(FAR, &code);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!((guest.gpr(0), guest.gpr(2)), (1, 1));
-    let stats = guest.cpu.stats();
+    let stats = guest.cpu.counters();
     assert_eq!(stats.traced_writes, 0);
     assert!(stats.blocks_decoded > jumps as u64 * 3 / 2, "{stats:?}");
 }
@@ -54,9 +54,9 @@ fn mid_block_exit_avoids_extra_decoding() {
             a.jne(again).unwrap();
             a.hlt().unwrap();
         });
-        guest.cpu.set_translation(translate);
-        while guest.run_for(budget) == Exit::Deadline {}
-        (guest.cpu.registers(), guest.cpu.stats().blocks_decoded)
+        guest.cpu.jit_mut().set_threshold(translate);
+        while guest.run_for(budget) == ExitReason::Deadline {}
+        (guest.cpu.registers(), guest.cpu.counters().blocks_decoded)
     };
     for translate in [None, Some(0)] {
         let (registers, blocks) = run(translate, u64::MAX);

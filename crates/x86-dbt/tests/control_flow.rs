@@ -4,7 +4,7 @@
 use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 use crate::common::{Guest, STACK};
 use crate::translator::{run_in, step};
@@ -125,9 +125,9 @@ fn calls_avoid_interpreter() {
     for way in [Way::Call, Way::CallIndirect] {
         let piece = |place| (vec![0x90], way, place);
         let mut guest = Guest::long_mode(|a| scatter(a, &[2, 1, 3].map(piece)).unwrap());
-        guest.cpu.set_translation(Some(2));
-        assert_eq!(guest.run(), Exit::Halt);
-        let stats = guest.cpu.translator_stats();
+        guest.cpu.jit_mut().set_threshold(Some(2));
+        assert_eq!(guest.run(), ExitReason::Halt);
+        let stats = guest.cpu.jit().counters();
         // The guest makes 120 calls.
         assert!(
             stats.simulated < 10 && stats.entries < 40,

@@ -5,7 +5,7 @@ use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseResult;
-use x86_dbt::{Exit, SavedCpu};
+use x86_dbt::{ExitReason, SavedCpu};
 
 use crate::common::{CODE, Guest};
 use crate::saved::random::{Recorder, for_a_while, guest, steps};
@@ -16,16 +16,22 @@ fn run(case: &Case, translate: Option<u32>, covered: bool) -> (Vec<u8>, Vec<u64>
     let (steps, period, _, budgets) = case;
     let mut guest = guest(steps);
     let mut platform = Recorder::new(*period);
-    guest.cpu.set_translation(translate);
-    guest.cpu.set_coverage(covered);
+    guest.cpu.jit_mut().set_threshold(translate);
+    guest.cpu.profile_mut().set_coverage(covered);
     for &budget in budgets.iter().cycle() {
         let budget = budget.min(1500 - guest.cpu.ticks());
-        if guest.cpu.run(&mut platform, budget) != Exit::Deadline || guest.cpu.ticks() == 1500 {
+        if guest.cpu.resume(&mut platform, budget) != ExitReason::Deadline
+            || guest.cpu.ticks() == 1500
+        {
             break;
         }
     }
-    let edges = guest.cpu.edges().to_vec();
-    (edges, guest.cpu.take_new_code(), guest.cpu.save())
+    let edges = guest.cpu.profile().edges().to_vec();
+    (
+        edges,
+        guest.cpu.profile_mut().take_new_code(),
+        guest.cpu.save(),
+    )
 }
 
 fn check(case: &Case) -> TestCaseResult {
@@ -58,16 +64,16 @@ fn loop_records_one_edge_per_path() {
             a.jne(again).unwrap();
             a.hlt().unwrap();
         });
-        guest.cpu.set_translation(translate);
-        guest.cpu.set_coverage(true);
+        guest.cpu.jit_mut().set_threshold(translate);
+        guest.cpu.profile_mut().set_coverage(true);
         let start = guest.cpu.save();
         let mut counts = Vec::new();
         for _ in 0..2 {
-            guest.cpu.clear_edges();
+            guest.cpu.profile_mut().clear_edges();
             guest.cpu.restore(&start).unwrap();
             guest.bare.retired = 0;
-            assert_eq!(guest.run(), Exit::Halt);
-            let edges = guest.cpu.edges().iter().copied();
+            assert_eq!(guest.run(), ExitReason::Halt);
+            let edges = guest.cpu.profile().edges().iter().copied();
             let mut found: Vec<u8> = edges.filter(|&count| count > 0).collect();
             found.sort_unstable();
             counts.push(found);
@@ -77,9 +83,9 @@ fn loop_records_one_edge_per_path() {
         assert_eq!(counts[0], [1, 1, 1, 4, 4, 5, 5]);
         assert_eq!(counts[0], counts[1]);
         // Then `even`, `inc` and HLT: `again` was executed together with the start.
-        let mut new = guest.cpu.take_new_code();
+        let mut new = guest.cpu.profile_mut().take_new_code();
         assert_eq!((new.remove(0), new.len()), (CODE, 3));
-        assert!(guest.cpu.take_new_code().is_empty());
+        assert!(guest.cpu.profile_mut().take_new_code().is_empty());
     }
 }
 
@@ -93,19 +99,19 @@ fn new_code_is_reported_without_edge_counts() {
             a.set_label(&mut function).unwrap();
             a.ret().unwrap();
         });
-        guest.cpu.set_translation(translate);
+        guest.cpu.jit_mut().set_threshold(translate);
         let start = guest.cpu.save();
-        assert_eq!(guest.run(), Exit::Halt);
-        assert!(guest.cpu.take_new_code().is_empty());
+        assert_eq!(guest.run(), ExitReason::Halt);
+        assert!(guest.cpu.profile_mut().take_new_code().is_empty());
         // Code that was decoded before is reported, too.
-        guest.cpu.note_new_code(true);
+        guest.cpu.profile_mut().record_new_code(true);
         for new in [vec![CODE, CODE + 6, CODE + 5], Vec::new()] {
             guest.cpu.restore(&start).unwrap();
             guest.bare.retired = 0;
-            assert_eq!(guest.run(), Exit::Halt);
-            assert_eq!(guest.cpu.take_new_code(), new);
+            assert_eq!(guest.run(), ExitReason::Halt);
+            assert_eq!(guest.cpu.profile_mut().take_new_code(), new);
         }
-        assert!(guest.cpu.edges().iter().all(|&count| count == 0));
+        assert!(guest.cpu.profile().edges().iter().all(|&count| count == 0));
     }
 }
 
@@ -127,7 +133,7 @@ fn vcpu_with_exclusive_memory_changes_thread() {
     let sent = cpu.into_send().unwrap();
     let thread = std::thread::spawn(move || {
         let mut cpu = sent.into_inner();
-        (cpu.run(&mut bare, u64::MAX), cpu.retired())
+        (cpu.resume(&mut bare, u64::MAX), cpu.retired())
     });
-    assert_eq!(thread.join().unwrap(), (Exit::Halt, 2002));
+    assert_eq!(thread.join().unwrap(), (ExitReason::Halt, 2002));
 }

@@ -2,7 +2,7 @@
 //! executes it with the answer. Nothing else may differ.
 
 use iced_x86::code_asm::*;
-use x86_dbt::{Clock, Exit, InterruptSource, Mmio, PortIo, Registers};
+use x86_dbt::{Clock, ExitReason, InterruptSource, Mmio, PortIo, Registers};
 
 use crate::common::Guest;
 
@@ -138,10 +138,10 @@ fn run(is_late: bool, translate: Option<u32>) -> (Registers, Vec<u64>, Late, u32
     // Enables SSE instructions.
     state.cr4 |= 1 << 9;
     guest.cpu.set_state(&state);
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     let mut late = Late::new(is_late);
     let mut runs = 0;
-    while guest.cpu.run(&mut late, 1_000_000) != Exit::Halt {
+    while guest.cpu.resume(&mut late, 1_000_000) != ExitReason::Halt {
         runs += 1;
         assert!(
             runs < 1_000,

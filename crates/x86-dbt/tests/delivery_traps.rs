@@ -1,7 +1,7 @@
 //! Data breakpoints that the delivery of an event hits.
 
 use iced_x86::code_asm::*;
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 use crate::common::{Guest, STACK, assembled};
 use crate::saved::handle;
@@ -57,6 +57,6 @@ fn endless_traps_end_the_run() {
     state.tr.base = TSS;
     (state.debug[0], state.debug[7]) = (STACK - 8, WRITES);
     guest.cpu.set_state(&state);
-    assert_eq!(guest.run_for(1), Exit::Shutdown);
-    assert!(guest.cpu.stats().exceptions[1] > 1000);
+    assert_eq!(guest.run_for(1), ExitReason::Shutdown);
+    assert!(guest.cpu.counters().exceptions[1] > 1000);
 }

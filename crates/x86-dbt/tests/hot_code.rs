@@ -8,7 +8,8 @@ use crate::saved::random::{Recorder, for_a_while, guest, steps};
 use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use x86_dbt::{Exit, Features, HotCode};
+use x86_dbt::jit::HotCode;
+use x86_dbt::{ExitReason, Features};
 
 /// Copies the guest to another processor, which translated `hot` while memory had the contents
 /// `before`.
@@ -17,7 +18,7 @@ fn prepared(guest: &Guest, hot: &HotCode, before: &[u8]) -> Guest {
     other.load(0, before);
     let mut hot = hot.clone();
     while !hot.is_empty() {
-        other.cpu.translate_ahead(&mut hot, 5);
+        other.cpu.jit_mut().translate_ahead(&mut hot, 5);
     }
     other.load(0, &memory(guest));
     other.cpu.restore(&guest.cpu.save()).unwrap();
@@ -46,21 +47,21 @@ fn loops() -> Guest {
 fn pretranslated_code_is_not_translated_again() {
     let mut guest = loops();
     guest.run_for(3_000);
-    let hot = guest.cpu.hot_code();
+    let hot = guest.cpu.jit().hot_code();
     let mut other = prepared(&guest, &hot, &memory(&guest));
     let (units, decoded) = (
-        other.cpu.translator_stats().units,
-        other.cpu.stats().blocks_decoded,
+        other.cpu.jit().counters().units,
+        other.cpu.counters().blocks_decoded,
     );
     assert_eq!(units, hot.len() as u64);
     assert_eq!(
         (guest.run_for(3_000), other.run_for(3_000)),
-        (Exit::Deadline, Exit::Deadline)
+        (ExitReason::Deadline, ExitReason::Deadline)
     );
     assert_eq!(other.cpu.save(), guest.cpu.save());
-    assert_eq!(other.cpu.translator_stats().units, units);
+    assert_eq!(other.cpu.jit().counters().units, units);
     // The run may have ended inside a block.
-    assert!(other.cpu.stats().blocks_decoded <= decoded + 1);
+    assert!(other.cpu.counters().blocks_decoded <= decoded + 1);
 }
 
 #[test]
@@ -77,13 +78,13 @@ fn recent_code_excludes_earlier_hot_code() {
         a.jmp(second).unwrap();
     });
     guest.run_for(2_000);
-    let hot = guest.cpu.hot_code();
-    assert_eq!(guest.cpu.recent_code(), hot, "it was never watched");
-    guest.cpu.watch_code();
-    assert!(guest.cpu.recent_code().is_empty());
+    let hot = guest.cpu.jit().hot_code();
+    assert_eq!(guest.cpu.jit().recent_code(), hot, "it was never watched");
+    guest.cpu.jit_mut().record_recent_code();
+    assert!(guest.cpu.jit().recent_code().is_empty());
     guest.run_for(2_000);
-    assert_eq!((hot.len(), guest.cpu.recent_code().len()), (2, 1));
-    assert_eq!(guest.cpu.hot_code(), hot);
+    assert_eq!((hot.len(), guest.cpu.jit().recent_code().len()), (2, 1));
+    assert_eq!(guest.cpu.jit().hot_code(), hot);
 }
 
 #[test]
@@ -91,17 +92,17 @@ fn pretranslated_guest_resumes_identically() {
     let mut guest = loops();
     guest.run_for(3_000);
     let mut other = Guest::new(Features::ALL);
-    other.cpu.expect_guest();
+    other.cpu.jit_mut().preallocate();
     other.load(0, &memory(&guest));
-    let mut hot = guest.cpu.hot_code();
-    let made = other.cpu.translate_ahead(&mut hot, usize::MAX);
+    let mut hot = guest.cpu.jit().hot_code();
+    let made = other.cpu.jit_mut().translate_ahead(&mut hot, usize::MAX);
     assert!(made > 0);
     other.cpu.restore(&guest.cpu.save()).unwrap();
     other.bare = guest.bare.clone();
     guest.run_for(3_000);
     other.run_for(3_000);
     assert_eq!(other.cpu.save(), guest.cpu.save());
-    assert_eq!(other.cpu.translator_stats().units, made as u64);
+    assert_eq!(other.cpu.jit().counters().units, made as u64);
 }
 
 #[test]
@@ -111,17 +112,17 @@ fn code_profiling_is_invisible_to_guest() {
         let [mut watched, mut twin] = [(); 2].map(|()| guest(&steps));
         let [mut platform, mut other] = [(); 2].map(|()| Recorder::new(period));
         for guest in [&mut watched, &mut twin] {
-            guest.cpu.set_translation(Some(translate));
+            guest.cpu.jit_mut().set_threshold(Some(translate));
         }
         for &budget in budgets.iter().cycle().take(20) {
-            let exit = watched.cpu.run(&mut platform, budget);
-            prop_assert_eq!(twin.cpu.run(&mut other, budget), exit);
+            let exit = watched.cpu.resume(&mut platform, budget);
+            prop_assert_eq!(twin.cpu.resume(&mut other, budget), exit);
             prop_assert_eq!(twin.cpu.save(), watched.cpu.save());
             prop_assert_eq!(&other, &platform);
-            if exit != Exit::Deadline {
+            if exit != ExitReason::Deadline {
                 break;
             }
-            watched.cpu.watch_code();
+            watched.cpu.jit_mut().record_recent_code();
         }
         prop_assert!(memory(&twin) == memory(&watched), "memory differs");
         Ok(())
@@ -132,7 +133,7 @@ fn code_profiling_is_invisible_to_guest() {
 fn modified_pretranslated_code_is_discarded() {
     let mut guest = loops();
     guest.run_for(3_000);
-    let (hot, before) = (guest.cpu.hot_code(), memory(&guest));
+    let (hot, before) = (guest.cpu.jit().hot_code(), memory(&guest));
     // add rax, rcx becomes sub rax, rcx
     let at = before
         .windows(3)
@@ -159,12 +160,12 @@ fn arbitrary_hot_list_is_harmless() {
         &case,
         |(steps, [early, later], damages, (translate, period), budgets)| {
             let mut guest = guest(&steps);
-            guest.cpu.set_translation(Some(translate));
+            guest.cpu.jit_mut().set_threshold(Some(translate));
             let mut platform = Recorder::new(period);
-            guest.cpu.run(&mut platform, early);
+            guest.cpu.resume(&mut platform, early);
             let before = memory(&guest);
-            guest.cpu.run(&mut platform, later);
-            let mut hot = serde_json::to_value(guest.cpu.hot_code()).unwrap();
+            guest.cpu.resume(&mut platform, later);
+            let mut hot = serde_json::to_value(guest.cpu.jit().hot_code()).unwrap();
             for (selector, number, flips) in damages {
                 let leaf = selector.select(leaves(&mut hot));
                 replace(leaf, number, flips);
@@ -175,11 +176,11 @@ fn arbitrary_hot_list_is_harmless() {
             let mut twin = prepared(&guest, &hot, &before);
             let mut other = platform.clone();
             for &budget in budgets.iter().cycle().take(20) {
-                let exit = guest.cpu.run(&mut platform, budget);
-                prop_assert_eq!(twin.cpu.run(&mut other, budget), exit);
+                let exit = guest.cpu.resume(&mut platform, budget);
+                prop_assert_eq!(twin.cpu.resume(&mut other, budget), exit);
                 prop_assert_eq!(twin.cpu.save(), guest.cpu.save());
                 prop_assert_eq!(&other, &platform);
-                if exit != Exit::Deadline {
+                if exit != ExitReason::Deadline {
                     break;
                 }
             }

@@ -3,7 +3,8 @@
 
 use iced_x86::code_asm::*;
 use x86_dbt::{
-    Clock, Cpuid, Exit, Features, InterruptSource, Isolated, Mmio, MsrAnswer, PortIo, Vendor,
+    Clock, Cpuid, ExitReason, Features, InterruptSource, Isolated, Mmio, Msr, MsrAnswer, PortIo,
+    Vendor,
 };
 
 use crate::common::{CODE, Guest, STACK};
@@ -80,7 +81,7 @@ fn vmcall_and_vmmcall_work_in_every_mode() {
             let start = guest.cpu.state();
             guest = guest.with_vendor(vendor);
             let mut host = Host::default();
-            assert_eq!(guest.cpu.run(&mut host, 100), Exit::Halt);
+            assert_eq!(guest.cpu.resume(&mut host, 100), ExitReason::Halt);
             let second = [NO_SUCH_CALL & mask, NO_SUCH_CALL & LOWER, 2, 3, 4];
             let is_long = mask == u64::MAX;
             let expected = [([5, 1, 2, 3, 4], 0, is_long), (second, 0, is_long)];
@@ -94,8 +95,8 @@ fn vmcall_and_vmmcall_work_in_every_mode() {
 #[test]
 fn without_a_hypervisor_a_hypercall_is_an_invalid_opcode() {
     let mut guest = Guest::long_mode(|a| a.vmmcall().unwrap());
-    assert_eq!(guest.cpu.run(&mut Isolated, 100), Exit::Shutdown);
-    assert_eq!(guest.cpu.stats().exceptions[6], 1);
+    assert_eq!(guest.cpu.resume(&mut Isolated, 100), ExitReason::Shutdown);
+    assert_eq!(guest.cpu.counters().exceptions[6], 1);
 }
 
 /// Reads the register 0xdeadbeef, and writes it to LSTAR.
@@ -122,12 +123,12 @@ fn hypervisor_handles_msrs_now_or_deferred() {
         ],
         ..Host::default()
     };
-    assert_eq!(guest.cpu.run(&mut host, 100), Exit::Deadline);
+    assert_eq!(guest.cpu.resume(&mut host, 100), ExitReason::Deadline);
     assert_eq!(
-        (guest.cpu.ticks(), guest.cpu.stats().exceptions[13]),
+        (guest.cpu.ticks(), guest.cpu.counters().exceptions[13]),
         (1, 0)
     );
-    assert_eq!(guest.cpu.run(&mut host, 100), Exit::Halt);
+    assert_eq!(guest.cpu.resume(&mut host, 100), ExitReason::Halt);
     let accesses: [Access; 4] = [
         (UNKNOWN, None, false),
         (UNKNOWN, None, true),
@@ -135,7 +136,11 @@ fn hypervisor_handles_msrs_now_or_deferred() {
         (LSTAR, Some(0x1234_0000_5678), false),
     ];
     assert_eq!(host.accesses, accesses);
-    assert_eq!(guest.cpu.state().msrs[1], 0, "the hypervisor has taken it");
+    assert_eq!(
+        guest.cpu.state()[Msr::Lstar],
+        0,
+        "the hypervisor has taken it"
+    );
 }
 
 #[test]
@@ -145,8 +150,8 @@ fn msr_rejected_by_hypervisor_faults() {
         answers: vec![Some(MsrAnswer::Refused)],
         ..Host::default()
     };
-    assert_eq!(guest.cpu.run(&mut host, 100), Exit::Shutdown);
-    assert_eq!(guest.cpu.stats().exceptions[13], 1);
+    assert_eq!(guest.cpu.resume(&mut host, 100), ExitReason::Shutdown);
+    assert_eq!(guest.cpu.counters().exceptions[13], 1);
 }
 
 #[test]
@@ -169,9 +174,12 @@ fn tsc_write_updates_tsc_adjust() {
     guest = guest.with_cpuid(cpuid.clone());
     let mut state = guest.cpu.state();
     // The hypervisor's own offset.
-    state.msrs[10] = 100;
+    state[Msr::TscOffset] = 100;
     guest.cpu.set_state(&state);
-    assert_eq!(guest.cpu.run(&mut Host::default(), 100), Exit::Halt);
+    assert_eq!(
+        guest.cpu.resume(&mut Host::default(), 100),
+        ExitReason::Halt
+    );
     assert_eq!((guest.gpr(3), guest.gpr(0)), (7_100, 7_000));
     let saved = guest.cpu.save();
     assert_eq!(saved.tsc_adjust, Some(7_000));
@@ -196,8 +204,11 @@ fn injected_exception_pushes_correct_rip() {
         let gate = 0x5000 | 8 << 16 | 0x8e00_u64 << 32;
         guest.load(0x4000 + 16 * u64::from(vector), &gate.to_le_bytes());
         guest.load(0x5000, &[0xf4]);
-        guest.cpu.inject_exception(&mut Isolated, vector, error);
-        assert_eq!(guest.cpu.run(&mut Isolated, 100), Exit::Halt);
+        guest
+            .cpu
+            .vmm_mut()
+            .inject_exception(&mut Isolated, vector, error);
+        assert_eq!(guest.cpu.resume(&mut Isolated, 100), ExitReason::Halt);
         assert_eq!(guest.cpu.registers().rip, 0x5001);
         // The exception frame has five words and an error code.
         let top = guest.gpr(4);

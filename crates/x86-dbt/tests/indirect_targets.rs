@@ -1,7 +1,7 @@
 //! The jump caches never confuse an invalid target of an indirect branch with a translated one.
 
 use iced_x86::code_asm::*;
-use x86_dbt::{Exit, Features};
+use x86_dbt::{ExitReason, Features};
 
 use crate::common::Guest;
 use crate::saved::memory;
@@ -48,7 +48,7 @@ fn guest(branch: Branch, last_target: u64) -> Guest {
     let mut guest = Guest::long_mode(|a| program(a).unwrap());
     // inc esi; ret
     guest.load(FUNCTION, &[0xff, 0xc6, 0xc3]);
-    guest.cpu.set_translation(Some(1));
+    guest.cpu.jit_mut().set_threshold(Some(1));
     guest
 }
 
@@ -58,11 +58,11 @@ fn non_canonical_alias_of_hot_function_faults() {
         for bit in 47..64 {
             let [mut translated, mut interpreted] =
                 [(); 2].map(|()| guest(branch, FUNCTION ^ 1 << bit));
-            interpreted.cpu.set_translation(None);
+            interpreted.cpu.jit_mut().set_threshold(None);
             assert_eq!(translated.run(), interpreted.run(), "bit {bit}");
             assert_eq!(translated.cpu.registers(), interpreted.cpu.registers());
             assert_eq!(translated.gpr(6), u64::from(2 * ROUNDS - 1));
-            assert_ne!(translated.cpu.stats().exceptions[GENERAL_PROTECTION], 0);
+            assert_ne!(translated.cpu.counters().exceptions[GENERAL_PROTECTION], 0);
         }
     }
 }
@@ -73,7 +73,7 @@ fn address_zero_does_not_match_empty_slot() {
         let mut guest = guest(branch, 0);
         // hlt
         guest.load(0, &[0xf4]);
-        assert_eq!(guest.run(), Exit::Halt);
+        assert_eq!(guest.run(), ExitReason::Halt);
         assert_eq!(guest.cpu.registers().rip, 1);
     }
 }
@@ -83,16 +83,19 @@ fn hot_code_at_impossible_address_is_not_translated() {
     const LINEAR: usize = 1;
     const BASE: usize = 2;
     let mut source = guest(BRANCHES[0], FUNCTION);
-    assert_eq!(source.run(), Exit::Halt);
+    assert_eq!(source.run(), ExitReason::Halt);
     let translated_with = |field: usize, flipped: u64| {
-        let mut list = serde_json::to_value(source.cpu.hot_code()).unwrap();
+        let mut list = serde_json::to_value(source.cpu.jit().hot_code()).unwrap();
         for block in list["blocks"].as_array_mut().unwrap() {
             block[field] = (block[field].as_u64().unwrap() ^ flipped).into();
         }
         let mut list = serde_json::from_value(list).unwrap();
         let mut destination = Guest::new(Features::ALL);
         destination.load(0, &memory(&source));
-        destination.cpu.translate_ahead(&mut list, usize::MAX)
+        destination
+            .cpu
+            .jit_mut()
+            .translate_ahead(&mut list, usize::MAX)
     };
     assert_ne!(translated_with(LINEAR, 0), 0);
     assert_eq!(translated_with(LINEAR, 1 << 62), 0);

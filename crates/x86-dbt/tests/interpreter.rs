@@ -2,7 +2,7 @@
 
 use crate::common::{CODE, Guest};
 use iced_x86::code_asm::*;
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 #[test]
 fn real_mode_code_uses_segments() {
@@ -12,7 +12,7 @@ fn real_mode_code_uses_segments() {
         a.mov(word_ptr(0x10), 0x1234).unwrap();
         a.hlt().unwrap();
     });
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.read_u32(0x2_0010) & 0xffff, 0x1234);
     assert_eq!(guest.cpu.retired(), 4);
 }
@@ -29,7 +29,7 @@ fn a_loop_retires_every_instruction() {
         a.jnz(top).unwrap();
         a.hlt().unwrap();
     });
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.gpr(0), 500_500);
     assert_eq!(guest.cpu.retired(), 3 + 3 * 1000);
 }
@@ -43,10 +43,10 @@ fn the_deadline_stops_between_two_instructions_of_a_block() {
         a.hlt().unwrap();
     });
     guest.bare.deadline = 3;
-    assert_eq!(guest.run(), Exit::Deadline);
+    assert_eq!(guest.run(), ExitReason::Deadline);
     assert_eq!((guest.gpr(0), guest.cpu.retired()), (3, 3));
     guest.bare.deadline = 100;
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.gpr(0), 10);
 }
 
@@ -60,7 +60,7 @@ fn self_modifying_code_sees_next_instruction() {
         a.hlt().unwrap();
     });
     // inc ecx (0x41) becomes inc ebx (0x43).
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!((guest.gpr(1), guest.gpr(3)), (0, 1));
 }
 
@@ -78,7 +78,7 @@ fn sse_and_x87_compute() {
         a.fistp(qword_ptr(0x8000)).unwrap();
         a.hlt().unwrap();
     });
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.gpr(3), 3);
     assert_eq!(guest.read_u64(0x8000), 4);
 }
@@ -94,7 +94,7 @@ fn a_rep_move_crosses_pages_and_can_be_interrupted() {
     });
     let bytes: Vec<u8> = (0..20_000u32).map(|n| n.to_le_bytes()[0]).collect();
     guest.load(0x2_0ff0, &bytes);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     let mut moved = vec![0; 20_000];
     vm_memory::Bytes::read_slice(&guest.memory, &mut moved, vm_memory::GuestAddress(0x4_0008))
         .unwrap();
@@ -126,7 +126,7 @@ fn a_rep_move_downwards_equals_single_moves_for_any_overlap() {
             let (from, to) = ((from - below) as usize, (to - below) as usize);
             expected.copy_within(from..from + 4, to);
         }
-        assert_eq!(guest.run(), Exit::Halt);
+        assert_eq!(guest.run(), ExitReason::Halt);
         let mut found = vec![0; expected.len()];
         let data = vm_memory::GuestAddress(DATA.into());
         vm_memory::Bytes::read_slice(&guest.memory, &mut found, data).unwrap();
@@ -139,7 +139,7 @@ fn a_rep_move_downwards_equals_single_moves_for_any_overlap() {
 #[test]
 fn a_fault_with_no_handler_is_a_shutdown() {
     let mut guest = Guest::long_mode(|a| a.ud2().unwrap());
-    assert_eq!(guest.run(), Exit::Shutdown);
+    assert_eq!(guest.run(), ExitReason::Shutdown);
 }
 
 #[test]
@@ -185,9 +185,9 @@ fn a_rep_replaces_code_in_few_writes() {
         });
         guest.load(0x3000, &[INC_EBX.repeat(3010), vec![0xc3]].concat());
         guest.load(0x2_0000, &INC_EDX.repeat(3000));
-        assert_eq!(guest.run(), Exit::Halt);
+        assert_eq!(guest.run(), ExitReason::Halt);
         assert_eq!((guest.gpr(3), guest.gpr(2)), (3010 + 10, 3000));
-        assert!(guest.cpu.stats().traced_writes < 10);
+        assert!(guest.cpu.counters().traced_writes < 10);
     }
 }
 
@@ -225,6 +225,6 @@ fn hlt_updates_platform_clock() {
         a.nop().unwrap();
         a.hlt().unwrap();
     });
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.bare.retired, 3);
 }

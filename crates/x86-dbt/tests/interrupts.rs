@@ -4,7 +4,7 @@
 use crate::common::Guest;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use x86_dbt::{Clock, Exit, InterruptSource, Mmio, PortIo, State, TableRegister};
+use x86_dbt::{Clock, ExitReason, InterruptSource, Mmio, PortIo, State, TableRegister};
 
 const GDT: u64 = 0x2_0000;
 const IDT: u64 = 0x2_1000;
@@ -106,7 +106,7 @@ fn run(steps: &[Vec<u8>], period: u64, translate: Option<u32>) -> (State, u64) {
     (state.gdtr, state.idtr) = (table(GDT), table(IDT));
     state.segments[5].base = 0x1_0000;
     guest.cpu.set_state(&state);
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     let mut timer = Timer {
         retired: 0,
         period,
@@ -114,7 +114,7 @@ fn run(steps: &[Vec<u8>], period: u64, translate: Option<u32>) -> (State, u64) {
     };
     while guest.cpu.retired() < INSTRUCTIONS {
         let left = INSTRUCTIONS - guest.cpu.retired();
-        assert_eq!(guest.cpu.run(&mut timer, left), Exit::Deadline);
+        assert_eq!(guest.cpu.resume(&mut timer, left), ExitReason::Deadline);
     }
     (guest.cpu.state(), guest.cpu.retired())
 }
@@ -147,5 +147,5 @@ fn rip_at_the_end_of_64_bits_faults_in_protected_mode() {
     registers.rip = u64::MAX;
     guest.cpu.set_registers(&registers);
     guest.run_for(1);
-    assert_ne!(guest.cpu.stats().exceptions[13], 0);
+    assert_ne!(guest.cpu.counters().exceptions[13], 0);
 }

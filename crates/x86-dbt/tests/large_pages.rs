@@ -1,7 +1,7 @@
 //! Invalidating one address of a large page invalidates the whole page.
 
 use iced_x86::code_asm::*;
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 use crate::common::Guest;
 
@@ -36,13 +36,13 @@ fn assert_invalidated(mut guest: Guest, entry: u64, flags: u64) {
     guest.load(READ, &[7]);
     guest.load(DESCRIPTOR + 8, &(LARGE + INVALIDATED).to_le_bytes());
     guest.load(entry, &flags.to_le_bytes());
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     guest.load(entry, &(LARGE | flags).to_le_bytes());
-    guest.cpu.wake();
+    guest.cpu.vmm_mut().wake();
     let saved = guest.cpu.save();
     for translation in [None, None, Some(0), Some(0)] {
-        guest.cpu.set_translation(translation);
-        assert_eq!(guest.run(), Exit::Halt);
+        guest.cpu.jit_mut().set_threshold(translation);
+        assert_eq!(guest.run(), ExitReason::Halt);
         assert_eq!((guest.gpr(0), guest.gpr(3)), (7, 0xffff_ffff));
         guest.cpu.restore(&saved).unwrap();
         guest.bare.retired = saved.ticks;

@@ -1,7 +1,7 @@
 //! Translations in readable form.
 
 use iced_x86::{Decoder, DecoderOptions};
-use x86_dbt::Treatment;
+use x86_dbt::jit::Treatment;
 
 use crate::common::{CODE, Guest, STACK};
 
@@ -21,14 +21,18 @@ fn listing_pairs_guest_and_host_code() {
     let mut state = guest.cpu.state();
     state.registers.gpr[7] = 49;
     guest.cpu.set_state(&state);
-    guest.cpu.set_translation(Some(0));
+    guest.cpu.jit_mut().set_threshold(Some(0));
     guest.run();
     assert_eq!(guest.gpr(0), 0, "49 is no prime");
 
     let code = IS_PRIME.len() as u64;
-    assert_eq!(guest.cpu.translation_at(CODE + code), None, "it never ran");
+    assert_eq!(
+        guest.cpu.jit().translation_at(CODE + code),
+        None,
+        "it never ran"
+    );
     // This is the latest translation that contains the address, and it continues after branches.
-    let block = guest.cpu.translation_at(NEXT + 3).expect("it ran");
+    let block = guest.cpu.jit().translation_at(NEXT + 3).expect("it ran");
     assert_eq!((block.linear, block.rip, block.bits), (NEXT, NEXT, 64));
     let treatments: Vec<_> = block.guest.iter().map(|i| i.treatment).collect();
     use Treatment::{Linked, Replaced, Same};
@@ -57,7 +61,7 @@ fn listing_pairs_guest_and_host_code() {
         let mut decoder = Decoder::new(64, &code.bytes, DecoderOptions::NONE);
         assert!(decoder.iter().all(|i| !i.is_invalid()), "{code:x?}");
     }
-    let [narrow, middle, wide] = guest.cpu.translated_by_width();
+    let [narrow, middle, wide] = guest.cpu.jit().translated_by_width();
     assert_eq!((narrow, middle), (0, 0));
-    assert_eq!(wide, guest.cpu.translator_stats().units);
+    assert_eq!(wide, guest.cpu.jit().counters().units);
 }

@@ -3,7 +3,8 @@
 use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use x86_dbt::{Exit, Treatment};
+use x86_dbt::ExitReason;
+use x86_dbt::jit::Treatment;
 
 use crate::common::{CODE, Guest, assembled};
 use crate::translator::{run_in, step};
@@ -80,8 +81,12 @@ fn hot_loop_uses_host_registers() {
         a.add(rax, rcx).unwrap();
     });
     let mut guest = program(&[body], &[], false);
-    assert_eq!(guest.run(), Exit::Halt);
-    let unit = guest.cpu.translation_at(CODE + 8).expect("it ran often");
+    assert_eq!(guest.run(), ExitReason::Halt);
+    let unit = guest
+        .cpu
+        .jit()
+        .translation_at(CODE + 8)
+        .expect("it ran often");
     let treatments = [0, 1].map(|at| unit.guest[at].treatment);
     assert_eq!(treatments, [Treatment::Moved, Treatment::Same]);
     let product = unit.host.iter().find(|code| code.instruction == Some(0));

@@ -5,7 +5,7 @@
 use crate::common::{CODE, Guest};
 use crate::saved::handle;
 use iced_x86::code_asm::*;
-use x86_dbt::{Exit, Vendor};
+use x86_dbt::{ExitReason, Vendor};
 
 const WORD: u64 = 0x5000;
 /// Address after MOV SS with an absolute address.
@@ -39,7 +39,7 @@ fn ends_with(
     (state.debug[0], state.debug[1]) = (WORD, NEXT);
     state.debug[7] = 0x0007_0402 | u64::from(breakpoint) << 3;
     guest.cpu.set_state(&state);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     let reasons = guest.cpu.state().debug[6] & 15;
     (guest.gpr(2), guest.gpr(6), reasons)
 }

@@ -5,9 +5,10 @@ use std::rc::Rc;
 
 use crate::common::Guest;
 use iced_x86::code_asm::*;
+use x86_dbt::ExitReason;
 use x86_dbt::guest_paging::Gva;
 use x86_dbt::guest_paging::x86::{Access, AccessKind, Context};
-use x86_dbt::{Exit, PagingObserver};
+use x86_dbt::mmu::PagingObserver;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Told {
@@ -54,11 +55,11 @@ impl PagingObserver for Listener {
 
 fn told_of(guest: &mut Guest, watched: Vec<u64>) -> Vec<Told> {
     let told = Rc::new(RefCell::new(Vec::new()));
-    guest.cpu.observe_paging(Box::new(Listener {
+    guest.cpu.mmu_mut().set_observer(Box::new(Listener {
         told: Rc::clone(&told),
         watched,
     }));
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     let told = told.borrow();
     told.clone()
 }
@@ -105,7 +106,7 @@ fn only_watched_page_writes_are_reported() {
             a.jnz(again).unwrap();
             a.hlt().unwrap();
         });
-        guest.cpu.set_translation(after);
+        guest.cpu.jit_mut().set_threshold(after);
         let told = told_of(&mut guest, vec![0x5000]);
         let written: Vec<_> = told
             .iter()

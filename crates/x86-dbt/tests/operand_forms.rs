@@ -1,7 +1,7 @@
 //! Memory and register forms of instructions that random programs seldom complete.
 
 use iced_x86::code_asm::*;
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 use crate::common::{CODE, Guest, STACK};
 
@@ -27,8 +27,8 @@ fn division_uses_the_width_of_its_memory_operand() {
                 a.hlt().unwrap();
             });
             guest.load_words(DATA, 4, &[7, 1]);
-            guest.cpu.set_translation(translated);
-            assert_eq!(guest.run(), Exit::Halt);
+            guest.cpu.jit_mut().set_threshold(translated);
+            assert_eq!(guest.run(), ExitReason::Halt);
             assert_eq!((guest.gpr(0), guest.gpr(2)), expected);
         }
     }

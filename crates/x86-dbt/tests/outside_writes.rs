@@ -2,7 +2,7 @@
 
 use crate::common::{CODE, Guest, assembled};
 use iced_x86::code_asm::*;
-use x86_dbt::{Exit, Ram, Segment, TableRegister};
+use x86_dbt::{ExitReason, Ram, Segment, TableRegister};
 
 /// A function, `add rbx, n; ret`.
 const FUNCTION: u64 = 0x6000;
@@ -16,7 +16,7 @@ fn function(n: u8) -> [u8; 5] {
 fn tell_nobody(guest: &mut Guest, after: Option<u32>) {
     let ram = Ram::new(guest.memory.clone()).unwrap();
     guest.cpu.set_ram(ram.with_outside_writes());
-    guest.cpu.set_translation(after);
+    guest.cpu.jit_mut().set_threshold(after);
 }
 
 #[test]
@@ -40,12 +40,12 @@ fn modified_code_runs_after_remap() {
         let mut expected = 0;
         for n in 1..100u8 {
             guest.load(FUNCTION, &function(n));
-            guest.cpu.wake();
-            assert_eq!(guest.run(), Exit::Halt);
+            guest.cpu.vmm_mut().wake();
+            assert_eq!(guest.run(), ExitReason::Halt);
             expected += 40 * u64::from(n);
             assert_eq!(guest.gpr(3), expected, "round {n}, after {after:?}");
         }
-        let decoded = guest.cpu.stats().blocks_decoded;
+        let decoded = guest.cpu.counters().blocks_decoded;
         assert!(decoded < 400, "other code stays: {decoded}");
     }
 }
@@ -65,11 +65,11 @@ fn guest_changes_do_not_force_redecode() {
     guest.load(FUNCTION, &function(1));
     guest.load(FUNCTION + 0x100, &function(2));
     for round in 1..10 {
-        guest.cpu.wake();
+        guest.cpu.vmm_mut().wake();
         guest.run();
         assert_eq!(guest.gpr(3), round * 7);
     }
-    let stats = guest.cpu.stats();
+    let stats = guest.cpu.counters();
     assert_eq!(
         stats.blocks_invalidated,
         9 - 1,
@@ -82,7 +82,7 @@ fn announced_external_writes_work_without_paging() {
     for after in [None, Some(1)] {
         let mut guest = Guest::long_mode(|a| a.hlt().unwrap());
         tell_nobody(&mut guest, after);
-        guest.cpu.init();
+        guest.cpu.vmm_mut().init();
         for n in 1..50u8 {
             // add bx, n; hlt
             guest.load(0x7c00, &[0x83, 0xc3, n, 0xf4]);
@@ -91,8 +91,8 @@ fn announced_external_writes_work_without_paging() {
             (state.registers.rip, state.halted) = (0x7c00, false);
             let before = state.registers.gpr[3];
             guest.cpu.set_state(&state);
-            guest.cpu.expect_outside_writes();
-            assert_eq!(guest.run(), Exit::Halt);
+            guest.cpu.mmu_mut().revalidate_code();
+            assert_eq!(guest.run(), ExitReason::Halt);
             assert_eq!(guest.gpr(3), before + u64::from(n), "after {after:?}");
         }
     }
@@ -119,8 +119,8 @@ fn change_is_detected_anywhere_in_page() {
             let mut registers = guest.cpu.registers();
             registers.gpr[6] = at;
             guest.cpu.set_registers(&registers);
-            guest.cpu.wake();
-            assert_eq!(guest.run(), Exit::Halt);
+            guest.cpu.vmm_mut().wake();
+            assert_eq!(guest.run(), ExitReason::Halt);
             expected += u64::from(n);
             assert_eq!(guest.gpr(3), expected, "{n} at {at:#x}");
         }
@@ -150,8 +150,8 @@ fn caller(at: u64, after: Option<u32>, prologue: impl FnOnce(&mut CodeAssembler)
 }
 
 fn call(guest: &mut Guest) -> u64 {
-    guest.cpu.wake();
-    assert_eq!(guest.run(), Exit::Halt);
+    guest.cpu.vmm_mut().wake();
+    assert_eq!(guest.run(), ExitReason::Halt);
     guest.gpr(3)
 }
 
@@ -177,7 +177,7 @@ fn new_code_runs_after(prologue: fn(&mut CodeAssembler), event: fn(&mut Guest)) 
 
 #[test]
 fn new_code_runs_after_announcement() {
-    new_code_runs_after(|_| {}, |guest| guest.cpu.expect_outside_writes());
+    new_code_runs_after(|_| {}, |guest| guest.cpu.mmu_mut().revalidate_code());
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn new_code_runs_after_cpuid() {
 
 #[test]
 fn new_code_runs_after_tlb_flush() {
-    new_code_runs_after(|_| {}, |guest| guest.cpu.flush_tlb());
+    new_code_runs_after(|_| {}, |guest| guest.cpu.mmu_mut().flush_tlb());
 }
 
 const IRETQ: &[u8] = &[0x48, 0xcf];
@@ -263,9 +263,9 @@ fn transient_bytes_do_not_survive_comparison() {
         for _ in 0..40 {
             call(&mut guest);
         }
-        assert!(guest.cpu.translated_block(FUNCTION).is_some());
+        assert!(guest.cpu.jit().translated_block(FUNCTION).is_some());
         guest.load(FUNCTION, &code(1));
-        guest.cpu.flush_tlb();
+        guest.cpu.mmu_mut().flush_tlb();
         assert_eq!(call(&mut guest), 1, "{prefix:x?}");
     }
 }
@@ -278,6 +278,6 @@ fn translator_uses_the_decoded_bytes() {
         assert_eq!(call(&mut guest), 1);
         guest.load(FUNCTION, &function(2));
     }
-    let translation = guest.cpu.translation_at(FUNCTION).unwrap();
+    let translation = guest.cpu.jit().translation_at(FUNCTION).unwrap();
     assert_eq!(translation.guest[0].bytes, function(1)[..4]);
 }

@@ -9,7 +9,7 @@ use std::thread;
 use crate::common::{Bare, Guest, assembled, long_mode_state};
 use iced_x86::code_asm::*;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Ram, Vendor};
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Vendor};
 
 /// Shared variables, each in a cache line of its own.
 const X: u64 = 0x8000;
@@ -106,8 +106,8 @@ fn race(how: How, bodies: &[Body<'_>]) -> (GuestMemoryMmap, Vec<Vec<u32>>) {
         state.registers.gpr[4] -= u64::from(number) * 0x100;
         state.registers.gpr[7] = RESULTS + u64::from(number) * RESULTS_BYTES;
         match how {
-            How::Translated => cpu.set_translation(Some(1)),
-            How::Interpreted => cpu.set_translation(None),
+            How::Translated => cpu.jit_mut().set_threshold(Some(1)),
+            How::Interpreted => cpu.jit_mut().set_threshold(None),
             How::Checked => {
                 // A write breakpoint at 0x500, which is never accessed.
                 (state.debug[0], state.debug[7]) = (0x500, 0x1_0401);
@@ -132,7 +132,7 @@ fn race(how: How, bodies: &[Body<'_>]) -> (GuestMemoryMmap, Vec<Vec<u32>>) {
                     ..Bare::default()
                 };
                 // Another thread may need the core.
-                while cpu.run(&mut bare, time_slice) != Exit::Halt {
+                while cpu.resume(&mut bare, time_slice) != ExitReason::Halt {
                     thread::yield_now();
                 }
             });

@@ -3,7 +3,8 @@
 
 use iced_x86::code_asm::*;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Ram, StopReason, Vector, Vendor};
+use x86_dbt::debug::StopReason;
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Vector, Vendor};
 
 use crate::common::{Bare, CODE, Guest, assembled, long_mode_state};
 
@@ -21,7 +22,7 @@ fn cpuid(vendor: Vendor, bits: u8) -> Cpuid {
 }
 
 /// Writes 7 to [`WINDOW`], and reads it back, where physical address `gpa` is mapped.
-fn visit(bits: u8, gpa: u64, translated: Option<u32>) -> (Exit, Guest) {
+fn visit(bits: u8, gpa: u64, translated: Option<u32>) -> (ExitReason, Guest) {
     let code = |a: &mut CodeAssembler| {
         a.mov(dword_ptr(WINDOW), 7).unwrap();
         a.mov(eax, dword_ptr(WINDOW)).unwrap();
@@ -29,8 +30,8 @@ fn visit(bits: u8, gpa: u64, translated: Option<u32>) -> (Exit, Guest) {
     };
     let mut guest = Guest::long_mode(code).with_cpuid(cpuid(Vendor::Amd, bits));
     guest.load(ENTRY, &(gpa | LARGE).to_le_bytes());
-    guest.cpu.set_translation(translated);
-    guest.cpu.set_exception_stops(u32::MAX);
+    guest.cpu.jit_mut().set_threshold(translated);
+    guest.cpu.debug_mut().catch_exceptions(u32::MAX);
     (guest.run(), guest)
 }
 
@@ -40,7 +41,7 @@ fn devices_are_reached_up_to_the_last_address_bit() {
         for bits in [32, 36, 40, 41, 48, 52] {
             let gpa = 1 << (bits - 1);
             let (exit, guest) = visit(bits, gpa, translated);
-            assert_eq!(exit, Exit::Halt, "{bits} bits");
+            assert_eq!(exit, ExitReason::Halt, "{bits} bits");
             assert_eq!(guest.bare.mmio, [(gpa, 7)]);
             assert_eq!((guest.bare.reads, guest.gpr(0)), (1, 0xffff_ffff));
             assert_eq!(guest.cpu.physical_address(WINDOW + 5), Some(gpa + 5));
@@ -51,14 +52,14 @@ fn devices_are_reached_up_to_the_last_address_bit() {
 #[test]
 fn the_next_address_bit_is_reserved_in_page_tables() {
     for bits in [32, 40, 41, 51] {
-        let (_, mut guest) = visit(bits, 1 << bits, None);
+        let (exit, guest) = visit(bits, 1 << bits, None);
         let expected = StopReason::Exception {
             vector: Vector::PageFault,
             // Present, write, reserved bit.
             error: Some(0b1011),
             address: Some(WINDOW),
         };
-        assert_eq!(guest.cpu.take_stop(), Some(expected), "{bits} bits");
+        assert_eq!(exit, ExitReason::Debug(expected), "{bits} bits");
         assert_eq!(guest.bare.mmio, []);
     }
 }
@@ -89,12 +90,11 @@ fn cr3_and_mtrrs_take_the_address_bits_that_cpuid_reports() {
                     let mut guest = Guest::long_mode(|a| a.hlt().unwrap());
                     guest = guest.with_cpuid(cpuid(vendor, bits));
                     guest.load(CODE, &code);
-                    guest.cpu.set_exception_stops(u32::MAX);
-                    guest.run_for(instructions);
-                    let refused = guest.cpu.take_stop().map(|stop| match stop {
-                        StopReason::Exception { vector, .. } => vector,
-                        other => panic!("{other:?}"),
-                    });
+                    guest.cpu.debug_mut().catch_exceptions(u32::MAX);
+                    let refused = match guest.run_for(instructions) {
+                        ExitReason::Debug(StopReason::Exception { vector, .. }) => Some(vector),
+                        _ => None,
+                    };
                     let expected = (!is_valid).then_some(Vector::GeneralProtection);
                     assert_eq!(refused, expected, "{bits} bits, {value:#x}");
                 }
@@ -129,7 +129,7 @@ fn ram_and_code_can_be_at_the_highest_addresses() {
 
         let ram = Ram::new(memory.clone()).unwrap();
         let mut cpu = Cpu::new(cpuid(Vendor::Amd, bits), ram.clone()).unwrap();
-        cpu.set_translation(Some(1));
+        cpu.jit_mut().set_threshold(Some(1));
         let mut state = cpu.state();
         long_mode_state(&mut state);
         state.registers.rip = WINDOW;
@@ -141,17 +141,17 @@ fn ram_and_code_can_be_at_the_highest_addresses() {
         let saved = cpu.save();
         let checkpoint = ram.checkpoint();
         for _ in 0..2 {
-            cpu.run(&mut bare, 3 * 50);
+            cpu.resume(&mut bare, 3 * 50);
             assert_eq!(cpu.registers().gpr[0] & 0xff, 50);
             assert_eq!(ram.changed_since(checkpoint), Some(vec![high]));
-            assert_eq!(ram.go_back(checkpoint), Some(1));
+            assert_eq!(ram.restore(checkpoint), Some(1));
             cpu.restore(&saved).unwrap();
             bare.retired = 0;
         }
         // Reporting a device write terminates for any length.
         cpu.memory_written(0, u64::MAX);
         ram.before_write(0, u64::MAX);
-        cpu.run(&mut bare, 3);
+        cpu.resume(&mut bare, 3);
         assert_eq!(cpu.registers().gpr[0] & 0xff, 1);
     }
 }

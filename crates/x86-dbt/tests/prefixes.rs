@@ -57,7 +57,7 @@ fn compare_engines(prefix: u8) {
     let cases: Vec<_> = (PROGRAMS..).step_by(32).zip(cases).collect();
     let mut guests = [None, Some(0)].map(|threshold| {
         let mut guest = Guest::long_mode(|a| a.nop().unwrap());
-        guest.cpu.set_translation(threshold);
+        guest.cpu.jit_mut().set_threshold(threshold);
         for (at, code) in &cases {
             guest.load(*at, &[TOUCH, code, b"\xf4"].concat());
         }
@@ -85,7 +85,7 @@ fn compare_engines(prefix: u8) {
         assert_eq!(translated, interpreted, "{code:02x?}");
     }
     assert!(cases.len() > least);
-    assert!(guests[1].cpu.translator_stats().units > cases.len() as u64 / 2);
+    assert!(guests[1].cpu.jit().counters().units > cases.len() as u64 / 2);
 }
 
 #[test]

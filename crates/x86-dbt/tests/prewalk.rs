@@ -4,7 +4,7 @@
 use crate::address_spaces::{ROOTS, SHARED, TURNS, calls, function, map, page_table};
 use crate::common::Guest;
 use iced_x86::code_asm::*;
-use x86_dbt::{Exit, Ram};
+use x86_dbt::{ExitReason, Ram};
 
 const DATA: u64 = 0x2_0000;
 const ACCESSED: u64 = 1 << 5;
@@ -21,7 +21,7 @@ fn guest(code: impl FnOnce(&mut CodeAssembler), walks_ahead: bool) -> Guest {
     for (at, amount) in [(0x5000, 1), (0x6000, 1000), (0x7000, 1_000_000)] {
         function(&guest, at, amount);
     }
-    guest.cpu.set_translation(Some(1));
+    guest.cpu.jit_mut().set_threshold(Some(1));
     guest
 }
 
@@ -45,8 +45,8 @@ fn turns(a: &mut CodeAssembler) {
 
 fn run(guest: &mut Guest, turns: u64) {
     for _ in 0..turns {
-        guest.cpu.wake();
-        assert_eq!(guest.run(), Exit::Halt);
+        guest.cpu.vmm_mut().wake();
+        assert_eq!(guest.run(), ExitReason::Halt);
     }
 }
 
@@ -56,7 +56,7 @@ fn prewalking_reduces_exits() {
         let mut guest = guest(turns, walks_ahead);
         run(&mut guest, TURNS);
         assert_eq!(guest.gpr(0), TURNS * 1001);
-        let stats = guest.cpu.translator_stats();
+        let stats = guest.cpu.jit().counters();
         stats.entries + stats.simulated - stats.simulated_untranslated
     });
     assert!(ahead * 2 < alone, "{ahead} times instead of {alone}");
@@ -129,10 +129,10 @@ fn translated_code_walks_pages_without_the_interpreter() {
     let settings = [(false, false), (true, false), (false, true)];
     let [alone, ahead @ ..] = settings.map(|(has_outside_writes, is_speculative)| {
         let mut guest = after_invlpg(DATA, body, has_outside_writes);
-        guest.cpu.set_speculative_walks(is_speculative);
+        guest.cpu.mmu_mut().set_speculative_walks(is_speculative);
         run(&mut guest, TURNS);
         assert_eq!(guest.read_u64(DATA), 3 * TURNS);
-        let stats = guest.cpu.translator_stats();
+        let stats = guest.cpu.jit().counters();
         stats.simulated - stats.simulated_untranslated
     });
     assert!(

@@ -6,7 +6,7 @@ use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Ram, Segment, Vendor};
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Segment, Vendor};
 
 /// Address of the second processor's code.
 const OTHER: u64 = 0x4000;
@@ -45,7 +45,7 @@ impl Machine {
                 Ram::new(memory.clone()).unwrap()
             };
             let mut cpu = Cpu::new(cpuid.with_apic_id(id), ram).unwrap();
-            cpu.set_translation(after);
+            cpu.jit_mut().set_threshold(after);
             let mut state = cpu.state();
             long_mode_state(&mut state);
             if id == 1 {
@@ -63,9 +63,9 @@ impl Machine {
         Self { cpus, memory }
     }
 
-    fn run(&mut self, number: usize, budget: u64) -> Exit {
+    fn run(&mut self, number: usize, budget: u64) -> ExitReason {
         let (cpu, bare) = &mut self.cpus[number];
-        cpu.run(bare, budget)
+        cpu.resume(bare, budget)
     }
 
     fn rbx(&self, number: usize) -> u64 {
@@ -105,12 +105,12 @@ fn patch_is_visible_in_next_time_slice() {
         machine.run(1, 1);
         for round in 1..100 {
             // A hundred iterations of call, add, ret, jmp.
-            assert_eq!(machine.run(0, 400), Exit::Deadline);
+            assert_eq!(machine.run(0, 400), ExitReason::Deadline);
             expected += 100 * round;
             assert_eq!(machine.rbx(0), expected, "round {round}, after {after:?}");
             machine.run(1, 3);
         }
-        let translated = machine.cpus[0].0.translator_stats().units > 0;
+        let translated = machine.cpus[0].0.jit().counters().units > 0;
         assert_eq!(translated, after.is_some());
     }
 }
@@ -148,7 +148,7 @@ fn data_page_is_protected_once_executed() {
     machine.run(1, 3);
     machine.run(0, 400);
     assert_eq!(machine.rbx(0), 100 * 11 + 100 * 12);
-    assert!(machine.cpus[1].0.stats().traced_writes > 0);
+    assert!(machine.cpus[1].0.counters().traced_writes > 0);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn dropped_vcpu_releases_code_pages() {
     machine.run(0, 400);
     machine.cpus.remove(0);
     machine.run(0, 301);
-    assert_eq!(machine.cpus[0].0.stats().traced_writes, 0);
+    assert_eq!(machine.cpus[0].0.counters().traced_writes, 0);
 }
 
 /// A step in a processor's loop.
@@ -236,14 +236,14 @@ fn pause_exits_when_enabled() {
         let mut machine = Machine::new(&code, &code, true, after);
         machine.run(0, 300);
         assert_eq!(machine.rbx(0), 100, "not at first");
-        machine.cpus[0].0.set_pause_exit(true);
+        machine.cpus[0].0.vmm_mut().set_pause_exit(true);
         for turn in 1..100 {
-            assert_eq!(machine.run(0, 300), Exit::Deadline);
+            assert_eq!(machine.run(0, 300), ExitReason::Pause);
             assert_eq!(machine.rbx(0), 100 + turn);
             let ticks = machine.cpus[0].0.ticks();
             assert_eq!(ticks, 300 + 3 * turn - 1, "after PAUSE");
         }
-        machine.cpus[0].0.set_pause_exit(false);
+        machine.cpus[0].0.vmm_mut().set_pause_exit(false);
         machine.run(0, 301);
         assert_eq!(machine.rbx(0), 299, "not any more");
     }
@@ -256,9 +256,9 @@ fn init_sipi_starts_in_real_mode() {
         a.movq(xmm1, rbx).unwrap();
         a.hlt().unwrap();
     });
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     let before = guest.cpu.state();
-    guest.cpu.init();
+    guest.cpu.vmm_mut().init();
     let state = guest.cpu.state();
     assert_eq!((state.registers.rip, state.registers.rflags), (0xfff0, 2));
     assert_eq!(state.registers.gpr[2], 0x0006_0fb1, "the signature");
@@ -276,8 +276,8 @@ fn init_sipi_starts_in_real_mode() {
             a.hlt().unwrap();
         }),
     );
-    guest.cpu.start_up(0x9a);
+    guest.cpu.vmm_mut().sipi(0x9a);
     assert_eq!(guest.cpu.state().segments[1], Segment::real(0x9a00));
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!((guest.gpr(0), guest.gpr(3)), (0x9a00, 0x1234));
 }

@@ -3,7 +3,8 @@
 use crate::common::{CODE, Guest};
 use iced_x86::code_asm::*;
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::{Exit, TranslatorCounters};
+use x86_dbt::ExitReason;
+use x86_dbt::jit::TranslatorCounters;
 
 /// Pages at this distance are in the same set.
 const APART: u64 = 16 << 20;
@@ -52,19 +53,19 @@ fn run(translate: Option<u32>, budget: u64) -> (Vec<u8>, [u64; 16], u64, Transla
         guest.load(at + 16, &[page.to_le_bytes()[0] + 1; 16]);
         guest.load(at + 32, &(page as f64 + 0.25).to_le_bytes());
     }
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     let mut registers = guest.cpu.registers();
     assert_eq!(registers.rip, CODE);
     registers.gpr = [0; 16];
     guest.cpu.set_registers(&registers);
-    while guest.cpu.run(&mut guest.bare, budget) != Exit::Halt {}
+    while guest.cpu.resume(&mut guest.bare, budget) != ExitReason::Halt {}
     let mut data = vec![0; 0x2000];
     guest
         .memory
         .read_slice(&mut data, GuestAddress(DATA))
         .unwrap();
     let gpr = guest.cpu.registers().gpr;
-    let stats = guest.cpu.translator_stats();
+    let stats = guest.cpu.jit().counters();
     (data, gpr, guest.cpu.retired(), stats)
 }
 

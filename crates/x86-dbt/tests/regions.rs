@@ -36,10 +36,10 @@ fn region(at: u64, first: u32) -> Arc<GuestRegionMmap> {
 #[test]
 fn translations_survive_region_hotplug() {
     let mut guest = Guest::protected_mode(reader(1));
-    guest.cpu.set_translation(Some(1));
+    guest.cpu.jit_mut().set_threshold(Some(1));
     guest.run_for(3 * ROUNDS);
     assert_eq!((guest.gpr(0), guest.gpr(3)), (0xffff_ffff, ROUNDS));
-    let decoded = guest.cpu.stats().blocks_decoded;
+    let decoded = guest.cpu.counters().blocks_decoded;
     let alone = guest.memory.clone();
     let more = alone.insert_region(region(ADDED, 5)).unwrap();
     let other = alone.insert_region(region(ADDED, 7)).unwrap();
@@ -49,14 +49,14 @@ fn translations_survive_region_hotplug() {
         guest.run_for(3 * ROUNDS);
         assert_eq!((guest.gpr(0), guest.gpr(3)), (read, round * ROUNDS));
     }
-    assert_eq!(guest.cpu.stats().blocks_decoded, decoded);
+    assert_eq!(guest.cpu.counters().blocks_decoded, decoded);
 }
 
 #[test]
 fn replaced_region_invalidates_code() {
     for replaces in [true, false] {
         let mut guest = Guest::protected_mode(reader(1));
-        guest.cpu.set_translation(Some(1));
+        guest.cpu.jit_mut().set_threshold(Some(1));
         guest.run_for(3 * ROUNDS);
         let memory: GuestMemoryMmap =
             GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 2 << 20)]).unwrap();
@@ -84,7 +84,9 @@ fn the_first_write_to_each_huge_page_is_reported() {
     let memory = guest.memory.insert_region(region(ADDED, 5)).unwrap();
     guest.cpu.set_ram(Ram::new(memory).unwrap());
     let (sender, reported) = std::sync::mpsc::channel();
-    (guest.cpu).on_first_writes(move |gpa| sender.send(gpa).unwrap());
+    (guest.cpu)
+        .mmu_mut()
+        .on_first_writes(move |gpa| sender.send(gpa).unwrap());
     guest.run();
     let reported: Vec<_> = reported.try_iter().collect();
     assert_eq!(reported, [0x5004, ADDED + 8], "the last address has no RAM");
@@ -106,7 +108,7 @@ fn writes_to_read_only_memory_go_to_devices() {
         a.hlt().unwrap();
     });
     guest.load(ROM, &3_u32.to_le_bytes());
-    guest.cpu.set_translation(Some(1));
+    guest.cpu.jit_mut().set_threshold(Some(1));
     let ram = Ram::new(guest.memory.clone()).unwrap();
     guest
         .cpu

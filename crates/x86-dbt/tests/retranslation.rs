@@ -3,7 +3,7 @@
 
 use crate::common::Guest;
 use iced_x86::code_asm::*;
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 /// Address after the page tables.
 const FAR: u32 = 0x11_0000;
@@ -58,7 +58,7 @@ fn steady_state_code_is_retranslated() {
     function.push(0xc3);
     guest.load(FAR.into(), &function.repeat(FUNCTIONS as usize));
     // Runs are interrupted, as in most guests.
-    while guest.run() == Exit::Deadline {
+    while guest.run() == ExitReason::Deadline {
         guest.bare.deadline += 10_000_000;
     }
     let turns = u64::from(TURNS);
@@ -66,7 +66,7 @@ fn steady_state_code_is_retranslated() {
         guest.gpr(0),
         turns * (turns + 1) / 2 * u64::from(FUNCTIONS * ADDS)
     );
-    let stats = guest.cpu.translator_stats();
+    let stats = guest.cpu.jit().counters();
     assert_eq!(stats.resets, 1, "{stats:?}");
     assert!(stats.units > 2 * u64::from(FUNCTIONS), "{stats:?}");
 }

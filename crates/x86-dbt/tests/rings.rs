@@ -5,7 +5,9 @@ mod guest;
 mod random;
 
 use iced_x86::code_asm::*;
-use x86_dbt::{Exit, Segment, StopReason, UserStops};
+use x86_dbt::debug::StopReason;
+use x86_dbt::native::UserStops;
+use x86_dbt::{ExitReason, Msr, Segment};
 
 use self::guest::*;
 use crate::common::CODE;
@@ -14,7 +16,7 @@ use crate::saved::random::Recorder;
 #[test]
 fn syscalls_avoid_interpreter() {
     let (guest, counters) = compare(&|| guest(&call, &answer));
-    assert!(guest.cpu.system_calls() > 100);
+    assert!(guest.cpu.profile().system_calls() > 100);
     assert!(counters.simulated < 30, "{counters:?}");
 }
 
@@ -33,12 +35,12 @@ fn pending_interrupt_follows_sysret() {
     // Each iteration takes 8 instructions, the sixth of which is SYSRET; then come the handler's
     // first two.
     let mut guest = guest();
-    guest.cpu.set_translation(Some(1));
+    guest.cpu.jit_mut().set_threshold(Some(1));
     let mut platform = Recorder::new(50 * 8 + 3);
     for (ticks, kept) in [(405, 0), (408, USER + CODE + 2)] {
         while guest.cpu.ticks() < ticks {
             let left = ticks - guest.cpu.ticks();
-            guest.cpu.run(&mut platform, left);
+            guest.cpu.resume(&mut platform, left);
         }
         assert_eq!(guest.gpr(14), kept.rotate_left(7));
     }
@@ -55,7 +57,7 @@ fn sysret_loads_trapping_flags() {
             guest.cpu.set_state(&state);
             guest
         });
-        let traps = guest.cpu.stats().exceptions;
+        let traps = guest.cpu.counters().exceptions;
         assert_eq!(traps[1] > 10, flag & TF != 0, "{traps:?}");
     }
 }
@@ -79,7 +81,7 @@ fn syscall_applies_fmask() {
                 },
             );
             let mut state = guest.cpu.state();
-            state.msrs[3] = mask;
+            state[Msr::Fmask] = mask;
             guest.cpu.set_state(&state);
             guest
         });
@@ -99,7 +101,7 @@ fn sysret_leads_to_32_bit_code() {
             a.sysret().unwrap();
         })
     });
-    assert!(guest.cpu.system_calls() > 50);
+    assert!(guest.cpu.profile().system_calls() > 50);
 }
 
 #[test]
@@ -122,7 +124,7 @@ fn page_permissions_follow_ring_change() {
             },
         )
     });
-    assert!(guest.cpu.stats().exceptions[14] > 50);
+    assert!(guest.cpu.counters().exceptions[14] > 50);
 }
 
 #[test]
@@ -149,7 +151,7 @@ fn tlb_refill_uses_current_ring() {
         guest.load(0xf000, &3u64.to_le_bytes());
         guest
     });
-    assert!(guest.cpu.system_calls() > 100);
+    assert!(guest.cpu.profile().system_calls() > 100);
     assert!(counters.simulated < 60, "{counters:?}");
 }
 
@@ -176,7 +178,7 @@ fn cr4_tsd_faults_user_rdtsc() {
         guest.cpu.set_state(&state);
         guest
     });
-    assert!(guest.cpu.stats().exceptions[13] > 50);
+    assert!(guest.cpu.counters().exceptions[13] > 50);
 }
 
 #[test]
@@ -184,32 +186,31 @@ fn syscall_requires_efer_sce() {
     for translate in [None, Some(0)] {
         let mut guest = guest(&call, &answer);
         run(&mut guest, translate, u64::MAX, &[u64::MAX], 2000);
-        assert_eq!(guest.cpu.stats().exceptions[6], 0);
+        assert_eq!(guest.cpu.counters().exceptions[6], 0);
         let mut state = guest.cpu.state();
         state.efer &= !1;
         guest.cpu.set_state(&state);
         run(&mut guest, translate, u64::MAX, &[u64::MAX], 4000);
-        assert_eq!(guest.cpu.stats().exceptions[6], 1);
-        assert!(guest.cpu.system_calls() > 100);
+        assert_eq!(guest.cpu.counters().exceptions[6], 1);
+        assert!(guest.cpu.profile().system_calls() > 100);
     }
 }
 
 #[test]
 fn ring_change_stops_work_in_translated_code() {
     let mut guest = guest(&call, &answer);
-    guest.cpu.set_translation(Some(1));
-    assert_eq!(guest.run_for(2000), Exit::Deadline);
-    guest.cpu.set_system_call_stops(true);
-    assert_eq!(guest.run(), Exit::Deadline);
+    guest.cpu.jit_mut().set_threshold(Some(1));
+    assert_eq!(guest.run_for(2000), ExitReason::Deadline);
+    guest.cpu.debug_mut().catch_system_calls(true);
     let call = StopReason::SystemCall { vector: None };
-    assert_eq!(guest.cpu.take_stop(), Some(call));
-    guest.cpu.set_system_call_stops(false);
-    assert_eq!(guest.run_for(2000), Exit::Deadline);
-    guest.cpu.set_user_stops(UserStops::Always);
+    assert_eq!(guest.run(), ExitReason::Debug(call));
+    guest.cpu.debug_mut().catch_system_calls(false);
+    assert_eq!(guest.run_for(2000), ExitReason::Deadline);
+    guest.cpu.native_mut().set_address_spaces(UserStops::Always);
     for _ in 0..3 {
         let start = guest.cpu.ticks();
-        assert_eq!(guest.run_for(2000), Exit::Deadline);
-        assert!(guest.cpu.has_come_to_user() && guest.cpu.ticks() < start + 100);
+        assert_eq!(guest.run_for(2000), ExitReason::UserMode);
+        assert!(guest.cpu.ticks() < start + 100);
     }
 }
 
@@ -224,9 +225,9 @@ fn sysret_to_address_zero_faults() {
         state.segments[1] = Segment::flat(0x08, 0xa008);
         state.registers.rip = KERNEL;
         guest.cpu.set_state(&state);
-        guest.cpu.set_translation(translate);
+        guest.cpu.jit_mut().set_threshold(translate);
         guest.run_for(100);
-        assert!(guest.cpu.stats().exceptions[14] > 5);
+        assert!(guest.cpu.counters().exceptions[14] > 5);
         guest.cpu.save()
     };
     assert!(run(None) == run(Some(0)));

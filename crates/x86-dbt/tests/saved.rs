@@ -7,7 +7,9 @@ use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, InvalidState, Ram, SavedCpu, TableRegister, Vendor};
+use x86_dbt::{
+    Cpu, Cpuid, ExitReason, Features, InvalidState, Ram, SavedCpu, TableRegister, Vendor,
+};
 
 use crate::common::Guest;
 
@@ -45,7 +47,7 @@ fn ends_like_its_twin(mut guest: Guest) -> Guest {
         assert_eq!(twin.cpu.save(), guest.cpu.save());
         assert_eq!(twin.bare, guest.bare);
         assert!(memory(&twin) == memory(&guest));
-        if exit != Exit::Deadline {
+        if exit != ExitReason::Deadline {
             break;
         }
     }
@@ -83,7 +85,7 @@ fn restore_keeps_sti_shadow() {
         a.iretq().unwrap();
     });
     guest.bare.vector = Some(0x20);
-    assert_eq!(guest.run_for(1), Exit::Deadline);
+    assert_eq!(guest.run_for(1), ExitReason::Deadline);
     assert!(guest.cpu.save().interrupt_shadow);
     let guest = ends_like_its_twin(guest);
     assert_eq!((guest.gpr(1), guest.gpr(3)), (1, 2));
@@ -107,7 +109,7 @@ fn a_data_breakpoint_waits_for_the_instruction_after_mov_ss() {
     // Breakpoints for two bytes, on reads and writes.
     (state.debug[0], state.debug[7]) = (WORD, 0x0007_0402);
     guest.cpu.set_state(&state);
-    assert_eq!(guest.cpu.step(&mut guest.bare), None);
+    assert_eq!(guest.cpu.debug_mut().step(&mut guest.bare), None);
     let saved = guest.cpu.save();
     assert!(saved.trap_pending && saved.debug_shadow);
     let guest = ends_like_its_twin(guest);
@@ -164,7 +166,7 @@ fn restore_keeps_a20_state() {
     });
     guest.load(0x500, &0x1234u16.to_le_bytes());
     guest.load(0x10_0500, &0x5678u16.to_le_bytes());
-    guest.cpu.set_a20(false);
+    guest.cpu.mmu_mut().set_a20(false);
     guest.run_for(1);
     let guest = ends_like_its_twin(guest);
     assert_eq!(guest.gpr(3), 0x1234);
@@ -187,7 +189,7 @@ fn restore_keeps_latched_pdptes() {
     guest.run_for(1);
     assert_eq!(guest.cpu.save().pdptes, Some([0x7001, 0, 0, 0]));
     // The next access walks the page tables, and would find none in memory.
-    guest.cpu.flush_tlb();
+    guest.cpu.mmu_mut().flush_tlb();
     let guest = ends_like_its_twin(guest);
     assert_eq!((guest.gpr(3), guest.read_u64(PDPT)), (0x1234, 0));
 }
@@ -290,7 +292,7 @@ fn restore_keeps_fault_loop_counter() {
         a.ud2().unwrap();
     });
     for _ in 0..200 {
-        assert_eq!(guest.cpu.step(&mut guest.bare), None);
+        assert_eq!(guest.cpu.debug_mut().step(&mut guest.bare), None);
     }
     let mut twin = restored(&guest);
     assert_eq!((twin.cpu.save().faults, twin.cpu.ticks()), (200, 0));
@@ -332,7 +334,9 @@ fn zero_budget_run_aligns_step_with_run() {
             ran.run_for(budget);
             raise(&mut ran);
         }
-        while stepped.cpu.ticks() < ticks && stepped.cpu.step(&mut stepped.bare).is_none() {
+        while stepped.cpu.ticks() < ticks
+            && stepped.cpu.debug_mut().step(&mut stepped.bare).is_none()
+        {
             raise(&mut stepped);
         }
         ran.run_for(0);
@@ -412,8 +416,8 @@ fn tlb_eviction_is_engine_independent() {
             guest.load(0x10_2000 + 8 * entry, &(TABLE | 7).to_le_bytes());
         }
         guest.bare.deadline = u64::MAX;
-        guest.cpu.set_translation(translate);
-        assert_eq!(guest.run(), Exit::Halt);
+        guest.cpu.jit_mut().set_threshold(translate);
+        assert_eq!(guest.run(), ExitReason::Halt);
         (guest.gpr(8), guest.cpu.save(), memory(&guest))
     };
     let expected = run(None);
@@ -458,9 +462,9 @@ fn count_walks(pages: &[u8], translate: Option<u32>) -> u64 {
         a.hlt().unwrap();
     });
     map_aliases(&guest);
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     guest.bare.deadline = u64::MAX;
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     guest.gpr(8)
 }
 

@@ -5,7 +5,7 @@ use crate::common::Guest;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::{Exit, Features, Registers, Segment, State, TableRegister};
+use x86_dbt::{ExitReason, Features, Registers, Segment, State, TableRegister};
 
 const CODE: u64 = 0x1_0000;
 /// Offset of the program in its segment.
@@ -372,15 +372,15 @@ fn run(
     seed: u64,
     translate: Option<u32>,
     budgets: &[u64],
-) -> (Vec<(Exit, State, u64)>, Vec<u8>, u64) {
+) -> (Vec<(ExitReason, State, u64)>, Vec<u8>, u64) {
     let mut guest = guest(kind, code, seed);
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     let mut endings = Vec::new();
     for &budget in budgets.iter().cycle() {
-        let exit = guest.cpu.run(&mut guest.bare, budget);
+        let exit = guest.cpu.resume(&mut guest.bare, budget);
         let retired = guest.cpu.retired();
         endings.push((exit, guest.cpu.state(), retired));
-        if exit != Exit::Deadline || retired > INSTRUCTIONS {
+        if exit != ExitReason::Deadline || retired > INSTRUCTIONS {
             break;
         }
     }
@@ -389,7 +389,7 @@ fn run(
         .memory
         .read_slice(&mut memory, GuestAddress(0))
         .unwrap();
-    (endings, memory, guest.cpu.translator_stats().units)
+    (endings, memory, guest.cpu.jit().counters().units)
 }
 
 proptest! {
@@ -429,9 +429,9 @@ fn programs_are_translated() {
         assert!(units > 0, "{kind:?}: {endings:?}");
         // HLT is not allowed in virtual-8086 mode.
         let end = if kind == Kind::V86 {
-            Exit::Shutdown
+            ExitReason::Shutdown
         } else {
-            Exit::Halt
+            ExitReason::Halt
         };
         assert_eq!(endings[0].0, end, "{kind:?}");
         assert!(endings[0].2 > 250, "{kind:?}");

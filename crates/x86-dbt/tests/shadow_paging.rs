@@ -3,7 +3,8 @@
 use crate::common::{CODE, Guest};
 use iced_x86::code_asm::*;
 use x86_dbt::guest_paging::shadow::{Config, RootPolicy, SyncPolicy, WritePolicy};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Ram, ShadowError, Vendor};
+use x86_dbt::mmu::ShadowError;
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Vendor};
 
 /// The page table for `PAGE`, and the entries that map it to frames with the numbers 1 and 2.
 const TABLE: u64 = 0x10_3000;
@@ -41,7 +42,7 @@ fn with_table(mut guest: Guest, config: Config) -> Guest {
     guest.load_words(TABLE, 8, &[ONE.try_into().unwrap()]);
     guest.load(0x5000, &[1]);
     guest.load(0x6000, &[2]);
-    guest.cpu.set_shadow_paging(Some(config)).unwrap();
+    guest.cpu.mmu_mut().set_shadow_paging(Some(config)).unwrap();
     guest
 }
 
@@ -66,11 +67,11 @@ fn assert_remaps(make: impl Fn(Config) -> Guest) {
     for config in configs() {
         for after in [None, Some(1)] {
             let mut guest = make(config);
-            guest.cpu.set_translation(after);
-            assert_eq!(guest.run(), Exit::Halt);
+            guest.cpu.jit_mut().set_threshold(after);
+            assert_eq!(guest.run(), ExitReason::Halt);
             assert_eq!(guest.gpr(2), sum, "{config:?}, translated after {after:?}");
-            assert_eq!(guest.cpu.check_shadow(), Ok(()));
-            assert!(guest.cpu.shadow_counters().unwrap().exits() > 20);
+            assert_eq!(guest.cpu.mmu().check_shadow(), Ok(()));
+            assert!(guest.cpu.mmu().shadow_counters().unwrap().exits() > 20);
         }
     }
 }
@@ -140,8 +141,8 @@ fn reader() -> Guest {
 }
 
 fn read(guest: &mut Guest) -> u64 {
-    guest.cpu.wake();
-    assert_eq!(guest.run(), Exit::Halt);
+    guest.cpu.vmm_mut().wake();
+    assert_eq!(guest.run(), ExitReason::Halt);
     guest.gpr(2)
 }
 
@@ -151,14 +152,17 @@ fn processor_sees_dma_to_a_table_only_through_the_engine() {
     assert_eq!(read(&mut guest), 1);
     guest.load(TABLE, &TWO.to_le_bytes());
     assert_eq!(read(&mut guest), 1);
-    assert!(guest.cpu.check_shadow().is_err());
+    assert!(guest.cpu.mmu().check_shadow().is_err());
     guest.bare.written.push((TABLE - 8, 16));
     assert_eq!(read(&mut guest), 2);
-    assert_eq!(guest.cpu.check_shadow(), Ok(()));
+    assert_eq!(guest.cpu.mmu().check_shadow(), Ok(()));
 
     guest.load(TABLE, &ONE.to_le_bytes());
-    guest.cpu.set_shadow_paging(None).unwrap();
-    assert_eq!((read(&mut guest), guest.cpu.shadow_counters()), (1, None));
+    guest.cpu.mmu_mut().set_shadow_paging(None).unwrap();
+    assert_eq!(
+        (read(&mut guest), guest.cpu.mmu().shadow_counters()),
+        (1, None)
+    );
 }
 
 #[test]
@@ -171,7 +175,7 @@ fn restored_processor_has_a_new_shadow() {
         guest.cpu.restore(&saved).unwrap();
         guest.bare.retired = 0;
         assert_eq!(read(&mut guest), number);
-        assert_eq!(guest.cpu.shadow_config(), Some(protecting()));
+        assert_eq!(guest.cpu.mmu().shadow_config(), Some(protecting()));
     }
 }
 
@@ -207,8 +211,8 @@ fn what_would_bypass_the_shadow_is_refused() {
         (amd(), ram(), no_root, ShadowError::Config),
     ] {
         let mut cpu = Cpu::new(cpuid, ram).unwrap();
-        assert_eq!(cpu.set_shadow_paging(Some(config)), Err(error));
-        assert_eq!(cpu.shadow_config(), None);
+        assert_eq!(cpu.mmu_mut().set_shadow_paging(Some(config)), Err(error));
+        assert_eq!(cpu.mmu().shadow_config(), None);
     }
 }
 
@@ -224,5 +228,5 @@ fn shadowed_processor_takes_no_ram_with_outside_writes() {
 fn shadowed_processor_does_not_run_beside_a_later_one() {
     let mut cpu = reader().cpu;
     let _other = Cpu::new(Cpuid::new(Vendor::Amd, Features::ALL, 0), cpu.ram().clone());
-    cpu.run(&mut x86_dbt::Isolated, 1);
+    cpu.resume(&mut x86_dbt::Isolated, 1);
 }

@@ -3,7 +3,8 @@
 mod random;
 
 use iced_x86::code_asm::*;
-use x86_dbt::{Exit, StopReason, Vector, WatchKind, WatchedAddress, Watchpoint};
+use x86_dbt::debug::{StopReason, WatchKind, WatchedAddress, Watchpoint};
+use x86_dbt::{ExitReason, Msr, Vector};
 
 use crate::common::{CODE, Guest};
 use crate::saved::handle;
@@ -35,49 +36,57 @@ fn watch(start: WatchedAddress, length: u64, kind: WatchKind) -> Watchpoint {
 fn breakpoint_stops_and_resumes() {
     for translate in [None, Some(2)] {
         let mut guest = counter();
-        guest.cpu.set_translation(translate);
-        guest.cpu.set_stops(&[LOOP + 3]);
+        guest.cpu.jit_mut().set_threshold(translate);
+        guest.cpu.debug_mut().set_breakpoints(&[LOOP + 3]);
         for turn in 1..=1000 {
-            assert_eq!(guest.run(), Exit::Deadline);
-            assert_eq!(guest.cpu.take_stop(), Some(StopReason::Address(LOOP + 3)));
-            assert_eq!(guest.cpu.take_stop(), None);
+            assert_eq!(
+                guest.run(),
+                ExitReason::Debug(StopReason::Address(LOOP + 3))
+            );
+            assert_eq!(guest.cpu.pending_exits().next(), None);
             assert_eq!((guest.gpr(3), guest.gpr(1)), (turn, 1001 - turn));
             assert_eq!(guest.cpu.retired(), 3 * turn - 1);
         }
-        assert_eq!(guest.run(), Exit::Halt);
-        assert_eq!(guest.cpu.take_stop(), None);
+        assert_eq!(guest.run(), ExitReason::Halt);
+        assert_eq!(guest.cpu.pending_exits().next(), None);
     }
 }
 
 #[test]
 fn breakpoint_applies_to_translated_code_until_removed() {
     let mut guest = counter();
-    guest.cpu.set_translation(Some(2));
+    guest.cpu.jit_mut().set_threshold(Some(2));
     guest.run_for(301);
-    assert!(guest.cpu.add_stop(LOOP) && !guest.cpu.add_stop(LOOP));
-    guest.run();
-    assert_eq!(guest.cpu.take_stop(), Some(StopReason::Address(LOOP)));
+    assert!(
+        guest.cpu.debug_mut().add_breakpoint(LOOP) && !guest.cpu.debug_mut().add_breakpoint(LOOP)
+    );
+    assert_eq!(guest.run(), ExitReason::Debug(StopReason::Address(LOOP)));
     assert_eq!(guest.gpr(3), 101);
-    assert!(guest.cpu.remove_stop(LOOP) && !guest.cpu.remove_stop(LOOP));
-    let before = guest.cpu.translator_stats();
-    assert_eq!(guest.run(), Exit::Halt);
-    let after = guest.cpu.translator_stats();
+    assert!(
+        guest.cpu.debug_mut().remove_breakpoint(LOOP)
+            && !guest.cpu.debug_mut().remove_breakpoint(LOOP)
+    );
+    let before = guest.cpu.jit().counters();
+    assert_eq!(guest.run(), ExitReason::Halt);
+    let after = guest.cpu.jit().counters();
     assert!(after.units > before.units && after.entries - before.entries < 10);
 }
 
 #[test]
 fn breakpoint_at_budget_end_fires_on_next_run() {
     let mut guest = counter();
-    guest.cpu.set_stops(&[LOOP]);
-    assert_eq!(guest.run_for(1), Exit::Deadline);
-    assert_eq!(guest.cpu.take_stop(), None);
-    assert_eq!(guest.run_for(10), Exit::Deadline);
-    assert_eq!(guest.cpu.take_stop(), Some(StopReason::Address(LOOP)));
+    guest.cpu.debug_mut().set_breakpoints(&[LOOP]);
+    assert_eq!(guest.run_for(1), ExitReason::Deadline);
+    assert_eq!(guest.cpu.pending_exits().next(), None);
+    assert_eq!(
+        guest.run_for(10),
+        ExitReason::Debug(StopReason::Address(LOOP))
+    );
     assert_eq!(guest.cpu.ticks(), 1);
     // A stop at the current instruction does not prevent the guest from continuing.
-    guest.cpu.set_stops(&[LOOP + 3]);
+    guest.cpu.debug_mut().set_breakpoints(&[LOOP + 3]);
     guest.run();
-    guest.cpu.set_stops(&[LOOP, LOOP + 3]);
+    guest.cpu.debug_mut().set_breakpoints(&[LOOP, LOOP + 3]);
     guest.run();
     assert_eq!((guest.cpu.registers().rip, guest.gpr(3)), (LOOP, 1));
 }
@@ -86,10 +95,10 @@ fn breakpoint_at_budget_end_fires_on_next_run() {
 fn breakpoints_keep_other_code_translated() {
     let mut guest = counter();
     let everywhere: Vec<u64> = (0..10_000).map(|n| 0x10_0000 + n).collect();
-    guest.cpu.set_translation(Some(2));
-    guest.cpu.set_stops(&everywhere);
-    assert_eq!(guest.run(), Exit::Halt);
-    let stats = guest.cpu.translator_stats();
+    guest.cpu.jit_mut().set_threshold(Some(2));
+    guest.cpu.debug_mut().set_breakpoints(&everywhere);
+    assert_eq!(guest.run(), ExitReason::Halt);
+    let stats = guest.cpu.jit().counters();
     assert!(stats.entries < 10 && stats.units > 0, "{stats:?}");
 }
 
@@ -108,13 +117,13 @@ fn watchpoint_stops_after_instruction() {
             a.jnz(again).unwrap();
             a.hlt().unwrap();
         });
-        guest.cpu.set_translation(translate);
+        guest.cpu.jit_mut().set_threshold(translate);
         let watchpoints = [
             watch(Linear(0x5007), 1, WatchKind::Write),
             watch(Physical(0x500f), 1, WatchKind::Read),
             watch(Physical(0x6000), 0x1000, WatchKind::ReadWrite),
         ];
-        guest.cpu.set_watches(&watchpoints);
+        guest.cpu.debug_mut().set_watchpoints(&watchpoints);
         let access = |at, length, write| StopReason::Watch {
             linear: at,
             gpa: at,
@@ -128,13 +137,16 @@ fn watchpoint_stops_after_instruction() {
                 (4, vec![access(0x6000, 2, false), access(0x6000, 2, true)]),
             ];
             for (tick, reasons) in expected {
-                assert_eq!(guest.run(), Exit::Deadline);
-                let found: Vec<_> = std::iter::from_fn(|| guest.cpu.take_stop()).collect();
+                let exit = guest.run();
+                let (found, _) = guest.debug_events(exit);
                 assert_eq!((guest.cpu.ticks(), found), (turn * 5 + tick, reasons));
             }
         }
-        assert_eq!(guest.run(), Exit::Halt);
-        assert!(guest.cpu.unwatch(&watchpoints[0]) && !guest.cpu.unwatch(&watchpoints[0]));
+        assert_eq!(guest.run(), ExitReason::Halt);
+        assert!(
+            guest.cpu.debug_mut().remove_watchpoint(&watchpoints[0])
+                && !guest.cpu.debug_mut().remove_watchpoint(&watchpoints[0])
+        );
     }
 }
 
@@ -148,33 +160,36 @@ fn mmio_watchpoint_sees_reads_and_writes() {
     });
     // After the end of RAM.
     guest.load(0x10_2008, &0x20_0087u64.to_le_bytes());
-    guest.cpu.watch(watch(
+    guest.cpu.debug_mut().add_watchpoint(watch(
         WatchedAddress::Physical(0x20_0010),
         4,
         WatchKind::ReadWrite,
     ));
-    guest
-        .cpu
-        .watch(watch(WatchedAddress::Physical(0x7000), 4, WatchKind::Write));
+    guest.cpu.debug_mut().add_watchpoint(watch(
+        WatchedAddress::Physical(0x7000),
+        4,
+        WatchKind::Write,
+    ));
     for write in [false, true] {
-        assert_eq!(guest.run(), Exit::Deadline);
         let reason = StopReason::Watch {
             linear: 0x20_0010,
             gpa: 0x20_0010,
             length: 4,
             write,
         };
-        assert_eq!(guest.cpu.take_stop(), Some(reason));
+        assert_eq!(guest.run(), ExitReason::Debug(reason));
     }
     guest.bare.written = vec![(0x7002, 8), (0x7004, 8)];
-    assert_eq!(guest.run(), Exit::Deadline);
     let reason = StopReason::DeviceWrite {
         gpa: 0x7002,
         length: 8,
     };
-    assert_eq!(guest.cpu.take_stop(), Some(reason));
-    assert_eq!((guest.cpu.take_stop(), guest.cpu.ticks()), (None, 2));
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Debug(reason));
+    assert_eq!(
+        (guest.cpu.pending_exits().count(), guest.cpu.ticks()),
+        (0, 2)
+    );
+    assert_eq!(guest.run(), ExitReason::Halt);
 }
 
 #[test]
@@ -189,28 +204,25 @@ fn exception_stop_precedes_delivery() {
             a.inc(rdi).unwrap();
             a.iretq().unwrap();
         });
-        guest.cpu.set_translation(translate);
-        guest.cpu.set_exception_stops(u32::MAX);
+        guest.cpu.jit_mut().set_threshold(translate);
+        guest.cpu.debug_mut().catch_exceptions(u32::MAX);
         let fault = StopReason::Exception {
             vector: Vector::PageFault,
             error: Some(0),
             address: Some(0x40_0000),
         };
-        assert_eq!(guest.run(), Exit::Deadline);
-        assert_eq!(guest.cpu.take_stop(), Some(fault));
+        assert_eq!(guest.run(), ExitReason::Debug(fault));
         assert_eq!(guest.cpu.registers().rip, CODE);
         // The missing page is mapped now.
         guest.load(0x10_2010, &0x87u64.to_le_bytes());
-        assert_eq!(guest.run(), Exit::Deadline);
         let plain = |vector| StopReason::Exception {
             vector,
             error: None,
             address: None,
         };
-        assert_eq!(guest.cpu.take_stop(), Some(plain(Vector::Breakpoint)));
+        assert_eq!(guest.run(), ExitReason::Debug(plain(Vector::Breakpoint)));
         assert_eq!((guest.cpu.registers().rip, guest.gpr(7)), (CODE + 8, 0));
-        assert_eq!(guest.run(), Exit::Deadline);
-        assert_eq!(guest.cpu.take_stop(), Some(plain(Vector::InvalidOpcode)));
+        assert_eq!(guest.run(), ExitReason::Debug(plain(Vector::InvalidOpcode)));
         assert_eq!((guest.cpu.registers().rip, guest.gpr(7)), (CODE + 9, 1));
         // There is no handler for this exception, nor for the exceptions that follow.
         let error = |vector, error| StopReason::Exception {
@@ -218,12 +230,13 @@ fn exception_stop_precedes_delivery() {
             error: Some(error),
             address: None,
         };
-        assert_eq!(guest.run(), Exit::Deadline);
         let next = error(Vector::GeneralProtection, 6 * 8 + 3);
-        assert_eq!(guest.cpu.take_stop(), Some(next));
-        assert_eq!(guest.run(), Exit::Deadline);
-        assert_eq!(guest.cpu.take_stop(), Some(error(Vector::DoubleFault, 0)));
-        assert_eq!(guest.run(), Exit::Shutdown);
+        assert_eq!(guest.run(), ExitReason::Debug(next));
+        assert_eq!(
+            guest.run(),
+            ExitReason::Debug(error(Vector::DoubleFault, 0))
+        );
+        assert_eq!(guest.run(), ExitReason::Shutdown);
     }
 }
 
@@ -236,23 +249,22 @@ fn syscall_stop_precedes_execution() {
     handle(&mut guest, 0x20, |a| a.iretq().unwrap());
     let mut state = guest.cpu.state();
     // LSTAR: the address of HLT.
-    state.msrs[1] = 0x8000;
+    state[Msr::Lstar] = 0x8000;
     guest.load(0x8000, &[0xf4]);
     guest.cpu.set_state(&state);
-    guest.cpu.set_system_call_stops(true);
+    guest.cpu.debug_mut().catch_system_calls(true);
     for (vector, at) in [(Some(0x20), CODE), (None, CODE + 2)] {
-        assert_eq!(guest.run(), Exit::Deadline);
         let call = StopReason::SystemCall { vector };
-        assert_eq!(guest.cpu.take_stop(), Some(call));
+        assert_eq!(guest.run(), ExitReason::Debug(call));
         assert_eq!(guest.cpu.registers().rip, at);
     }
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
 }
 
 #[test]
 fn debugger_access_is_invisible_to_guest() {
     let mut guest = counter();
-    guest.cpu.set_translation(Some(2));
+    guest.cpu.jit_mut().set_threshold(Some(2));
     guest.run_for(100);
     // A read-only page, followed by an unmapped one.
     guest.load(0x10_2008, &0x10_3001u64.to_le_bytes());
@@ -272,7 +284,7 @@ fn debugger_access_is_invisible_to_guest() {
     assert_eq!(guest.cpu.write_linear(LOOP, &[0x48, 0xff, 0xcb]), 3);
     let counted = guest.gpr(3);
     let left = guest.gpr(1);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.gpr(3), counted.wrapping_sub(left));
 }
 
@@ -297,9 +309,8 @@ fn words() -> Guest {
 
 /// Runs to the next stop. Returns the address of the access, and the iteration.
 fn next_access(guest: &mut Guest) -> Option<(u64, u64)> {
-    guest.run();
-    let reason = guest.cpu.take_stop()?;
-    while guest.cpu.take_stop().is_some() {}
+    let exit = guest.run();
+    let reason = *guest.debug_events(exit).0.first()?;
     let StopReason::Watch { linear, .. } = reason else {
         panic!("{reason:?}");
     };
@@ -309,28 +320,28 @@ fn next_access(guest: &mut Guest) -> Option<(u64, u64)> {
 #[test]
 fn watchpoints_change_under_translated_code() {
     let mut guest = words();
-    guest.cpu.set_translation(Some(1));
+    guest.cpu.jit_mut().set_threshold(Some(1));
     let [first, second] =
         [0x5400, 0x5c38].map(|start| watch(WatchedAddress::Linear(start), 8, WatchKind::ReadWrite));
-    guest.cpu.watch(first);
+    guest.cpu.debug_mut().add_watchpoint(first);
     for turn in 0..10 {
         // Both instructions access the watched word.
         assert_eq!(next_access(&mut guest), Some((0x5400, turn)));
         assert_eq!(next_access(&mut guest), Some((0x5400, turn)));
     }
     // An address near one of the words, but outside it: it is never accessed.
-    guest.cpu.watch(second);
+    guest.cpu.debug_mut().add_watchpoint(second);
     assert_eq!(next_access(&mut guest), Some((0x5400, 10)));
     let third = watch(WatchedAddress::Linear(0x5c07), 1, WatchKind::Write);
-    guest.cpu.watch(third);
-    assert!(guest.cpu.unwatch(&first));
+    guest.cpu.debug_mut().add_watchpoint(third);
+    assert!(guest.cpu.debug_mut().remove_watchpoint(&first));
     for turn in 10..20 {
         assert_eq!(next_access(&mut guest), Some((0x5c00, turn)));
     }
-    assert!(guest.cpu.unwatch(&third));
-    let before = guest.cpu.translator_stats();
+    assert!(guest.cpu.debug_mut().remove_watchpoint(&third));
+    let before = guest.cpu.jit().counters();
     assert_eq!(next_access(&mut guest), None);
-    let after = guest.cpu.translator_stats();
+    let after = guest.cpu.jit().counters();
     // Four of the 64 words are so near to the second one that each access to them is checked.
     assert!(after.simulated - before.simulated < 20 * 2 * 6, "{after:?}");
 }
@@ -339,13 +350,14 @@ fn watchpoints_change_under_translated_code() {
 fn exempt_code_logs_accesses_without_stopping() {
     for translate in [None, Some(1)] {
         let mut guest = words();
-        guest.cpu.set_translation(translate);
+        guest.cpu.jit_mut().set_threshold(translate);
         let all = watch(WatchedAddress::Linear(0x5000), 0x1000, WatchKind::Write);
-        guest.cpu.watch(all);
+        guest.cpu.debug_mut().add_watchpoint(all);
         // The loops, but not the code before and after them.
         let code = CODE + 10..CODE + 60;
         guest
             .cpu
+            .debug_mut()
             .set_exempt_code(&[code.end - 1..code.end, code.clone()]);
         let words = (0..64).map(|word| (0x5000 + 64 * word, 8));
         for _ in 0..3 {
@@ -354,14 +366,17 @@ fn exempt_code_logs_accesses_without_stopping() {
                 next_access(&mut guest).map(|(linear, _)| linear),
                 Some(0x5000)
             );
-            let told: Vec<_> = guest.cpu.take_exempt_accesses().collect();
+            let told: Vec<_> = guest.cpu.debug_mut().take_exempt_accesses().collect();
             assert!(told.iter().copied().eq(words.clone()), "{told:x?}");
-            guest.cpu.set_exempt_code(&[]);
+            guest.cpu.debug_mut().set_exempt_code(&[]);
             for word in 1..64 {
                 let next = next_access(&mut guest).map(|(linear, _)| linear);
                 assert_eq!(next, Some(0x5000 + 64 * word));
             }
-            guest.cpu.set_exempt_code(std::slice::from_ref(&code));
+            guest
+                .cpu
+                .debug_mut()
+                .set_exempt_code(std::slice::from_ref(&code));
         }
     }
 }
@@ -380,10 +395,12 @@ fn push_triggers_watchpoint() {
         a.jne(again).unwrap();
         a.hlt().unwrap();
     });
-    guest.cpu.set_translation(Some(0));
-    guest
-        .cpu
-        .watch(watch(WatchedAddress::Linear(0x8800), 8, WatchKind::Write));
+    guest.cpu.jit_mut().set_threshold(Some(0));
+    guest.cpu.debug_mut().add_watchpoint(watch(
+        WatchedAddress::Linear(0x8800),
+        8,
+        WatchKind::Write,
+    ));
     for turn in 0..40 {
         assert_eq!(next_access(&mut guest), Some((0x8800, turn)));
     }
@@ -397,12 +414,11 @@ fn exception_stop_works_for_mmio_code() {
     // An address without RAM: the platform returns FFh, which is not an instruction.
     state.registers.rip = 0x40_0000;
     guest.cpu.set_state(&state);
-    guest.cpu.set_exception_stops(1 << 6);
+    guest.cpu.debug_mut().catch_exceptions(1 << 6);
     let before = guest.gpr(4);
-    assert_eq!(guest.run_for(100), Exit::Deadline);
     assert_eq!(
-        guest.cpu.take_stop(),
-        Some(StopReason::Exception {
+        guest.run_for(100),
+        ExitReason::Debug(StopReason::Exception {
             vector: Vector::InvalidOpcode,
             error: None,
             address: None

@@ -9,7 +9,7 @@ mod state;
 
 use iced_x86::code_asm::*;
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::{Cpuid, Exit, Features, Segment, TableRegister, Vendor};
+use x86_dbt::{Cpuid, ExitReason, Features, Segment, TableRegister, Vendor};
 
 use crate::common::{Guest, assembled};
 
@@ -216,8 +216,8 @@ impl Host {
     /// Runs to the host's HLT, and checks that the host's state is unchanged. Returns the exit
     /// code.
     pub(crate) fn run(&mut self) -> u64 {
-        assert_eq!(self.guest.run(), Exit::Halt, "{:?}", self.guest.cpu);
-        assert!(!self.guest.cpu.is_in_guest());
+        assert_eq!(self.guest.run(), ExitReason::Halt, "{:?}", self.guest.cpu);
+        assert!(!self.guest.cpu.nested().is_in_guest());
         self.get(EXIT_CODE)
     }
 
@@ -246,7 +246,7 @@ fn guest_enters_and_exits_in_every_mode() {
             a.db(VMMCALL).unwrap();
         });
         let threshold = if translated { Some(0) } else { None };
-        host.guest.cpu.set_translation(threshold);
+        host.guest.cpu.jit_mut().set_threshold(threshold);
         host.put(RAX, 41);
         let before = host.guest.cpu.state();
         let stack = host.get(RSP);
@@ -263,7 +263,7 @@ fn guest_enters_and_exits_in_every_mode() {
             (after.cr0, after.cr3, after.cr4, after.efer),
             (before.cr0, before.cr3, before.cr4, before.efer)
         );
-        assert!(!host.guest.cpu.svm_state().unwrap().gif());
+        assert!(!host.guest.cpu.nested().svm_state().unwrap().gif());
     }
 }
 
@@ -323,8 +323,8 @@ fn svm_is_absent_unless_enabled() {
         assert_eq!(guest.cpu.state().efer, 0xd01);
         // #UD, and there is no IDT.
         state.idtr = TableRegister::default();
-        assert_eq!(guest.run(), Exit::Shutdown);
-        assert_eq!(guest.cpu.svm_state(), None);
+        assert_eq!(guest.run(), ExitReason::Shutdown);
+        assert_eq!(guest.cpu.nested().svm_state(), None);
         // States that were saved before SVM was supported do not contain this part, and must still
         // have the same meaning.
         let saved = serde_json::to_value(guest.cpu.save()).unwrap();
@@ -345,5 +345,5 @@ fn exit_before_a_restore_is_not_counted() {
     host.guest.cpu.restore(&saved).unwrap();
     host.guest.bare.retired = 0;
     assert_eq!(host.run(), EXIT_VMMCALL);
-    assert_eq!(host.guest.cpu.svm_stats().exits().count(), 0);
+    assert_eq!(host.guest.cpu.nested().svm_counters().exits().count(), 0);
 }

@@ -13,7 +13,9 @@ use crate::common::{CODE, Guest, STACK};
 use crate::saved::handle;
 use iced_x86::code_asm::*;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Isolated, Ram, Segment, State, TableRegister, Vendor};
+use x86_dbt::{
+    Cpu, Cpuid, ExitReason, Features, Isolated, Msr, Ram, Segment, State, TableRegister, Vendor,
+};
 
 const GDT: u64 = 0x6000;
 const IDT: u64 = 0x6800;
@@ -115,7 +117,7 @@ fn a_fault_from_ring_3_switches_to_the_stack_of_the_tss() {
     });
     set_gate(&guest, 13, 0x8e);
     to_ring3(&mut guest);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     let state = guest.cpu.state();
     assert_eq!((state.cpl, state.segments[2].selector), (0, DATA0));
     let frame = words(&guest, state.registers.gpr[4], 6);
@@ -137,7 +139,7 @@ fn int_n_needs_a_gate_of_its_privilege() {
     set_gate(&guest, 13, 0x8e);
     set_gate(&guest, 0x40, 0x8e);
     to_ring3(&mut guest);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     // #GP with the gate's index and the IDT bit; a software interrupt is not external.
     assert_eq!(guest.read_u32(guest.gpr(4)), 0x40 * 8 + 2);
 }
@@ -149,11 +151,11 @@ fn a_fault_while_delivering_a_fault_is_a_double_fault_and_then_a_shutdown() {
     // #UD has no gate: #NP, which has none either: a double fault with error code 0.
     set_gate(&guest, 6, 0x0e);
     set_gate(&guest, 11, 0x0e);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.read_u32(guest.gpr(4)), 0);
     let mut guest = protected(|a| a.ud2().unwrap());
-    assert_eq!(guest.run(), Exit::Shutdown);
-    assert_eq!(guest.run(), Exit::Shutdown);
+    assert_eq!(guest.run(), ExitReason::Shutdown);
+    assert_eq!(guest.run(), ExitReason::Shutdown);
 }
 
 #[test]
@@ -165,7 +167,7 @@ fn a_call_gate_copies_parameters_to_the_inner_stack() {
         a.db(&[0x9a, 0, 0, 0, 0, (GATE | 3) as u8, 0]).unwrap();
     });
     to_ring3(&mut guest);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     let state = guest.cpu.state();
     assert_eq!((state.cpl, state.segments[1].selector), (0, CODE0));
     let frame = words(&guest, state.registers.gpr[4], 6);
@@ -206,7 +208,7 @@ fn a_nested_task_returns_by_iret() {
             &u32::from(selector).to_le_bytes(),
         );
     }
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.gpr(3), 8);
     // The second TSS is available again, and its link refers to the first one.
     assert_eq!(guest.read_u32(GDT + 0x38 + 4) >> 8 & 0xff, 0x89);
@@ -223,7 +225,7 @@ fn sti_holds_an_interrupt_back_for_one_instruction() {
     });
     set_gate(&guest, 0x20, 0x8e);
     guest.bare.vector = Some(0x20);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.gpr(0), 1);
     assert_eq!(guest.read_u32(guest.gpr(4)), CODE as u32 + 2);
 }
@@ -238,12 +240,12 @@ fn an_interrupt_wakes_a_halted_processor_after_the_hlt() {
     set_gate(&guest, 0x20, 0x8e);
     // The handler returns.
     guest.load(HANDLER, &[0xcf]);
-    assert_eq!(guest.run(), Exit::Halt);
-    assert_eq!(guest.run(), Exit::Halt, "nothing has come");
+    assert_eq!(guest.run(), ExitReason::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt, "nothing has come");
     guest.bare.vector = Some(0x20);
     guest.load(CODE + 3, &[0xfa, 0xf4]);
     guest.cpu.memory_written(CODE, 8);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.gpr(0), 1);
 }
 
@@ -252,9 +254,9 @@ fn a_second_nmi_waits_for_iret() {
     let mut guest = protected(|a| a.nop().unwrap());
     set_gate(&guest, 2, 0x8e);
     guest.bare.nmi = true;
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     guest.bare.nmi = true;
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert!(guest.bare.nmi, "still blocked in the handler");
 }
 
@@ -270,7 +272,7 @@ fn single_stepping_traps_after_each_instruction_but_not_after_mov_ss() {
         state.registers.rflags |= 1 << 8;
         state.registers.gpr[0] = u64::from(DATA0);
     });
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     // Address after the NOP that follows MOV SS.
     assert_eq!(guest.read_u32(guest.gpr(4)), CODE as u32 + 3);
     assert_eq!(guest.cpu.state().debug[6] & 0xf00f, 0x4000);
@@ -290,7 +292,7 @@ fn code_breakpoints_fault_and_data_breakpoints_trap() {
         state.debug[0] = 0x3002;
         state.debug[7] = 1 | 1 << 16 | 3 << 18;
     });
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(
         (guest.read_u32(0x3000), guest.cpu.state().debug[6] & 15),
         (5, 1)
@@ -304,7 +306,7 @@ fn code_breakpoints_fault_and_data_breakpoints_trap() {
         state.debug[1] = CODE + 10;
         state.debug[7] = 1 << 2;
     });
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.read_u32(guest.gpr(4)), after_mov);
     assert_eq!(guest.cpu.state().debug[6] & 15, 2);
     // RF in the pushed flags allows the instruction to run when the handler returns.
@@ -338,7 +340,7 @@ fn faulting_rep_movs_is_restartable() {
             limit: 0x1f,
         }
     });
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(
         (guest.gpr(1), guest.gpr(6), guest.gpr(7)),
         (60, 0x3000 + 40, 0x20_0000)
@@ -360,13 +362,13 @@ fn syscall_and_sysret_keep_rip_and_flags_in_rcx_and_r11() {
     // SYSRETQ.
     guest.load(HANDLER, &[0x48, 0x0f, 0x07]);
     change(&mut guest, |state| {
-        state.msrs[0] = 0x0010_0008 << 32;
-        state.msrs[1] = HANDLER;
-        state.msrs[3] = 0x200;
+        state[Msr::Star] = 0x0010_0008 << 32;
+        state[Msr::Lstar] = HANDLER;
+        state[Msr::Fmask] = 0x200;
         state.registers.rflags = 0x202;
         state.cpl = 3;
     });
-    assert_eq!(guest.cpu.step(&mut guest.bare), None);
+    assert_eq!(guest.cpu.debug_mut().step(&mut guest.bare), None);
     let inside = guest.cpu.state();
     assert_eq!(
         (
@@ -381,7 +383,7 @@ fn syscall_and_sysret_keep_rip_and_flags_in_rcx_and_r11() {
         (CODE + 2, 0x202)
     );
     assert_eq!(inside.registers.rflags & 0x200, 0, "FMASK clears IF");
-    assert_eq!(guest.cpu.step(&mut guest.bare), None);
+    assert_eq!(guest.cpu.debug_mut().step(&mut guest.bare), None);
     let back = guest.cpu.state();
     assert_eq!(
         (back.registers.rip, back.cpl, back.registers.rflags),
@@ -420,7 +422,7 @@ fn cli_outcomes_match_sdm() {
             // IF and VIF are set.
             state.registers.rflags = 0x8_0202 | iopl << 12 | u64::from(vm) << 17;
         });
-        guest.cpu.step(&mut guest.bare);
+        guest.cpu.debug_mut().step(&mut guest.bare);
         let state = guest.cpu.state();
         match (
             state.registers.rip == CODE + 1,
@@ -456,8 +458,8 @@ fn the_a20_gate_wraps_addresses_at_one_megabyte() {
         state.segments = [Segment::real(0); 6];
         state.registers.rip = CODE;
     });
-    guest.cpu.set_a20(false);
-    assert_eq!(guest.run(), Exit::Halt);
+    guest.cpu.mmu_mut().set_a20(false);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(guest.read_u32(0x10) & 0xff, 0x5a);
     assert_eq!(guest.read_u32(0x10_0010) & 0xff, 0);
 }
@@ -478,7 +480,10 @@ fn two_runs_from_one_state_are_identical() {
     };
     let mut first = Guest::long_mode(program);
     let mut second = Guest::long_mode(program);
-    assert_eq!((first.run(), second.run()), (Exit::Halt, Exit::Halt));
+    assert_eq!(
+        (first.run(), second.run()),
+        (ExitReason::Halt, ExitReason::Halt)
+    );
     assert_eq!(first.cpu.state(), second.cpu.state());
     assert_eq!(
         (first.cpu.retired(), first.read_u32(0x3000)),
@@ -510,10 +515,10 @@ fn page_crossing_instruction_follows_remap() {
             state.registers.rip = crossing;
             state.halted = false;
         });
-        assert_eq!(guest.run(), Exit::Halt);
+        assert_eq!(guest.run(), ExitReason::Halt);
         assert_eq!(guest.gpr(0), expected);
     }
-    assert_eq!(guest.cpu.stats().blocks_invalidated, 0);
+    assert_eq!(guest.cpu.counters().blocks_invalidated, 0);
 }
 
 #[test]
@@ -524,25 +529,25 @@ fn syscall_and_sysret_trap_on_resulting_tf() {
     });
     guest.load(HANDLER, &[0x48, 0x0f, 0x07]);
     change(&mut guest, |state| {
-        state.msrs[0] = 0x0010_0008 << 32;
-        state.msrs[1] = HANDLER;
-        state.msrs[3] = 0x100;
+        state[Msr::Star] = 0x0010_0008 << 32;
+        state[Msr::Lstar] = HANDLER;
+        state[Msr::Fmask] = 0x100;
         state.registers.rflags = 0x102;
         state.cpl = 3;
     });
     // Without an IDT, a trap would cause a shutdown.
-    assert_eq!(guest.cpu.step(&mut guest.bare), None);
+    assert_eq!(guest.cpu.debug_mut().step(&mut guest.bare), None);
     let inside = guest.cpu.state();
     assert_eq!(
         (inside.registers.rip, inside.debug[6]),
         (HANDLER, 0xffff_0ff0)
     );
-    assert_eq!(guest.cpu.step(&mut guest.bare), None);
+    assert_eq!(guest.cpu.debug_mut().step(&mut guest.bare), None);
     assert_eq!(guest.cpu.state().registers.rip, CODE + 2);
     assert_eq!(guest.cpu.state().debug[6] & 0x4000, 0x4000);
     assert_eq!(
-        guest.cpu.step(&mut guest.bare),
-        Some(Exit::Shutdown),
+        guest.cpu.debug_mut().step(&mut guest.bare),
+        Some(ExitReason::Shutdown),
         "the trap comes before the next instruction"
     );
 }
@@ -555,7 +560,7 @@ fn a_single_step_trap_ends_a_halt() {
     });
     set_gate(&guest, 1, 0x8e);
     change(&mut guest, |state| state.registers.rflags |= 1 << 8);
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(
         guest.read_u32(guest.gpr(4)),
         CODE as u32 + 1,
@@ -574,7 +579,7 @@ fn dr6_shows_the_breakpoints_of_the_last_trap_only() {
         state.debug[6] |= 0x400e;
         state.debug[7] = 1 | 1 << 16 | 3 << 18;
     });
-    assert_eq!(guest.run(), Exit::Halt);
+    assert_eq!(guest.run(), ExitReason::Halt);
     assert_eq!(
         guest.cpu.state().debug[6] & 0xf00f,
         0x4001,
@@ -601,7 +606,7 @@ fn a_task_register_with_a_base_that_is_not_canonical_is_refused() {
             state.registers.gpr[0] = u64::from(TSS_SELECTOR);
         });
         let before = guest.cpu.state().tr;
-        guest.cpu.step(&mut guest.bare);
+        guest.cpu.debug_mut().step(&mut guest.bare);
         assert_eq!(guest.cpu.state().tr == before, refused, "{high:#x}");
     }
 }
@@ -631,8 +636,8 @@ fn pcids_begin_with_zero_and_invpcid_checks_its_descriptor() {
         // Without an IDT, a fault causes a shutdown.
         guest.run()
     };
-    let fine = Exit::Halt;
-    let refused = Exit::Shutdown;
+    let fine = ExitReason::Halt;
+    let refused = ExitReason::Shutdown;
     assert_eq!(invpcid(0x10_0000, true, 0, [0, 0x5000]), fine);
     assert_eq!(invpcid(0x10_0007, true, 1, [7, 0]), fine);
     assert_eq!(invpcid(0x10_0000, true, 1, [7, 0]), fine, "another PCID");
@@ -661,14 +666,14 @@ fn pcide_requires_long_mode_and_zero_pcid() {
             a.hlt().unwrap();
         });
         change(&mut guest, |state| state.cr3 = root);
-        assert_eq!(guest.run() == Exit::Shutdown, refused, "{root:#x}");
+        assert_eq!(guest.run() == ExitReason::Shutdown, refused, "{root:#x}");
     }
     let mut guest = protected(|a| {
         a.mov(eax, cr4).unwrap();
         a.bts(eax, 17).unwrap();
         a.mov(cr4, eax).unwrap();
     });
-    assert_eq!(guest.run(), Exit::Shutdown);
+    assert_eq!(guest.run(), ExitReason::Shutdown);
 }
 
 #[test]
@@ -684,14 +689,14 @@ fn a_handler_that_only_faults_ends_in_a_shutdown() {
             .unwrap();
         let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 0);
         let mut cpu = Cpu::new(cpuid, Ram::new(memory).unwrap()).unwrap();
-        cpu.set_translation(translate);
+        cpu.jit_mut().set_threshold(translate);
         let mut state = cpu.state();
         state.segments = [Segment::real(0); 6];
         // The stack is at another address.
         state.segments[2] = Segment::real(0x2000);
         state.registers.rip = 0x7c00;
         cpu.set_state(&state);
-        assert_eq!(cpu.run(&mut Isolated, 1_000), Exit::Shutdown);
+        assert_eq!(cpu.resume(&mut Isolated, 1_000), ExitReason::Shutdown);
     }
 }
 
@@ -712,8 +717,8 @@ fn mmio_code_is_fetched_once() {
         });
         // RETF, at every address without RAM.
         guest.bare.answer = Some(0xcb);
-        guest.cpu.set_translation(translate);
-        assert_eq!(guest.run(), Exit::Halt);
+        guest.cpu.jit_mut().set_threshold(translate);
+        assert_eq!(guest.run(), ExitReason::Halt);
         assert_eq!(guest.gpr(1), 0);
         guest.bare.reads
     });
@@ -738,7 +743,7 @@ fn msr(vendor: Vendor, index: u32, value: Option<u64>) -> Option<u64> {
     .with_vendor(vendor);
     // Without exception handlers, an exception causes a triple fault.
     let exit = guest.run();
-    (exit == Exit::Halt).then(|| guest.gpr(2) << 32 | guest.gpr(0))
+    (exit == ExitReason::Halt).then(|| guest.gpr(2) << 32 | guest.gpr(0))
 }
 
 #[test]
@@ -804,7 +809,7 @@ fn instructions_have_at_most_15_bytes() {
                 a.hlt().unwrap();
             });
         }
-        assert_eq!(guest.run(), Exit::Halt);
+        assert_eq!(guest.run(), ExitReason::Halt);
         assert_eq!(guest.gpr(6), expected, "{prefixes} prefixes and {last:#x}");
     }
 }
@@ -818,12 +823,11 @@ fn stack_fault_of_a_call_precedes_the_fault_of_its_target() {
         a.mov(rax, 1_u64 << 60).unwrap();
         a.call(rax).unwrap();
     });
-    guest.cpu.set_exception_stops(u32::MAX);
-    guest.run();
-    let fault = x86_dbt::StopReason::Exception {
+    guest.cpu.debug_mut().catch_exceptions(u32::MAX);
+    let fault = x86_dbt::debug::StopReason::Exception {
         vector: x86_dbt::Vector::PageFault,
         error: Some(2),
         address: Some(1 << 40),
     };
-    assert_eq!(guest.cpu.take_stop(), Some(fault));
+    assert_eq!(guest.run(), ExitReason::Debug(fault));
 }

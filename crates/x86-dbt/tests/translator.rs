@@ -6,7 +6,7 @@ use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::{Exit, State};
+use x86_dbt::{ExitReason, State};
 
 /// Data that programs read and write: the last bytes of one page and the first of the next.
 const DATA: u64 = 0x1_0000;
@@ -367,19 +367,19 @@ pub(crate) fn run_in(
     translate: Option<u32>,
     budgets: &[u64],
 ) -> (Vec<Ending>, u64) {
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     start(&mut guest, seed);
     let mut endings = Vec::new();
     for &budget in budgets.iter().cycle() {
-        let exit = guest.cpu.run(&mut guest.bare, budget);
+        let exit = guest.cpu.resume(&mut guest.bare, budget);
         let retired = guest.cpu.retired();
         let ports = std::mem::take(&mut guest.bare.ports);
         endings.push((guest.cpu.state(), retired, data(&guest), ports));
-        if exit != Exit::Deadline || retired > INSTRUCTIONS {
+        if exit != ExitReason::Deadline || retired > INSTRUCTIONS {
             break;
         }
     }
-    (endings, guest.cpu.translator_stats().units)
+    (endings, guest.cpu.jit().counters().units)
 }
 
 /// Initializes the registers.
@@ -448,7 +448,7 @@ proptest! {
         let mut guest = Guest::long_mode(|a| a.db(&program(&steps)).unwrap());
         start(&mut guest, seed);
         let (mut cpu, memory) = guest.tracked();
-        cpu.set_translation(threshold);
+        cpu.jit_mut().set_threshold(threshold);
         // Code, stack, data and page tables.
         let numbers: Vec<u64> = (0..18).chain(256..259).collect();
         let pages = || {
@@ -461,7 +461,7 @@ proptest! {
         };
         let mut before = pages();
         for &budget in budgets.iter().cycle() {
-            let exit = cpu.run(&mut guest.bare, budget);
+            let exit = cpu.resume(&mut guest.bare, budget);
             let (after, dirty) = (pages(), dirty_pages(&memory));
             for ((number, before), after) in numbers.iter().zip(&before).zip(&after) {
                 prop_assert!(before == after || dirty.contains(number), "page {}", number);
@@ -471,7 +471,7 @@ proptest! {
             let elsewhere = dirty.iter().filter(|page| !numbers.contains(page)).count() as u64;
             prop_assert!(elsewhere <= 2 * budget, "{:?}", dirty);
             before = after;
-            if exit != Exit::Deadline || cpu.retired() > INSTRUCTIONS {
+            if exit != ExitReason::Deadline || cpu.retired() > INSTRUCTIONS {
                 break;
             }
         }
@@ -493,12 +493,12 @@ fn reads_do_not_mark_pages_dirty() {
         (registers.gpr[3], registers.gpr[1]) = (DATA, DATA + 4096);
         guest.cpu.set_registers(&registers);
         let (mut cpu, memory) = guest.tracked();
-        cpu.set_translation(threshold);
-        cpu.run(&mut guest.bare, 100);
+        cpu.jit_mut().set_threshold(threshold);
+        cpu.resume(&mut guest.bare, 100);
         // Includes the page tables: the page walk has set accessed and dirty flags.
         assert_eq!(dirty_pages(&memory), [17, 256, 257, 258]);
         for _ in 0..3 {
-            cpu.run(&mut guest.bare, 100);
+            cpu.resume(&mut guest.bare, 100);
             assert_eq!(dirty_pages(&memory), [17]);
         }
     }
@@ -512,9 +512,9 @@ fn rdtsc_avoids_interpreter() {
     ];
     let sum = |translate| {
         let mut guest = Guest::long_mode(|a| a.db(&code).unwrap());
-        guest.cpu.set_translation(translate);
-        assert_eq!(guest.run(), Exit::Halt);
-        (guest.gpr(8), guest.cpu.translator_stats())
+        guest.cpu.jit_mut().set_threshold(translate);
+        assert_eq!(guest.run(), ExitReason::Halt);
+        (guest.gpr(8), guest.cpu.jit().counters())
     };
     let (expected, _) = sum(None);
     let (found, stats) = sum(Some(2));
@@ -541,12 +541,12 @@ fn adjacent_accesses_across_pages_avoid_interpreter() {
             a.jne(again).unwrap();
             a.hlt().unwrap();
         });
-        guest.cpu.set_translation(translate);
-        assert_eq!(guest.run(), Exit::Halt);
+        guest.cpu.jit_mut().set_threshold(translate);
+        assert_eq!(guest.run(), ExitReason::Halt);
         let mut data = [0; 32];
         let at = GuestAddress(0x1_1ff0);
         guest.memory.read_slice(&mut data, at).unwrap();
-        (data, guest.cpu.retired(), guest.cpu.translator_stats())
+        (data, guest.cpu.retired(), guest.cpu.jit().counters())
     };
     let (expected, found) = (run(None), run(Some(2)));
     assert_eq!((expected.0, expected.1), (found.0, found.1));
@@ -580,14 +580,14 @@ fn segment_bases_and_the_stack_pointer_move_without_the_interpreter() {
         let mut state = guest.cpu.state();
         state.cr4 |= 1 << 16;
         guest.cpu.set_state(&state);
-        guest.cpu.set_translation(translate);
+        guest.cpu.jit_mut().set_threshold(translate);
         let exit = guest.run();
         let state = guest.cpu.state();
         let bases = state.segments.map(|segment| segment.base);
-        (exit, state.registers, bases, guest.cpu.translator_stats())
+        (exit, state.registers, bases, guest.cpu.jit().counters())
     };
     let (exit, registers, bases, _) = run(None);
-    assert_eq!((exit, registers.gpr[1]), (Exit::Shutdown, 0));
+    assert_eq!((exit, registers.gpr[1]), (ExitReason::Shutdown, 0));
     let translated = run(Some(2));
     let stats = translated.3;
     assert_eq!(

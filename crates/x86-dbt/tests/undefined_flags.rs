@@ -5,7 +5,7 @@ use crate::common::Guest;
 use iced_x86::IcedError;
 use iced_x86::code_asm::*;
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 const DATA: u32 = 0x1_1000;
 const STATUS: u64 = 0x8d5;
@@ -82,9 +82,9 @@ fn flags_after(first: Emit, translate: Option<u32>) -> Vec<u64> {
         a.jne(again).unwrap();
         a.hlt().unwrap();
     });
-    guest.cpu.set_translation(translate);
-    assert_eq!(guest.run(), Exit::Halt);
-    let stats = guest.cpu.translator_stats();
+    guest.cpu.jit_mut().set_threshold(translate);
+    assert_eq!(guest.run(), ExitReason::Halt);
+    let stats = guest.cpu.jit().counters();
     assert_eq!(
         translate.is_some(),
         stats.units > 0 && stats.simulated < 9,

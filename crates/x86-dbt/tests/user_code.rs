@@ -3,7 +3,8 @@
 
 use crate::common::{CODE, Guest, assembled};
 use iced_x86::code_asm::*;
-use x86_dbt::{Exit, UserStops, UserUnfit};
+use x86_dbt::native::{UserStops, UserUnfit};
+use x86_dbt::{ExitReason, Msr};
 
 const ROOT: u64 = 0x10_0000;
 const KERNEL: u64 = 0x3000;
@@ -34,8 +35,8 @@ fn guest() -> Guest {
     let mut state = guest.cpu.state();
     assert_eq!(state.registers.rip, CODE);
     // STAR: the kernel's segments, and those from which SYSRET derives 33h and 2Bh. Then LSTAR.
-    state.msrs[0] = 0x23 << 48 | 0x08 << 32;
-    state.msrs[1] = KERNEL;
+    state[Msr::Star] = 0x23 << 48 | 0x08 << 32;
+    state[Msr::Lstar] = KERNEL;
     for segment in [0, 3, 4, 5] {
         state.segments[segment].selector = 0;
     }
@@ -47,31 +48,43 @@ fn guest() -> Guest {
 fn run_stops_on_entry_to_user_mode() {
     for translate in [None, Some(1)] {
         let mut guest = guest();
-        guest.cpu.set_translation(translate);
-        guest.cpu.set_user_stops(UserStops::In(vec![ROOT]));
-        assert_eq!(guest.cpu.user_context(), Err(UserUnfit::Busy));
+        guest.cpu.jit_mut().set_threshold(translate);
+        guest
+            .cpu
+            .native_mut()
+            .set_address_spaces(UserStops::In(vec![ROOT]));
+        assert_eq!(guest.cpu.native().context(), Err(UserUnfit::Busy));
         for turn in 0..50 {
-            assert_eq!(guest.run_for(1_000), Exit::Deadline);
-            assert!(guest.cpu.has_come_to_user());
+            assert_eq!(guest.run_for(1_000), ExitReason::UserMode);
             let begun = u64::from(turn > 0);
-            assert_eq!(guest.cpu.began_with_user(), (begun, true), "SYSCALL alone");
-            let mut context = guest.cpu.user_context().unwrap();
+            assert_eq!(
+                guest.cpu.native().initial_user_instructions(),
+                (begun, true),
+                "SYSCALL alone"
+            );
+            let mut context = guest.cpu.native().context().unwrap();
             let expected = if turn == 0 { USER } else { USER + 5 };
             assert_eq!(context.registers.rip, expected);
             // Simulated native execution adds 10, and returns at the system call.
             context.registers.gpr[0] += 10;
             context.registers.rip = USER + 3;
             context.fs_base = 0x1234;
-            guest.cpu.set_user_context(&context);
+            guest.cpu.native_mut().set_context(&context);
         }
         assert_eq!((guest.gpr(0), guest.gpr(3)), (500, 49));
         assert_eq!(guest.cpu.state().segments[4].base, 0x1234);
-        let changes = guest.cpu.take_user_changes();
+        let changes = guest.cpu.native_mut().take_changes();
         assert_eq!(changes.pages, [0x7000; 49]);
         assert!(changes.code.contains(&USER) && !changes.everything);
-        guest.cpu.set_user_stops(UserStops::In(vec![0x5000]));
-        guest.run_for(1_000);
-        assert!(!guest.cpu.has_come_to_user(), "another program's");
+        guest
+            .cpu
+            .native_mut()
+            .set_address_spaces(UserStops::In(vec![0x5000]));
+        assert_eq!(
+            guest.run_for(1_000),
+            ExitReason::Deadline,
+            "another program's"
+        );
     }
 }
 
@@ -79,18 +92,21 @@ fn run_stops_on_entry_to_user_mode() {
 fn user_entries_match_page_tables() {
     let mut guest = guest();
     let mut entries = [0; 512];
-    guest.cpu.user_entries(0x1234, &mut entries);
+    guest.cpu.native().page_table_entries(0x1234, &mut entries);
     // A page of 2 MiB: present, writable, accessible to user code, and not accessed yet.
     assert_eq!((entries[0], entries[511]), (7, 0x1f_f007));
-    assert!(guest.cpu.touch_user_page(0x1234, false, false));
-    guest.cpu.user_entries(0x1234, &mut entries);
+    assert!(guest.cpu.native_mut().touch_page(0x1234, false, false));
+    guest.cpu.native().page_table_entries(0x1234, &mut entries);
     assert_eq!(entries[5], 0x5027, "accessed");
-    assert!(guest.cpu.touch_user_page(0x1234, true, false));
-    guest.cpu.user_entries(0x1234, &mut entries);
+    assert!(guest.cpu.native_mut().touch_page(0x1234, true, false));
+    guest.cpu.native().page_table_entries(0x1234, &mut entries);
     assert_eq!(entries[5], 0x5067, "and dirty");
-    assert!(!guest.cpu.touch_user_page(0x20_0000, false, false));
-    assert!(!guest.cpu.touch_user_page(1 << 47, false, false));
-    guest.cpu.user_entries(0x20_0000, &mut entries);
+    assert!(!guest.cpu.native_mut().touch_page(0x20_0000, false, false));
+    assert!(!guest.cpu.native_mut().touch_page(1 << 47, false, false));
+    guest
+        .cpu
+        .native()
+        .page_table_entries(0x20_0000, &mut entries);
     assert_eq!(entries, [0; 512]);
     // 4 KiB pages, one of which belongs to the kernel; an upper level is read-only.
     guest.load(0x10_2000, &0x10_3005u64.to_le_bytes());
@@ -98,7 +114,7 @@ fn user_entries_match_page_tables() {
         let entry = page << 12 | flags;
         guest.load(0x10_3000 + page * 8, &entry.to_le_bytes());
     }
-    guest.cpu.user_entries(0, &mut entries);
+    guest.cpu.native().page_table_entries(0, &mut entries);
     assert_eq!(entries[..4], [5, 0, 1 << 63 | 0x2025, 0]);
 }
 
@@ -108,6 +124,9 @@ fn user_entries_select_their_part_of_a_1_gib_page() {
     // With the PAT bit, which is not part of the address.
     guest.load_words(0x10_1008, 8, &[1 << 63 | 0x8000_10e5]);
     let mut entries = [0; 512];
-    guest.cpu.user_entries(0x4061_2345, &mut entries);
+    guest
+        .cpu
+        .native()
+        .page_table_entries(0x4061_2345, &mut entries);
     assert_eq!(entries[1], 1 << 63 | 0x8060_1065);
 }

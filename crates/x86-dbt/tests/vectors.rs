@@ -6,9 +6,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use serde_json::Value;
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::{
-    Cpuid, Exit, Features, InvalidState, SavedCpu, StopReason, Vector, VectorState, Vendor,
-};
+use x86_dbt::debug::StopReason;
+use x86_dbt::{Cpuid, ExitReason, Features, InvalidState, SavedCpu, Vector, VectorState, Vendor};
 
 use crate::common::{Guest, STACK};
 use crate::translator;
@@ -40,10 +39,9 @@ pub(crate) fn guest(assemble: impl FnOnce(&mut CodeAssembler)) -> Option<Guest> 
 
 /// Returns the exception that ends `assemble`'s code.
 fn exception(mut guest: Guest) -> Option<Vector> {
-    guest.cpu.set_exception_stops(u32::MAX);
-    guest.run();
-    match guest.cpu.take_stop() {
-        Some(StopReason::Exception { vector, .. }) => Some(vector),
+    guest.cpu.debug_mut().catch_exceptions(u32::MAX);
+    match guest.run() {
+        ExitReason::Debug(StopReason::Exception { vector, .. }) => Some(vector),
         _ => None,
     }
 }
@@ -180,7 +178,7 @@ fn run(
     budgets: &[u64],
 ) -> Option<(Vec<SavedCpu>, Vec<u8>, u64)> {
     let mut guest = guest(|a| a.db(code).unwrap())?;
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     let mut registers = guest.cpu.registers();
     for (n, value) in (0u32..).zip(&mut registers.gpr) {
         if !matches!(n, 4 | 5) {
@@ -195,16 +193,16 @@ fn run(
     guest.cpu.set_vector_state(&vectors).unwrap();
     let mut seen = Vec::new();
     for &budget in budgets.iter().cycle() {
-        let exit = guest.cpu.run(&mut guest.bare, budget);
+        let exit = guest.cpu.resume(&mut guest.bare, budget);
         seen.push(guest.cpu.save());
-        if exit != Exit::Deadline || guest.cpu.retired() > 3000 {
+        if exit != ExitReason::Deadline || guest.cpu.retired() > 3000 {
             break;
         }
     }
     let mut data = vec![0; 0x2000];
     let at = GuestAddress(DATA & !0xfff);
     guest.memory.read_slice(&mut data, at).unwrap();
-    Some((seen, data, guest.cpu.translator_stats().units))
+    Some((seen, data, guest.cpu.jit().counters().units))
 }
 
 proptest! {
@@ -324,7 +322,10 @@ fn ymm_state_is_saved_and_validated() {
     let more = used.read_u64(crate::common::CODE + 8);
     twin.load(crate::common::CODE + 8, &more.to_le_bytes());
     twin.cpu.restore(&saved).unwrap();
-    assert_eq!((used.run(), twin.run()), (Exit::Halt, Exit::Halt));
+    assert_eq!(
+        (used.run(), twin.run()),
+        (ExitReason::Halt, ExitReason::Halt)
+    );
     assert_eq!(twin.cpu.vector_state(), used.cpu.vector_state());
     let upper = used.cpu.vector_state().unwrap().ymm_upper;
     assert_eq!(

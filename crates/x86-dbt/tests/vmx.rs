@@ -11,7 +11,7 @@ mod random;
 use std::collections::BTreeMap;
 
 use iced_x86::code_asm::*;
-use x86_dbt::{Cpuid, Exit, Features, Segment, TableRegister, Vendor};
+use x86_dbt::{Cpuid, ExitReason, Features, Segment, TableRegister, Vendor};
 
 use crate::common::{CODE, Guest, assembled};
 
@@ -326,8 +326,8 @@ impl Host {
         self.load_table(WRITES, self.writes.clone());
         self.load_table(READS, READ.map(|field| (field, 0)));
         self.guest.load(FAILED, &[0; 8]);
-        assert_eq!(self.guest.run(), Exit::Halt, "{:?}", self.guest.cpu);
-        assert!(!self.guest.cpu.is_in_guest());
+        assert_eq!(self.guest.run(), ExitReason::Halt, "{:?}", self.guest.cpu);
+        assert!(!self.guest.cpu.nested().is_in_guest());
         (self.guest.read_u64(FAILED) == 0).then(|| self.get(REASON))
     }
 
@@ -361,7 +361,7 @@ fn guest_enters_and_exits_in_every_mode() {
             a.push(bx).unwrap();
             a.db(VMCALL).unwrap();
         });
-        host.guest.cpu.set_translation(translated);
+        host.guest.cpu.jit_mut().set_threshold(translated);
         let before = host.guest.cpu.state();
         assert_eq!(host.run(), Some(BY_VMCALL), "{mode:?}");
         assert_eq!(host.get(RSP), host.writes[&RSP] - 2);
@@ -379,7 +379,7 @@ fn guest_enters_and_exits_in_every_mode() {
             (after.cr0, after.cr3, after.cr4, after.efer),
             (before.cr0, before.cr3, before.cr4, before.efer)
         );
-        assert!(!host.guest.cpu.vmx_state().unwrap().is_in_guest());
+        assert!(!host.guest.cpu.nested().vmx_state().unwrap().is_in_guest());
     }
 }
 
@@ -438,8 +438,8 @@ fn vmx_is_absent_unless_enabled() {
         state.idtr = TableRegister::default();
         guest.cpu.set_state(&state);
         assert_eq!(guest.cpu.state().cr4 & 1 << 13, 0);
-        assert_eq!(guest.run(), Exit::Shutdown);
-        assert_eq!(guest.cpu.vmx_state(), None);
+        assert_eq!(guest.run(), ExitReason::Shutdown);
+        assert_eq!(guest.cpu.nested().vmx_state(), None);
         let saved = serde_json::to_value(guest.cpu.save()).unwrap();
         assert!(saved.get("vmx").is_none());
     }

@@ -1,6 +1,7 @@
 //! Adapts the VMM's memory to the emulator's platform traits.
 
-use x86_dbt::{Clock, InterruptSource, LinearMemory, Mmio, PortIo};
+use x86_dbt::vmm::LinearMemory;
+use x86_dbt::{Clock, InterruptSource, Mmio, PortIo};
 
 use crate::memory::{Memory, MemoryError};
 

@@ -2,7 +2,8 @@
 
 use std::io;
 
-use x86_dbt::{Incomplete, InstructionUnit, Progress, Vector};
+use x86_dbt::Vector;
+use x86_dbt::vmm::{Incomplete, InstructionUnit, Progress};
 
 use crate::accesses::Accesses;
 use crate::error::{Error, Exception};

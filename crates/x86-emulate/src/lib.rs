@@ -13,4 +13,5 @@ pub use error::{Error, Exception};
 pub use memory::{Memory, MemoryError};
 pub use pages::{Access, Pages, Translate};
 pub use state::State;
-pub use x86_dbt::{Progress, Registers, Segment, Vector};
+pub use x86_dbt::vmm::Progress;
+pub use x86_dbt::{Registers, Segment, Vector};

@@ -19,7 +19,7 @@ use linux_guests::{Flavour, Net, debian};
 use pc_board::virtio::Backed;
 use pc_board::{Board, BoardConfig, IommuConfig, Outcome, TSC_HZ, VirtioSlot};
 use vm_memory::GuestMemoryMmap;
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Ram, Segment, Vendor};
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Segment, Vendor};
 
 /// `panic=-1` turns a kernel panic into a reset, which the run loop can see.
 const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 intel_iommu=on cryptomgr.notests";
@@ -58,14 +58,14 @@ fn run(args: &Args) -> Result<ExitCode> {
     // Time is virtual: it advances with the instruction count, not with the host's clock.
     while Duration::from_nanos(board.now()).as_secs() < args.timeout {
         // Unlike KVM_RUN, this does not return for PIO or MMIO: it calls the board directly.
-        match (vcpu.run(&mut board, TIME_SLICE), board.outcome()) {
+        match (vcpu.resume(&mut board, TIME_SLICE), board.outcome()) {
             (_, Some(Outcome::DebugExit(status))) => return Ok(u8::try_from(status)?.into()),
             (_, Some(Outcome::Reset)) => bail!("the guest panicked or rebooted: see its output"),
             (_, Some(_)) => bail!("the guest powered off before its commands had ended"),
-            (Exit::Shutdown, None) => bail!("the guest caused a triple fault"),
+            (ExitReason::Shutdown, None) => bail!("the guest caused a triple fault"),
             // With no input from the host, only a timer can end HLT, so the clock jumps to it.
-            (Exit::Halt, None) => ensure!(board.skip_idle(), "the guest halted forever"),
-            (Exit::Deadline, None) => {}
+            (ExitReason::Halt, None) => ensure!(board.skip_idle(), "the guest halted forever"),
+            (_, None) => {}
         }
     }
     bail!("the guest timed out: raise --timeout")

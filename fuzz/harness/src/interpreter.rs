@@ -35,7 +35,8 @@ fn compare(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
 
 /// The vCPU's counter for each of [`GOALS`].
 fn counters(model: Model) -> [u64; GOALS.len()] {
-    let (cpu, translator) = model.with_vcpu(|vcpu| (vcpu.cpu.stats(), vcpu.cpu.translator_stats()));
+    let (cpu, translator) =
+        model.with_vcpu(|vcpu| (vcpu.cpu.counters(), vcpu.cpu.jit().counters()));
     [
         translator.units,
         translator.chained,

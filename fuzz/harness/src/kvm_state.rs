@@ -60,7 +60,7 @@ fn vcpu(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     }
     Model::V3.with_vcpu(|vcpu| {
         if from_kvm(&kvm, tsc, blank).is_ok_and(|forged| vcpu.cpu.restore(&forged).is_ok()) {
-            vcpu.cpu.run(&mut Devices::default(), 20);
+            vcpu.cpu.resume(&mut Devices::default(), 20);
             reached.add("forged vCPU ran", true);
         } else {
             reached.add("forged vCPU refused", true);

@@ -8,7 +8,7 @@ use std::cell::RefCell;
 
 use arbitrary::{Result, Unstructured};
 use native_programs::NativePrograms;
-use x86_dbt::{Exit, Segment};
+use x86_dbt::{ExitReason, Msr, Segment};
 
 use crate::Reached;
 use crate::image::low_bytes;
@@ -73,7 +73,7 @@ fn compare(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let expected = Model::Amd.run(&start, Settings::INTERPRETED);
     assert_eq!(
         (expected.exit, expected.cpu.state.registers.gpr[15]),
-        (Exit::Halt, 0)
+        (ExitReason::Halt, 0)
     );
     expected.assert_same(&Model::Amd.run(&start, Settings::TRANSLATED), "translated");
     expected.assert_same(&Model::Amd.run(&start, small_budget), "small budget");
@@ -112,7 +112,8 @@ fn user_program(origin: u64, iterations: u64) -> Start {
         state.segments[segment] = Segment::default();
     }
     state.gdtr.limit = 0x3f;
-    state.msrs[..2].copy_from_slice(&[8 << 32, HALT]);
+    state[Msr::Star] = 8 << 32;
+    state[Msr::Lstar] = HALT;
     (state.registers.rip, state.registers.rflags) = (BASE + origin, 0x202);
     (state.registers.gpr[4], state.registers.gpr[15]) = (BASE + 0x8000, iterations);
     start
@@ -157,7 +158,7 @@ fn program(u: &mut Unstructured<'_>, origin: u64) -> Result<Vec<u8>> {
 fn run_natively(start: &Start) -> Outcome {
     NATIVE.with_borrow_mut(|(vcpu, programs)| {
         let outcome = vcpu.run(start, Settings::TRANSLATED, &mut |cpu, devices, budget| {
-            programs.run(cpu, devices, budget)
+            programs.resume(cpu, devices, budget)
         });
         programs.forget_all();
         outcome

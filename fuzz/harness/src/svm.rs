@@ -2,7 +2,7 @@
 //! host memory that the nested tables map, and behave the same translated and interpreted.
 
 use arbitrary::{Result, Unstructured};
-use x86_dbt::State;
+use x86_dbt::{Msr, State};
 
 use crate::Reached;
 use crate::damage::{damaged, one_in};
@@ -118,7 +118,7 @@ fn vmcb(u: &mut Unstructured<'_>, state: &State) -> Result<Image> {
     vmcb.set_words(0x5d8, &[registers.gpr[4]]);
     vmcb.set_words(0x5f8, &[registers.gpr[0]]);
     vmcb.set_words(0x600, &state.msrs[..8]);
-    vmcb.set_words(0x668, &[state.msrs[8]]);
+    vmcb.set_words(0x668, &[state[Msr::Pat]]);
     // The intercepts, the ASID, a virtual interrupt and an injected event.
     vmcb.set_bytes(0, &u.arbitrary::<[u8; 18]>()?);
     vmcb.set_words(

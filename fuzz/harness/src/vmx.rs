@@ -4,6 +4,7 @@
 //! Field encodings are from the Intel SDM, volume 3, appendix B.
 
 use arbitrary::{Result, Unstructured};
+use x86_dbt::Msr;
 
 use crate::Reached;
 use crate::damage::{damaged, one_in};
@@ -190,7 +191,7 @@ fn control_fields(u: &mut Unstructured<'_>, guest: &Start) -> Result<Vec<Field>>
 fn guest_fields(guest: &Start) -> Vec<Field> {
     let state = &guest.state;
     let mut fields = vec![
-        [0x2804, state.msrs[8]],
+        [0x2804, state[Msr::Pat]],
         [0x2806, state.efer],
         [0x280a, guest.memory.word(PAGE_TABLES)],
         [0x4810, state.gdtr.limit.into()],

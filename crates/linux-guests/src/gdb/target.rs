@@ -10,7 +10,8 @@ use gdbstub::common::{Signal, Tid};
 use gdbstub::stub::MultiThreadStopReason;
 use gdbstub::target::ext::base::reverse_exec::ReplayLogPosition;
 use gdbstub::target::ext::breakpoints::WatchKind;
-use machine::x86_dbt::{self, Cpu, StopReason, WatchedAddress, Watchpoint};
+use machine::x86_dbt::debug::{StopReason, WatchedAddress, Watchpoint};
+use machine::x86_dbt::{self, Cpu};
 use machine::{Back, Board, DbtEngine, MachineStateError, Outcome, Played, Replay, Stop, Travel};
 
 use super::{Screen, Way};
@@ -223,8 +224,8 @@ impl<'s> DebugTarget<'s> {
 
     fn set_stops(&mut self, breakpoints: &[u64], watchpoints: &[Watchpoint]) {
         for processor in self.engine.all_processors() {
-            processor.set_stops(breakpoints);
-            processor.set_watches(watchpoints);
+            processor.debug_mut().set_breakpoints(breakpoints);
+            processor.debug_mut().set_watchpoints(watchpoints);
         }
     }
 
@@ -339,9 +340,9 @@ fn watchpoint(address: u64, length: u64, kind: WatchKind) -> Watchpoint {
         start: WatchedAddress::Linear(address),
         length,
         kind: match kind {
-            WatchKind::Write => x86_dbt::WatchKind::Write,
-            WatchKind::Read => x86_dbt::WatchKind::Read,
-            WatchKind::ReadWrite => x86_dbt::WatchKind::ReadWrite,
+            WatchKind::Write => x86_dbt::debug::WatchKind::Write,
+            WatchKind::Read => x86_dbt::debug::WatchKind::Read,
+            WatchKind::ReadWrite => x86_dbt::debug::WatchKind::ReadWrite,
         },
     }
 }

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use machine::kernel::{KernelImage, allocate_ram};
-use machine::x86_dbt::warm_up;
+use machine::x86_dbt::vmm::warm_up;
 use machine::{ForkPoint, Machine, Section, StartState};
 use mio::Poll;
 use serde::{Deserialize, Serialize};

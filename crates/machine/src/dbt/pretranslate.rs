@@ -10,12 +10,12 @@ use crate::stop::EngineError;
 /// The frequently executed blocks of each vCPU. A performance hint for the machine that resumes the
 /// guest; it does not affect guest behaviour.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HotCode(Vec<x86_dbt::HotCode>);
+pub struct HotCode(Vec<x86_dbt::jit::HotCode>);
 
 impl HotCode {
     /// The GPAs of the pages that contain the blocks.
     pub fn pages(&self) -> impl Iterator<Item = u64> {
-        self.0.iter().flat_map(x86_dbt::HotCode::pages)
+        self.0.iter().flat_map(x86_dbt::jit::HotCode::pages)
     }
 
     /// Serializes the block list.
@@ -36,7 +36,7 @@ impl HotCode {
     /// Whether the list has no blocks.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.iter().all(x86_dbt::HotCode::is_empty)
+        self.0.iter().all(x86_dbt::jit::HotCode::is_empty)
     }
 }
 
@@ -44,18 +44,30 @@ impl DbtEngine {
     /// Lists the translated blocks.
     #[must_use]
     pub fn hot_code(&self) -> HotCode {
-        HotCode(self.processors.cpus().map(Cpu::hot_code).collect())
+        HotCode(
+            self.processors
+                .cpus()
+                .map(|cpu| cpu.jit().hot_code())
+                .collect(),
+        )
     }
 
     /// Starts tracking executed blocks for [`recent_code`](Self::recent_code).
     pub fn watch_code(&mut self) {
-        self.processors.cpus_mut().for_each(Cpu::watch_code);
+        self.processors
+            .cpus_mut()
+            .for_each(|cpu| cpu.jit_mut().record_recent_code());
     }
 
     /// Lists the translated blocks executed since [`watch_code`](Self::watch_code).
     #[must_use]
     pub fn recent_code(&self) -> HotCode {
-        HotCode(self.processors.cpus().map(Cpu::recent_code).collect())
+        HotCode(
+            self.processors
+                .cpus()
+                .map(|cpu| cpu.jit().recent_code())
+                .collect(),
+        )
     }
 
     /// Removes up to `max_blocks` blocks per vCPU from `code` and translates them for the next
@@ -75,7 +87,7 @@ impl DbtEngine {
         code.0.truncate(ahead.len());
         let mut translated = 0;
         for (cpu, code) in ahead.iter_mut().zip(&mut code.0) {
-            translated += cpu.translate_ahead(code, max_blocks);
+            translated += cpu.jit_mut().translate_ahead(code, max_blocks);
         }
         self.ahead = Some(ahead);
         Ok(translated)
@@ -88,7 +100,7 @@ impl DbtEngine {
     /// If executable memory cannot be allocated.
     pub fn expect_guest(&mut self) -> Result<(), EngineError> {
         let mut ahead = self.take_standby_cpus()?;
-        ahead.iter_mut().for_each(Cpu::expect_guest);
+        ahead.iter_mut().for_each(|cpu| cpu.jit_mut().preallocate());
         self.ahead = Some(ahead);
         Ok(())
     }
@@ -105,10 +117,10 @@ impl DbtEngine {
         let is_time_sliced = cpus.len() > 1;
         for cpu in &mut cpus {
             if let Some(after) = self.translate_after {
-                cpu.set_translation(after);
+                cpu.jit_mut().set_threshold(after);
             }
             // PAUSE is translated differently when vCPUs share a thread.
-            cpu.set_pause_exit(is_time_sliced);
+            cpu.vmm_mut().set_pause_exit(is_time_sliced);
         }
         Ok(cpus)
     }

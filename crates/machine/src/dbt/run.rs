@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pc_board::Board;
-use x86_dbt::Exit;
+use x86_dbt::ExitReason;
 
 use super::{DbtEngine, IdleTime, SliceOutcome};
 use crate::stop::Stop;
@@ -74,10 +74,10 @@ impl DbtEngine {
     pub(crate) fn run_awake(&mut self, board: &mut Board, ticks: u64) -> SliceOutcome {
         let entered = Instant::now();
         for cpu in self.processors.cpus_mut() {
-            cpu.expect_outside_writes();
+            cpu.mmu_mut().revalidate_code();
         }
         let exit = match &mut self.direct {
-            Some(direct) => direct.run(self.processors.bootstrap(), board, ticks),
+            Some(direct) => self.processors.run_natively(direct, board, ticks),
             None => self.processors.run(board, ticks),
         };
         self.busy += entered.elapsed();
@@ -85,12 +85,12 @@ impl DbtEngine {
             return SliceOutcome::Ended(Stop::Outcome(outcome));
         }
         match exit {
-            Exit::Shutdown => SliceOutcome::Ended(Stop::Shutdown),
-            Exit::Halt if !self.processors.can_wake() && !self.processors.is_woken(board) => {
+            ExitReason::Shutdown => SliceOutcome::Ended(Stop::Shutdown),
+            ExitReason::Halt if !self.processors.can_wake() && !self.processors.is_woken(board) => {
                 SliceOutcome::Ended(Stop::Halted)
             }
-            Exit::Halt => SliceOutcome::Idle,
-            Exit::Deadline => SliceOutcome::Runnable,
+            ExitReason::Halt => SliceOutcome::Idle,
+            _ => SliceOutcome::Runnable,
         }
     }
 
@@ -126,7 +126,7 @@ impl DbtEngine {
                 0 if board.now() >= ns => return None,
                 // Only an idle guest's clock may skip ahead.
                 0 if self.processors.is_woken(board) => return None,
-                0 => Exit::Halt,
+                0 => ExitReason::Halt,
                 left if exactly => self.processors.run_exactly(board, left),
                 left => self.processors.run(board, left),
             };
@@ -134,10 +134,9 @@ impl DbtEngine {
                 return Some(Stop::Outcome(outcome));
             }
             match exit {
-                Exit::Shutdown => return Some(Stop::Shutdown),
-                Exit::Deadline => {}
-                Exit::Halt if self.processors.is_woken(board) => {}
-                Exit::Halt => {
+                ExitReason::Shutdown => return Some(Stop::Shutdown),
+                ExitReason::Halt if self.processors.is_woken(board) => {}
+                ExitReason::Halt => {
                     let reached = self.processors.ticks() >= ticks;
                     let deadline = board.next_deadline();
                     match deadline.filter(|&deadline| !reached || deadline <= ns) {
@@ -148,6 +147,7 @@ impl DbtEngine {
                         _ => return Some(Stop::Halted),
                     }
                 }
+                _ => {}
             }
         }
     }
@@ -174,24 +174,28 @@ impl DbtEngine {
             if let Some(stop) = self.stop_or_skip_idle(board, exit) {
                 return Some(stop);
             }
-            idle_skips -= u64::from(exit == Exit::Halt);
+            idle_skips -= u64::from(exit == ExitReason::Halt);
         }
         None
     }
 
     /// Returns the stop reason if the guest cannot continue after `exit`; skips idle time if it is
     /// merely halted.
-    pub(super) fn stop_or_skip_idle(&mut self, board: &mut Board, exit: Exit) -> Option<Stop> {
+    pub(super) fn stop_or_skip_idle(
+        &mut self,
+        board: &mut Board,
+        exit: ExitReason,
+    ) -> Option<Stop> {
         if let Some(outcome) = board.outcome() {
             return Some(Stop::Outcome(outcome));
         }
         match exit {
-            Exit::Shutdown => Some(Stop::Shutdown),
-            Exit::Deadline => None,
-            Exit::Halt => {
+            ExitReason::Shutdown => Some(Stop::Shutdown),
+            ExitReason::Halt => {
                 let ends = !self.processors.can_wake() && !self.processors.is_woken(board);
                 (ends || !self.processors.skip_idle(board)).then_some(Stop::Halted)
             }
+            _ => None,
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Running the guest on shadow page tables.
 
-use x86_dbt::ShadowError;
 use x86_dbt::guest_paging::shadow::Config;
+use x86_dbt::mmu::ShadowError;
 
 use super::DbtEngine;
 
 impl DbtEngine {
-    /// Runs the guest on [shadow page tables](x86_dbt::Cpu::set_shadow_paging), or with `None` on
+    /// Runs the guest on [shadow page tables](x86_dbt::mmu::Mmu::set_shadow_paging), or with `None` on
     /// its own. Snapshots do not store this setting; it stays when one is restored.
     ///
     /// Make all other settings first: a later one that conflicts with this one panics. So do
@@ -24,21 +24,24 @@ impl DbtEngine {
             // Standby vCPUs would count as other processors.
             self.ahead = None;
         }
-        self.processors.bootstrap().set_shadow_paging(config)
+        self.processors
+            .bootstrap()
+            .mmu_mut()
+            .set_shadow_paging(config)
     }
 
     /// Replays begin at snapshots. These lack the shadow, whose stale entries a guest can notice.
     #[cfg(feature = "replay")]
     pub(crate) fn refuse_shadow_paging_in_recordings(&self) {
         assert!(
-            (self.processors.cpus()).all(|cpu| cpu.shadow_config().is_none()),
+            (self.processors.cpus()).all(|cpu| cpu.mmu().shadow_config().is_none()),
             "runs on shadow page tables cannot be recorded or replayed; disable shadow paging"
         );
     }
 
     /// Gives a BSP that may be new the setting of its predecessor.
     pub(super) fn keep_shadow_paging(&mut self, config: Option<Config>) {
-        if self.processors.bootstrap().shadow_config() != config
+        if self.processors.bootstrap().mmu().shadow_config() != config
             && let Err(error) = self.set_shadow_paging(config)
         {
             panic!("{error}");

@@ -3,7 +3,8 @@
 use std::time::Instant;
 
 use pc_board::Board;
-use x86_dbt::{Exit, StopReason};
+use x86_dbt::ExitReason;
+use x86_dbt::debug::StopReason;
 
 use super::DbtEngine;
 use super::run::IDLE_SKIP_COST;
@@ -11,7 +12,7 @@ use crate::stop::Stop;
 
 impl DbtEngine {
     /// Like [`run_for`](Self::run_for), but calls `handle` with the vCPU's index at each
-    /// [debug stop](x86_dbt::StopReason). All vCPUs are paused during the call.
+    /// [debug stop](x86_dbt::debug::StopReason). All vCPUs are paused during the call.
     pub fn run_with_stops(
         &mut self,
         board: &mut Board,
@@ -43,7 +44,7 @@ impl DbtEngine {
             if let Some(stop) = self.stop_or_skip_idle(board, exit) {
                 return Some(stop);
             }
-            if exit == Exit::Halt {
+            if exit == ExitReason::Halt {
                 left = left.saturating_sub(IDLE_SKIP_COST);
             }
         }

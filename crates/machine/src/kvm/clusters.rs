@@ -7,7 +7,8 @@ use guest_boot::StartState;
 use guest_boot::kernel::Ram;
 use kvm_ioctls::{Cap, Kvm, SyncReg};
 use pc_board::{Board, Chipset};
-use x86_dbt::{ClusterPolicy, InterruptSource};
+use x86_dbt::InterruptSource;
+use x86_dbt::vmm::ClusterPolicy;
 
 use super::error::KvmStateError;
 use super::{Controllers, ExitOutcome, KvmEngine, RFLAGS_IF, board_has_nmi, failed};

@@ -5,7 +5,8 @@ use kvm_bindings::{
 };
 use kvm_ioctls::Kvm;
 use pc_board::Chipset;
-use x86_dbt::{Cpuid, ECX_TSC_DEADLINE, ECX_X2APIC};
+use x86_dbt::Cpuid;
+use x86_dbt::cpuid::{ECX_TSC_DEADLINE, ECX_X2APIC};
 
 use super::{Controllers, failed};
 use crate::stop::EngineError;

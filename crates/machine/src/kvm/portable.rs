@@ -11,7 +11,7 @@ use pc_board::{
 use pc_devices::I8259Pair;
 use rustix::time::{ClockId, clock_gettime};
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::{Cpuid, SavedCpu};
+use x86_dbt::{Cpuid, Msr, SavedCpu};
 
 use apic::{IoApic, IoApicVersion};
 
@@ -198,7 +198,7 @@ impl KvmEngine {
         let mut saved = board.save()?;
         saved.set_port_time(portable.port_ns);
         if self.controllers == Controllers::Kernel {
-            let tsc_offset = cpu.state.msrs[10];
+            let tsc_offset = cpu.state[Msr::TscOffset];
             self.save_irqchip(&mut saved, board, &state, tsc_offset)?;
         } else if state.events.nmi.pending != 0 {
             return Err(KvmStateError::from_kvm("NMI, which is pending").into());

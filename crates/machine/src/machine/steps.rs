@@ -2,7 +2,9 @@
 
 use std::time::Instant;
 
-use x86_dbt::{Cpu, StopReason, SvmCounters};
+use x86_dbt::Cpu;
+use x86_dbt::debug::StopReason;
+use x86_dbt::nested::SvmCounters;
 
 use super::Machine;
 use crate::dbt::{DbtCost, SliceOutcome};

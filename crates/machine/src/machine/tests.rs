@@ -315,12 +315,12 @@ fn advance_reports_stop_reason() {
     let mut machine = Machine::builder(greeting("one two")).build().unwrap();
     // `next: lodsb`, where the loop begins.
     let next = 0x10_0078 + 11;
-    machine.processor().set_stops(&[next]);
+    machine.processor().debug_mut().set_breakpoints(&[next]);
     for _ in 0..2 {
-        let stop = Progress::Stopped(x86_dbt::StopReason::Address(next));
+        let stop = Progress::Stopped(x86_dbt::debug::StopReason::Address(next));
         assert_eq!(machine.advance(1_000), stop);
     }
-    machine.processor().set_stops(&[]);
+    machine.processor().debug_mut().set_breakpoints(&[]);
     assert_eq!(machine.advance(3), Progress::Paused);
     let ended = Progress::Ended(Stop::Outcome(Outcome::DebugExit(0)));
     assert_eq!([machine.advance(1_000), machine.advance(1)], [ended; 2]);

@@ -17,7 +17,8 @@ use std::time::{Duration, Instant};
 
 use native_programs::NativePrograms;
 use pc_board::Board;
-use x86_dbt::{Exit, Kicker, RealTimeBudget};
+use x86_dbt::vmm::RealTimeBudget;
+use x86_dbt::{ExitReason, Kicker};
 
 use self::platform::VcpuPlatform;
 pub(crate) use self::workers::Workers;
@@ -190,7 +191,10 @@ impl RunState {
         let handle = &self.handles[number];
         let (mut pauses, mut polls, mut busy) = (0, false, Duration::ZERO);
         let mut budgeter = RealTimeBudget::default();
-        processor.cpu.set_pause_exit(self.handles.len() > 1);
+        processor
+            .cpu
+            .vmm_mut()
+            .set_pause_exit(self.handles.len() > 1);
         while !self.is_over() {
             if number == 0 && Instant::now() >= self.end {
                 self.finish(Stop::TimeLimit);
@@ -216,16 +220,14 @@ impl RunState {
             let budget = self.budget(&mut budgeter, ticks);
             let mut platform = VcpuPlatform::new((self, number), &mut budgeter, ticks, budget);
             processor.activity = Activity::Runs;
-            processor.cpu.expect_outside_writes();
-            let exit = match &mut direct {
-                Some(direct) => direct.run(&mut processor.cpu, &mut platform, budget),
-                None => processor.cpu.run(&mut platform, budget),
-            };
+            processor.cpu.mmu_mut().revalidate_code();
+            let (exit, has_debug_event) =
+                processor.run(direct.as_deref_mut(), &mut platform, budget);
             handle.set_phase(OUTSIDE_GUEST);
             busy += begun.elapsed();
             match exit {
-                Exit::Shutdown => self.finish(Stop::Shutdown),
-                Exit::Halt => {
+                ExitReason::Shutdown => self.finish(Stop::Shutdown),
+                ExitReason::Halt => {
                     let has_nmi = self.with_board(number, |board| board.lapic(number).has_nmi());
                     processor.activity = Activity::Halted {
                         maskable: processor.is_interruptible(),
@@ -234,15 +236,15 @@ impl RunState {
                     };
                 }
                 // Return to the debugger.
-                Exit::Deadline if processor.cpu.has_stop() => self.finish(Stop::TimeLimit),
-                Exit::Deadline if processor.cpu.has_paused() => {
+                _ if has_debug_event => self.finish(Stop::TimeLimit),
+                ExitReason::Pause => {
                     pauses += 1;
                     if pauses > PAUSES_BEFORE_YIELD {
                         thread::yield_now();
                     }
                     continue;
                 }
-                Exit::Deadline => {}
+                _ => {}
             }
             pauses = 0;
         }

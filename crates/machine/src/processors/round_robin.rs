@@ -8,7 +8,7 @@
 //! schedule.
 
 use pc_board::Board;
-use x86_dbt::{Clock, Exit};
+use x86_dbt::{Clock, ExitReason};
 
 use super::{Activity, Switch, Turns, Vcpu, VcpuSet};
 
@@ -32,13 +32,13 @@ impl VcpuSet {
         board: &mut Board,
         budget: u64,
         exactly: bool,
-    ) -> Exit {
+    ) -> ExitReason {
         let mut used = 0;
         while (used < budget || !exactly && self.round.is_some()) && board.outcome().is_none() {
             let mut round = match self.round.take() {
                 Some(round) => round,
                 None => match self.wake(board) {
-                    0 => return Exit::Halt,
+                    0 => return ExitReason::Halt,
                     runnable => Round {
                         number: 0,
                         runnable,
@@ -53,7 +53,7 @@ impl VcpuSet {
                     let left = if exactly { budget - used } else { u64::MAX };
                     if left == 0 {
                         self.round = Some(round);
-                        return Exit::Deadline;
+                        return ExitReason::Deadline;
                     }
                     let before = processor.cpu.ticks();
                     let left = match self.step_target {
@@ -63,9 +63,9 @@ impl VcpuSet {
                         _ => left,
                     };
                     if processor.run_slice(board, &mut round, left, (&self.turns, self.even))
-                        == Exit::Shutdown
+                        == ExitReason::Shutdown
                     {
-                        return Exit::Shutdown;
+                        return ExitReason::Shutdown;
                     }
                     if let (Some(switches), None) = (&mut self.switches, round.slice_limit) {
                         switches.push(processor.switch(round));
@@ -77,7 +77,7 @@ impl VcpuSet {
                             round.number += 1;
                         }
                         self.round = Some(round);
-                        return Exit::Deadline;
+                        return ExitReason::Deadline;
                     }
                     if round.slice_limit.is_some() {
                         continue;
@@ -86,7 +86,7 @@ impl VcpuSet {
                 round.number += 1;
             }
         }
-        Exit::Deadline
+        ExitReason::Deadline
     }
 
     /// Sets the vCPU index and tick count at which exact runs stop.
@@ -114,33 +114,32 @@ impl Vcpu {
         round: &mut Round,
         left: u64,
         (turns, even): (&Turns, u64),
-    ) -> Exit {
+    ) -> ExitReason {
         let end = match round.slice_limit {
             Some(end) => end,
             None => {
                 // A vCPU earlier in the round may have sent an INIT.
                 self.handle_init_and_sipi(board.lapic_mut(round.number));
                 if self.activity != Activity::Runs {
-                    return Exit::Halt;
+                    return ExitReason::Halt;
                 }
                 board.switch_to(round.number, self.cpu.ticks(), round.runnable);
                 // Exiting on PAUSE helps only if another vCPU can run.
-                self.cpu.set_pause_exit(round.runnable > 1);
+                self.cpu.vmm_mut().set_pause_exit(round.runnable > 1);
                 turns.end(round.number, self.cpu.ticks(), even)
             }
         };
         let budget = (end - self.cpu.ticks()).min(left);
         let slice_end = self.cpu.ticks() + budget;
-        let exit = self.cpu.run(board, budget);
-        let waits = exit != Exit::Deadline
-            || self.cpu.has_paused()
+        let (exit, has_debug_event) = self.run(None, board, budget);
+        let waits = exit != ExitReason::Deadline
             || board.was_due()
-            || self.cpu.ticks() < slice_end && !self.cpu.has_stop();
+            || self.cpu.ticks() < slice_end && !has_debug_event;
         let is_over = waits || self.cpu.ticks() >= end;
         round.slice_limit = (!is_over).then_some(end);
         round.was_forced = is_over && !waits;
         board.set_retired(self.cpu.ticks());
-        if exit == Exit::Halt {
+        if exit == ExitReason::Halt {
             self.activity = Activity::Halted {
                 maskable: self.is_interruptible(),
                 // An NMI that is still pending at HLT must be blocked.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use vm_replay::Progress;
-use x86_dbt::StopReason;
+use x86_dbt::debug::StopReason;
 
 use super::{
     Back, Divergence, LogSegment, Output, Recording, Replay, ReplayOutcome, Replicated, RunOutcome,

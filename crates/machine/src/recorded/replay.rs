@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use pc_board::{Board, Wire};
 use vm_replay::{Ending, Event, Header, Mark, OpenError, Pos, Recorder, Replayer};
-use x86_dbt::StopReason;
+use x86_dbt::debug::StopReason;
 
 use super::wire::{EventLog, RecordedWire};
 use super::{position, replay_input};
@@ -208,7 +208,7 @@ impl Replay {
 
 fn set_legacy_invlpg(engine: &mut DbtEngine, is_enabled: bool) {
     for cpu in engine.all_processors() {
-        cpu.set_legacy_invlpg(is_enabled);
+        cpu.mmu_mut().set_legacy_invlpg(is_enabled);
     }
 }
 

@@ -2,7 +2,8 @@
 
 use pc_board::Board;
 use vm_replay::{Mark, Pos, Spacing, Timeline};
-use x86_dbt::{Cpu, StopReason};
+use x86_dbt::Cpu;
+use x86_dbt::debug::StopReason;
 
 use super::{Replay, ReplayOutcome, position};
 use crate::dbt::DbtEngine;

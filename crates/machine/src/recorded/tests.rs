@@ -79,7 +79,7 @@ fn log_version_selects_invlpg_behaviour() {
         let (mut engine, mut board) = machine_with(&code);
         engine
             .all_processors()
-            .for_each(|cpu| cpu.set_legacy_invlpg(is_legacy));
+            .for_each(|cpu| cpu.mmu_mut().set_legacy_invlpg(is_legacy));
         let mut recording = Recording::new(&Header::default());
         recording.run(&mut engine, &mut board, Duration::from_secs(60));
         recording.end(&mut engine, &mut board).unwrap();
@@ -142,7 +142,7 @@ fn replay_reproduces_com4_input() {
 
 #[test]
 fn reverse_execution_reproduces_states() {
-    use x86_dbt::StopReason;
+    use x86_dbt::debug::StopReason;
 
     let (mut engine, mut board) = machine();
     let replay = Replay::of_nothing();
@@ -164,7 +164,7 @@ fn reverse_execution_reproduces_states() {
     // `in al, dx` is 13 bytes from where the loop begins, once in 2,006 instructions.
     let at = 0x10_0078 + 13;
     let now = engine.ticks();
-    engine.processor().set_stops(&[at]);
+    engine.processor().debug_mut().set_breakpoints(&[at]);
     let stop = travel.back_to_stop(&mut engine, &mut board).unwrap();
     assert_eq!(stop, Some(StopReason::Address(at)));
     let here = engine.ticks();

@@ -45,7 +45,7 @@ impl Checkpoint {
         engine: &mut DbtEngine,
         board: &mut Board,
     ) -> Result<(), MachineStateError> {
-        let gone_back = engine.pinned.go_back(self.memory.memory);
+        let gone_back = engine.pinned.restore(self.memory.memory);
         gone_back.ok_or(MachineStateError::Moment)?;
         let processors = &mut engine.processors;
         let restored = processors.go_back(&self.state.processors, self.memory.round);
@@ -59,6 +59,6 @@ impl Checkpoint {
     }
 
     pub(crate) fn forget(&self, engine: &DbtEngine) {
-        engine.pinned.forget(self.memory.memory);
+        engine.pinned.remove_checkpoint(self.memory.memory);
     }
 }

@@ -61,12 +61,12 @@ fn found(program: fn(&mut CodeAssembler) -> Result<(), IcedError>, flags: u64) -
     let cpu = &mut processor(&a.assemble(CODE).unwrap());
 
     let mut check = Checker::new(1);
-    let user = cpu.user_context().unwrap();
+    let user = cpu.native().context().unwrap();
     let start = check.begin(cpu, &user).unwrap();
-    cpu.run(&mut Isolated, length);
-    let mut native = cpu.user_context().unwrap();
+    cpu.resume(&mut Isolated, length);
+    let mut native = cpu.native().context().unwrap();
     native.registers.rflags ^= flags;
-    cpu.set_user_context(&native);
+    cpu.native_mut().set_context(&native);
     check.compare(cpu, &start, StubExit::Exception { vector: 6 });
     check.found
 }

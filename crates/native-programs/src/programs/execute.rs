@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use user_stubs::{Context, Exit as StubExit, Selectors, StubError};
-use x86_dbt::{Cpu, Exit, UserContext, UserUnfit};
+use x86_dbt::native::{UserContext, UserUnfit};
+use x86_dbt::{Cpu, ExitReason};
 
 use super::{NativePlatform, NativePrograms};
 use crate::context::{from_stub, in_order, to_stub};
@@ -21,8 +22,8 @@ impl NativePrograms {
         cpu: &mut Cpu,
         platform: &mut dyn NativePlatform,
         user: &mut UserContext,
-    ) -> Option<Exit> {
-        let root = cpu.page_table_root();
+    ) -> Option<ExitReason> {
+        let root = cpu.mmu().page_table_root();
         debug_assert!(self.spaces.last().is_some_and(|space| space.root == root));
         let mut context = to_stub(user);
         let check = self.check.as_mut();
@@ -35,11 +36,11 @@ impl NativePrograms {
             None => due.clamp(RUN_MIN, RUN_MAX),
         };
         let clock = self.scale().map(|scale| (scale, scale.now()));
-        cpu.enter_user();
+        cpu.native_mut().enter();
         let stop = self
             .set_clock(cpu, platform, clock)
             .and_then(|()| self.run_measured(cpu, due, checked.is_some(), &mut context));
-        cpu.leave_user();
+        cpu.native_mut().leave();
         // The guest's clock must pass every time that the program may have read.
         let read = clock.map_or(0, |(scale, start)| scale.now().saturating_sub(start));
         let passed = entered.elapsed().max(Duration::from_nanos(read));
@@ -58,7 +59,7 @@ impl NativePrograms {
         if let Ok(NativeStop::Segments(_, selectors)) = stop {
             user.selectors = in_order(selectors);
         }
-        cpu.set_user_context(user);
+        cpu.native_mut().set_context(user);
         if let (Some(check), Some(start)) = (&mut self.check, checked) {
             match &stop {
                 Ok(NativeStop::Instruction(exit)) => check.compare(cpu, &start, *exit),
@@ -69,16 +70,13 @@ impl NativePrograms {
         platform.pass(passed);
         match stop {
             Ok(NativeStop::Interrupted | NativeStop::CodeWritten) => {}
-            Ok(NativeStop::Trapped) => cpu.trap_after_step(),
-            Ok(NativeStop::Instruction(_)) => {
-                let exit = cpu.step(platform);
-                return exit.filter(|exit| *exit != Exit::Deadline);
-            }
+            Ok(NativeStop::Trapped) => cpu.native_mut().trap_after_step(),
+            Ok(NativeStop::Instruction(_)) => return step(cpu, platform),
             Ok(NativeStop::Masked) => return self.run_masked(cpu, platform),
             Ok(NativeStop::Translate) => return run_page(cpu, platform),
             Ok(NativeStop::Segments(exit, _)) => {
                 if exit == DEBUG {
-                    cpu.trap_after_step();
+                    cpu.native_mut().trap_after_step();
                 }
                 self.fall_back(cpu, &UserUnfit::Segments.to_string());
             }
@@ -104,12 +102,16 @@ impl NativePrograms {
         let Some((scale, now)) = clock.filter(|_| space.has_clock_patch()) else {
             return Ok(());
         };
-        let guest = cpu.user_tsc(platform);
+        let guest = cpu.native_mut().tsc(platform);
         space.set_clock(cpu, guest, scale, now)
     }
 
     /// Emulates one instruction, and the masked ones that follow it.
-    fn run_masked(&mut self, cpu: &mut Cpu, platform: &mut dyn NativePlatform) -> Option<Exit> {
+    fn run_masked(
+        &mut self,
+        cpu: &mut Cpu,
+        platform: &mut dyn NativePlatform,
+    ) -> Option<ExitReason> {
         let has_clock = self.scale().is_some();
         let space = self.spaces.last_mut().expect(CURRENT);
         for _ in 0..STEP_BUDGET {
@@ -117,7 +119,7 @@ impl NativePrograms {
                 self.fall_back(cpu, &error.to_string());
                 return None;
             }
-            let exit = cpu.step(platform).filter(|exit| *exit != Exit::Deadline);
+            let exit = step(cpu, platform);
             if exit.is_some() || !space.is_masked(cpu.registers().rip) || platform.is_over() {
                 return exit;
             }
@@ -134,7 +136,7 @@ impl NativePrograms {
         context: &mut Context,
     ) -> Result<NativeStop, StubError> {
         let stop = self.run_until_stop(cpu, due, is_checked, context)?;
-        let root = cpu.page_table_root();
+        let root = cpu.mmu().page_table_root();
         let Some(space) = self.spaces.last_mut().filter(|space| space.root == root) else {
             return Ok(stop);
         };
@@ -259,8 +261,11 @@ impl NativePrograms {
 
     /// Applies page-table and code changes to all stubs; `false` if the current program has exited.
     fn synchronize(&mut self, cpu: &mut Cpu) -> Result<bool, StubError> {
-        let (changes, written) = (cpu.take_user_changes(), cpu.take_written_code());
-        let root = cpu.page_table_root();
+        let (changes, written) = (
+            cpu.native_mut().take_changes(),
+            cpu.native_mut().take_written_code(),
+        );
+        let root = cpu.mmu().page_table_root();
         // An inactive stub holds no guest state, so it can be dropped on error.
         self.spaces
             .retain_mut(|space| space.root == root || space.apply(&changes, &written).is_ok());
@@ -276,17 +281,33 @@ impl NativePrograms {
 }
 
 /// Emulates the program until it leaves the current code page, within an instruction limit.
-fn run_page(cpu: &mut Cpu, platform: &mut dyn NativePlatform) -> Option<Exit> {
+fn run_page(cpu: &mut Cpu, platform: &mut dyn NativePlatform) -> Option<ExitReason> {
     let page = |cpu: &Cpu| cpu.registers().rip / 4096;
     let here = page(cpu);
     for _ in 0..PAGE_STEPS {
-        let exit = Some(cpu.run(platform, STEP_BUDGET)).filter(|exit| *exit != Exit::Deadline);
+        let exit = exit_for_caller(cpu.resume(platform, STEP_BUDGET), cpu);
         if exit.is_some() || page(cpu) != here || platform.is_over() {
             return exit;
         }
     }
     // A loop, for which short runs are too slow.
-    Some(cpu.run(platform, LOOP_BUDGET)).filter(|exit| *exit != Exit::Deadline)
+    exit_for_caller(cpu.resume(platform, LOOP_BUDGET), cpu)
+}
+
+fn step(cpu: &mut Cpu, platform: &mut dyn NativePlatform) -> Option<ExitReason> {
+    exit_for_caller(cpu.debug_mut().step(platform)?, cpu)
+}
+
+/// The first exit of a short emulation that must end native execution.
+fn exit_for_caller(first: ExitReason, cpu: &mut Cpu) -> Option<ExitReason> {
+    std::iter::once(first)
+        .chain(cpu.pending_exits())
+        .find(|exit| {
+            !matches!(
+                exit,
+                ExitReason::Deadline | ExitReason::Pause | ExitReason::UserMode
+            )
+        })
 }
 
 /// Why user code has stopped.

@@ -49,7 +49,7 @@ impl AddressSpace {
         (address, error): (u64, u32),
     ) -> Result<FaultOutcome, StubError> {
         let (write, execute) = (error & 1 << 1 != 0, error & 1 << 4 != 0);
-        if !cpu.touch_user_page(address, write, execute) {
+        if !cpu.native_mut().touch_page(address, write, execute) {
             return Ok(FaultOutcome::Guest);
         }
         let page = address & !(PAGE - 1);
@@ -63,21 +63,22 @@ impl AddressSpace {
             return Ok(FaultOutcome::ReadOfMasked);
         }
         let mut entries = [0; 512];
-        cpu.user_entries(address, &mut entries);
+        cpu.native().page_table_entries(address, &mut entries);
         let entry = entries[index(page)];
         let gpa = entry & ADDRESS;
         // Another vCPU may have removed the entry since the walk.
         if entry == 0 || files.find(gpa).is_none() {
             return Ok(FaultOutcome::Guest);
         }
-        let writes_code = write && cpu.has_code(gpa);
+        let writes_code = write && cpu.native().has_code(gpa);
         if writes_code && !release_code(cpu, gpa, rip) {
             return Ok(FaultOutcome::Translate);
         }
         let before = self.mappings.get(page);
         let pages = self.pages_to_map(files, page, &entries, execute);
         let code = pages.iter().filter(|(_, entry)| entry & NO_EXECUTE == 0);
-        cpu.watch_user_code(&code.map(|(_, entry)| entry & ADDRESS).collect::<Vec<_>>());
+        cpu.native_mut()
+            .watch_code_pages(&code.map(|(_, entry)| entry & ADDRESS).collect::<Vec<_>>());
         for (linear, entry) in pages {
             match entry & NO_EXECUTE {
                 0 => self.map_code(cpu, files, scans, linear, entry & !WRITE, rip)?,
@@ -196,7 +197,7 @@ fn release_code(cpu: &mut Cpu, gpa: u64, rip: u64) -> bool {
     }
     cpu.memory_written(gpa, PAGE);
     // Other vCPUs invalidate their translations later.
-    !cpu.has_code(gpa)
+    !cpu.native().has_code(gpa)
 }
 
 /// The pages to map for a fault on page `at`: its neighbours, and all pages that are physically
@@ -216,7 +217,7 @@ fn fault_around(at: usize, entries: &[u64; 512]) -> Range<usize> {
 
 /// The stub's mapping for the guest's `entry`: writable only if the page is dirty and has no code.
 fn data_mapping(cpu: &Cpu, entry: u64) -> u64 {
-    let is_writable = entry & DIRTY != 0 && !cpu.has_code(entry & ADDRESS);
+    let is_writable = entry & DIRTY != 0 && !cpu.native().has_code(entry & ADDRESS);
     if is_writable { entry } else { entry & !WRITE }
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct MaskedPages {
     /// The number of `file` in the stub.
     number: usize,
     copies: HashMap<u64, MaskedPage>,
-    /// [`Cpu::outside_write_events`] when the copies were last compared with guest memory.
+    /// [`outside_write_events`](x86_dbt::mmu::Mmu::outside_write_events) when the copies were last compared with guest memory.
     compared_at: u64,
 }
 
@@ -144,7 +144,7 @@ impl AddressSpace {
     /// Unmaps the copies of pages that a device has overwritten without notice. This address space
     /// must be current. The stub runs all other pages from guest memory itself.
     pub(crate) fn unmap_stale_copies(&mut self, cpu: &Cpu) -> Result<(), StubError> {
-        let events = cpu.outside_write_events();
+        let events = cpu.mmu().outside_write_events();
         let Some(masked) = self.masked.as_mut().filter(|all| all.compared_at != events) else {
             return Ok(());
         };

@@ -2,7 +2,8 @@
 //! access, and another one makes its access nevertheless.
 
 use machine::DbtEngine;
-use machine::x86_dbt::{Cpu, WatchKind, WatchedAddress, Watchpoint};
+use machine::x86_dbt::Cpu;
+use machine::x86_dbt::debug::{WatchKind, WatchedAddress, Watchpoint};
 
 use super::{DEEP, Detectors};
 use crate::access_pairs::{Access, PROCESSORS};

@@ -5,7 +5,8 @@
 //! holder of a spin lock neither sleeps nor returns to user mode. If all others are in user mode,
 //! asleep or in such a loop too, the wait never ends.
 
-use machine::x86_dbt::{Cpu, Registers, StopReason};
+use machine::x86_dbt::debug::StopReason;
+use machine::x86_dbt::{Cpu, Registers};
 use machine::{DbtEngine, Machine, Progress};
 
 use super::loops::Loop;

@@ -53,7 +53,9 @@ impl Loop {
         let Some(next) = successors(cpu, address) else {
             return false;
         };
-        let new = next.into_iter().filter(|&at| cpu.add_stop(at));
+        let new = next
+            .into_iter()
+            .filter(|&at| cpu.debug_mut().add_breakpoint(at));
         self.stops.extend(new);
         true
     }
@@ -61,7 +63,7 @@ impl Loop {
     /// Removes this loop's breakpoints from the vCPU.
     pub(super) fn leave(self, cpu: &mut Cpu) {
         for stop in self.stops {
-            cpu.remove_stop(stop);
+            cpu.debug_mut().remove_breakpoint(stop);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Runs one scheduling round at a time, for searches with their own breakpoints and watchpoints.
 
-use machine::x86_dbt::StopReason;
+use machine::x86_dbt::debug::StopReason;
 use machine::{DbtEngine, Machine};
 
 use super::{Detectors, Ran};
@@ -26,7 +26,7 @@ impl Detectors {
     pub(crate) fn stop_also_at(&self, engine: &mut DbtEngine, addresses: &[u64]) {
         let all = [&self.stops(), addresses].concat();
         for cpu in engine.all_processors() {
-            cpu.set_stops(&all);
+            cpu.debug_mut().set_breakpoints(&all);
         }
     }
 }

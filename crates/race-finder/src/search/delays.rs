@@ -1,6 +1,6 @@
 //! Turns the switches of a finding into positions at which a delay has the same effect.
 
-use machine::x86_dbt::StopReason;
+use machine::x86_dbt::debug::StopReason;
 use machine::{Machine, MachineStateError, Turns};
 
 use super::accesses::AFTER;

@@ -1,6 +1,6 @@
 //! Concentrates schedules on given positions in the code, to test the fix of a race.
 
-use machine::x86_dbt::StopReason;
+use machine::x86_dbt::debug::StopReason;
 use machine::{Machine, MachineStateError, Turns};
 
 use super::accesses::{AFTER, RECORDED_INSTRUCTIONS};

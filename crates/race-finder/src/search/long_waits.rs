@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use machine::x86_dbt::{StopReason, WatchKind, WatchedAddress, Watchpoint};
+use machine::x86_dbt::debug::{StopReason, WatchKind, WatchedAddress, Watchpoint};
 use machine::{DbtEngine, Machine, MachineStateError, Turns};
 
 use super::focus::Focus;
@@ -51,7 +51,7 @@ impl Trial<'_> {
         match (&mut self.stage, reason) {
             (Stage::Arrival, StopReason::Address(at)) if self.untried.remove(&at) => {
                 for cpu in engine.all_processors() {
-                    cpu.remove_stop(at);
+                    cpu.debug_mut().remove_breakpoint(at);
                 }
                 self.arrive(detectors, engine, at);
             }
@@ -86,7 +86,7 @@ impl Trial<'_> {
         self.has_any_free |= place.is_none();
         if let Some((start, length)) = place {
             for cpu in engine.all_processors() {
-                cpu.watch(Watchpoint {
+                cpu.debug_mut().add_watchpoint(Watchpoint {
                     start: WatchedAddress::Linear(start),
                     length,
                     kind: WatchKind::Write,

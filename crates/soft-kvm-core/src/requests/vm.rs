@@ -193,6 +193,7 @@ impl Vm {
         }
         // A hot-plugged vCPU starts with the TSC of the others.
         vcpu.cpu
+            .vmm_mut()
             .set_tsc_offset(state.tsc.map_or(0, |tsc| tsc.offset));
         vcpu.context.emulated.paravirt.clock_changed();
         state.zones.init_ring(&page);

@@ -7,7 +7,8 @@
 
 use std::collections::VecDeque;
 
-use x86_dbt::{MsrAnswer, RealTimeBudget};
+use x86_dbt::MsrAnswer;
+use x86_dbt::vmm::RealTimeBudget;
 
 use crate::devices::ioeventfd::IoEvents;
 use crate::sys::clock;

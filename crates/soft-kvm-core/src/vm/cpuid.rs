@@ -3,7 +3,8 @@
 use std::ffi::c_int;
 
 use kvm_bindings::{KVM_CPUID_FLAG_SIGNIFCANT_INDEX, kvm_cpuid_entry2};
-use x86_dbt::{Cpuid, CpuidEntry, Features, Vendor};
+use x86_dbt::cpuid::CpuidEntry;
+use x86_dbt::{Cpuid, Features, Vendor};
 
 use crate::require;
 use crate::sys::clock::HZ;

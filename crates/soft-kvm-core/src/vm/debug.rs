@@ -1,7 +1,8 @@
 //! `KVM_SET_GUEST_DEBUG`: breakpoints and single steps of a VMM's debugger.
 
 use kvm_bindings::*;
-use x86_dbt::{Cpu, State, StopReason, Vector, WatchKind, WatchedAddress, Watchpoint};
+use x86_dbt::debug::{StopReason, WatchKind, WatchedAddress, Watchpoint};
+use x86_dbt::{Cpu, State, Vector};
 
 use crate::vm::context::InjectedException;
 use crate::vm::vcpu::Vcpu;
@@ -99,9 +100,8 @@ impl GuestDebug {
         Some(self.exit(cpu, Vector::Debug, 1 << number))
     }
 
-    /// The debug exit that ended the last run, if any.
-    pub(crate) fn take_exit(&self, cpu: &mut Cpu) -> Option<DebugExit> {
-        let reason = cpu.take_stop()?;
+    /// The exit to the VMM for a debug event, if it asked for one.
+    pub(crate) fn exit_for(&self, cpu: &Cpu, reason: StopReason) -> Option<DebugExit> {
         let (vector, dr6) = match reason {
             StopReason::Exception {
                 vector: Vector::Debug,
@@ -125,12 +125,12 @@ impl GuestDebug {
     pub(crate) fn arm(&self, cpu: &mut Cpu) {
         let breakpoints = u32::from(self.has_software_breakpoints) << Vector::Breakpoint as u32;
         let detection = u32::from(self.control & DR7_DETECT != 0) << Vector::Debug as u32;
-        cpu.set_exception_stops(breakpoints | detection);
+        cpu.debug_mut().catch_exceptions(breakpoints | detection);
         let (code, data): (Vec<_>, Vec<_>) = self
             .enabled()
             .partition(|(.., watched)| *watched == Watched::Instruction);
         let code: Vec<_> = code.into_iter().map(|(_, address, ..)| address).collect();
-        cpu.set_stops(&code);
+        cpu.debug_mut().set_breakpoints(&code);
         let data = data
             .into_iter()
             .map(|(_, address, length, watched)| Watchpoint {
@@ -141,7 +141,7 @@ impl GuestDebug {
                     _ => WatchKind::ReadWrite,
                 },
             });
-        cpu.set_watches(&data.collect::<Vec<_>>());
+        cpu.debug_mut().set_watchpoints(&data.collect::<Vec<_>>());
     }
 
     /// The exit for a completed single step.
@@ -193,6 +193,6 @@ pub(crate) fn set(vcpu: &mut Vcpu, wanted: &kvm_guest_debug) -> IoctlResult {
     }
     vcpu.debug.arm(&mut vcpu.cpu);
     // The debugger may have written or removed an INT3.
-    vcpu.cpu.compare_all_code();
+    vcpu.cpu.mmu_mut().revalidate_all_code();
     Ok(0)
 }

@@ -106,7 +106,7 @@ impl Vm {
             }
             vcpus
                 .iter_mut()
-                .for_each(|vcpu| vcpu.cpu.compare_all_code());
+                .for_each(|vcpu| vcpu.cpu.mmu_mut().revalidate_all_code());
             result
         })
     }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use native_programs::{HugePages, NativePrograms};
 use vm_memory::GuestMemoryMmap;
-use x86_dbt::{Cpu, Exit, InterruptSource, NativeTime, UserStops};
+use x86_dbt::native::UserStops;
+use x86_dbt::{Cpu, ExitReason, InterruptSource, NativeTime};
 
 use crate::sys::clock::now;
 use crate::sys::seccomp::has_seccomp;
@@ -96,7 +97,7 @@ impl NativeExecution {
         *self = Self::default();
     }
 
-    /// Like [`Cpu::run`], but runs programs natively where profitable. `memory` returns the
+    /// Like [`Cpu::resume`], but runs programs natively where profitable. `memory` returns the
     /// file-backed part of guest memory.
     pub(crate) fn run(
         &mut self,
@@ -104,9 +105,9 @@ impl NativeExecution {
         platform: &mut VcpuPlatform<'_>,
         length: u64,
         memory: impl Fn() -> Result<GuestMemoryMmap, &'static str>,
-    ) -> Exit {
+    ) -> ExitReason {
         let Some(threshold) = threshold().filter(|_| !self.is_disabled) else {
-            return cpu.run(platform, length);
+            return cpu.resume(platform, length);
         };
         if !std::mem::replace(&mut self.has_huge_pages, true)
             && let Ok(memory) = memory()
@@ -114,10 +115,10 @@ impl NativeExecution {
             use_huge_pages(cpu, &memory);
         }
         if threshold != 0 && cpu.ticks() < BOOT_INSTRUCTIONS {
-            return cpu.run(platform, length);
+            return cpu.resume(platform, length);
         }
         match self.start(cpu, platform.id == 0, threshold, &memory) {
-            Ok(programs) => programs.run(cpu, platform, length),
+            Ok(programs) => programs.resume(cpu, platform, length),
             Err(reason) => {
                 static REPORTED: Once = Once::new();
                 REPORTED.call_once(|| {
@@ -125,8 +126,8 @@ impl NativeExecution {
                     let _ = io::stderr().write_all(line.as_bytes());
                 });
                 self.is_disabled = true;
-                cpu.set_user_stops(UserStops::Never);
-                cpu.run(platform, length)
+                cpu.native_mut().set_address_spaces(UserStops::Never);
+                cpu.resume(platform, length)
             }
         }
     }
@@ -169,7 +170,7 @@ fn use_huge_pages(cpu: &mut Cpu, memory: &GuestMemoryMmap) {
     if starts_firmware && !has_seccomp() {
         pages.prepare(&LOADED);
     }
-    cpu.on_first_writes(move |gpa| {
+    cpu.mmu_mut().on_first_writes(move |gpa| {
         if !has_seccomp() {
             pages.prepare(&(gpa..gpa + 1));
         }

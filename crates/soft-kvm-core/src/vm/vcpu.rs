@@ -70,13 +70,13 @@ impl Vcpu {
         // KVM starts the FPU as after FNINIT.
         let mut fx = [0; 512];
         kvm_state::vectors::decode(&[0; 4096], &mut fx, &mut VectorState::default());
-        vcpu.cpu.set_fx(&fx);
+        vcpu.cpu.vmm_mut().set_fx(&fx);
         Ok(vcpu)
     }
 
     /// INIT, which also drops events that wait for injection.
     pub(crate) fn init(&mut self) {
-        self.cpu.init();
+        self.cpu.vmm_mut().init();
         let context = &mut self.context;
         (context.interrupt, context.exception) = (None, None);
         (context.nmis, context.is_nmi_injected) = (0, false);
@@ -85,17 +85,17 @@ impl Vcpu {
     /// Changes system or debug registers, and nothing else: a VMM sets the parts of the state in
     /// any order.
     pub(crate) fn change_state(&mut self, change: impl FnOnce(&mut x86_dbt::State)) {
-        let (mut state, interruptibility) = (self.cpu.state(), self.cpu.interruptibility());
+        let (mut state, interruptibility) = (self.cpu.state(), self.cpu.vmm().interruptibility());
         change(&mut state);
         self.cpu.set_state(&state);
         // Keep RIP unchanged: it may be valid only in a mode that the VMM sets later.
         self.cpu.set_registers(&state.registers);
-        self.cpu.set_interruptibility(interruptibility);
+        self.cpu.vmm_mut().set_interruptibility(interruptibility);
     }
 
     /// Recreates the emulated CPU with another model, and carries over its state.
     pub(crate) fn replace_model(&mut self, cpuid: Cpuid) -> Result<(), c_int> {
-        self.cpu.flush_tlb();
+        self.cpu.mmu_mut().flush_tlb();
         let mut saved = self.cpu.save();
         let ram = self.cpu.ram().clone();
         let mut cpu = Cpu::new(cpuid.clone(), ram).map_err(|_| libc::ENOMEM)?;
@@ -105,7 +105,8 @@ impl Vcpu {
         saved.vectors.take_if(|_| cpu.vector_state().is_none());
         cpu.restore(&saved).map_err(|_| libc::EINVAL)?;
         cpu.set_registers(&self.cpu.registers());
-        cpu.set_interruptibility(self.cpu.interruptibility());
+        cpu.vmm_mut()
+            .set_interruptibility(self.cpu.vmm().interruptibility());
         self.debug.arm(&mut cpu);
         self.context.apic_base_reserved = cpuid::reserved_in_apic_base(&cpuid);
         (self.cpu, self.cpuid) = (cpu, cpuid);

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail};
 use count_all::marker;
 use machine::DbtEngine;
-use machine::x86_dbt::{InstructionCounts, Registers, StopReason, Vector};
+use machine::x86_dbt::debug::StopReason;
+use machine::x86_dbt::profile::InstructionCounts;
+use machine::x86_dbt::{Registers, Vector};
 use syscalls::Sysno;
 
 use super::allocations::{Allocator, FUNCTIONS};
@@ -69,9 +71,9 @@ impl Counter {
     /// Begins to watch the vCPUs of `engine` for `program`.
     pub(super) fn new(engine: &mut DbtEngine, program: Program) -> Self {
         for cpu in engine.all_processors() {
-            cpu.set_counting(true);
-            cpu.set_system_call_stops(true);
-            cpu.set_marker_stops(Some(marker::LEAF));
+            cpu.profile_mut().set_counting(true);
+            cpu.debug_mut().catch_system_calls(true);
+            cpu.debug_mut().catch_cpuid(Some(marker::LEAF));
         }
         Self {
             program,
@@ -160,8 +162,8 @@ impl Counter {
         let totals = &mut self.totals;
         (totals.instructions, totals.page_faults) = Default::default();
         for cpu in engine.all_processors() {
-            totals.instructions += cpu.instruction_counts().unwrap_or_default();
-            totals.page_faults += cpu.stats().exceptions[Vector::PageFault as usize];
+            totals.instructions += cpu.profile().instruction_counts().unwrap_or_default();
+            totals.page_faults += cpu.counters().exceptions[Vector::PageFault as usize];
         }
         totals.clone()
     }
@@ -199,7 +201,8 @@ impl Counter {
                     _ => self.on_output(engine, &text),
                 }
                 for cpu in engine.all_processors() {
-                    cpu.set_clock_stops(self.benchmark.is_some() || self.warm_up.is_some());
+                    cpu.debug_mut()
+                        .catch_user_rdtsc(self.benchmark.is_some() || self.warm_up.is_some());
                 }
             }
             _ => {}
@@ -391,7 +394,7 @@ fn by_name(now: &[u64], start: &[u64], name: fn(usize) -> &'static str) -> BTree
 fn add_stops(engine: &mut DbtEngine, addresses: &[u64]) {
     for cpu in engine.all_processors() {
         for &address in addresses {
-            cpu.add_stop(address);
+            cpu.debug_mut().add_breakpoint(address);
         }
     }
 }

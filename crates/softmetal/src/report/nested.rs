@@ -1,6 +1,6 @@
 //! Exits of nested guests.
 
-use machine::x86_dbt::SvmCounters;
+use machine::x86_dbt::nested::SvmCounters;
 
 use super::rows::Rows;
 

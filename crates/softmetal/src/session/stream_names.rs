@@ -6,7 +6,8 @@
 //! offset, and may truncate it, so that two writers overwrite each other's output.
 
 use machine::DbtEngine;
-use machine::x86_dbt::{Cpu, StopReason};
+use machine::x86_dbt::Cpu;
+use machine::x86_dbt::debug::StopReason;
 use syscalls::Sysno;
 
 use crate::config::Config;

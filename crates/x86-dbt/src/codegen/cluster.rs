@@ -4,7 +4,7 @@
 //! PAE page tables are written in halves. An exit costs as much as many interpreted instructions,
 //! so the instructions between two that exit are interpreted with them. The translator groups
 //! instructions that it leaves to the interpreter like this; a VMM on hardware virtualization can
-//! ask [`Cluster::at`] at an exit, and run it by [`crate::Cpu::run_cluster`].
+//! ask [`Cluster::at`] at an exit, and run it by [`run_cluster`](crate::vmm::Vmm::run_cluster).
 
 use std::ops::Range;
 

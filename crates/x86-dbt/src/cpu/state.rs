@@ -1,13 +1,9 @@
 //! The architectural state as plain data, to compare two runs or two engines.
 
-use super::control::{
-    CR0_ET, CR0_KNOWN, CR0_PE, CR0_PG, CR4_PAE, DR6_FIXED, DR7_FIXED, EFER_LMA, EFER_LME,
-};
-use super::events::{EVENT_HALT, EVENT_POLL, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
-use super::segment::{CS, LONG, Segment};
-use super::{Cpu, TableRegister};
-use crate::flags;
-use crate::native::FxState;
+use std::ops::{Index, IndexMut};
+
+use super::TableRegister;
+use super::segment::Segment;
 
 /// The general registers with RIP and RFLAGS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -55,8 +51,7 @@ pub struct State {
     pub pkrs: u32,
     /// DR0 to DR7.
     pub debug: [u64; 8],
-    /// STAR, LSTAR, CSTAR, FMASK, `KERNEL_GS_BASE`, `SYSENTER_CS`, `SYSENTER_ESP`, `SYSENTER_EIP`,
-    /// PAT, `TSC_AUX`, TSC offset.
+    /// The model-specific registers in the order of [`Msr`]. Use `state[Msr::Lstar]` for one.
     pub msrs: [u64; 11],
     /// The x87, MMX and SSE state as FXSAVE64 stores it.
     #[cfg_attr(feature = "serde", serde(with = "image"))]
@@ -65,157 +60,57 @@ pub struct State {
     pub halted: bool,
 }
 
-impl Cpu {
-    /// The general registers, RIP and RFLAGS.
-    #[must_use]
-    pub fn registers(&self) -> Registers {
-        let mut gpr = [0; 16];
-        gpr.copy_from_slice(&self.regs[..16]);
-        Registers {
-            gpr,
-            rip: self.rip,
-            rflags: self.flags,
-        }
-    }
+/// A model-specific register in a [`State`]. [`Vmm::read_msr`](crate::vmm::Vmm::read_msr) reaches
+/// all others, by address.
+///
+/// ```
+/// # let guest = include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/guest.rs"));
+/// # let mut cpu = guest(b"");
+/// use x86_dbt::{Isolated, Msr};
+///
+/// let mut state = cpu.state();
+/// state[Msr::Lstar] = 0x8000;
+/// cpu.set_state(&state);
+/// assert_eq!(cpu.vmm_mut().read_msr(&mut Isolated, 0xc000_0082), Some(0x8000));
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Msr {
+    /// `STAR`: the selectors of SYSCALL and SYSRET.
+    Star,
+    /// `LSTAR`: the target of SYSCALL in 64-bit mode.
+    Lstar,
+    /// `CSTAR`: the target of SYSCALL in compatibility mode.
+    Cstar,
+    /// `FMASK`: the flags that SYSCALL clears.
+    Fmask,
+    /// `KERNEL_GS_BASE`: the base that SWAPGS exchanges with that of GS.
+    KernelGsBase,
+    /// `SYSENTER_CS`: the code segment after SYSENTER.
+    SysenterCs,
+    /// `SYSENTER_ESP`: the stack pointer after SYSENTER.
+    SysenterEsp,
+    /// `SYSENTER_EIP`: the target of SYSENTER.
+    SysenterEip,
+    /// `PAT`: the page attribute table.
+    Pat,
+    /// `TSC_AUX`: the value that RDTSCP returns in ECX.
+    TscAux,
+    /// The guest's time-stamp counter minus the platform's.
+    TscOffset,
+}
 
-    /// Replaces the general registers, RIP and RFLAGS.
-    pub fn set_registers(&mut self, registers: &Registers) {
-        self.regs[..16].copy_from_slice(&registers.gpr);
-        self.rip = registers.rip;
-        self.flags = registers.rflags & flags::DEFINED | flags::FIXED;
-        self.events = self.events & !(EVENT_SHADOW | EVENT_SHADOW_DEBUG) | EVENT_POLL;
-        self.observers.stops.clear_reported();
-        self.mode_changed();
-    }
+impl Index<Msr> for State {
+    type Output = u64;
 
-    /// The whole architectural state.
-    #[must_use]
-    pub fn state(&self) -> State {
-        let msr = &self.system.msr;
-        State {
-            registers: self.registers(),
-            segments: self.system.seg,
-            ldtr: self.system.ldtr,
-            tr: self.system.tr,
-            gdtr: self.system.gdtr,
-            idtr: self.system.idtr,
-            cr0: self.system.cr0,
-            cr2: self.system.cr2,
-            cr3: self.system.cr3,
-            cr4: self.system.cr4,
-            efer: self.system.efer,
-            cpl: self.cpl,
-            pkru: self.system.pkru,
-            pkrs: self.system.pkrs,
-            debug: self.system.dr,
-            msrs: [
-                msr.star,
-                msr.lstar,
-                msr.cstar,
-                msr.fmask,
-                msr.kernel_gs_base,
-                msr.sysenter_cs,
-                msr.sysenter_esp,
-                msr.sysenter_eip,
-                msr.pat,
-                msr.tsc_aux,
-                msr.tsc_offset,
-            ],
-            fx: *self.fx.image(),
-            halted: self.halted,
-        }
+    fn index(&self, msr: Msr) -> &u64 {
+        &self.msrs[msr as usize]
     }
+}
 
-    /// Replaces the whole architectural state, for a boot protocol or a restored snapshot.
-    ///
-    /// Control bits that the processor does not support, or that contradict others, are dropped, so
-    /// that no state can bring the processor into an undefined mode. The state of x86-64-v3 is [set
-    /// separately](Self::set_vector_state), and is unchanged.
-    pub fn set_state(&mut self, state: &State) {
-        let state = &self.accepted(state, false);
-        self.reset_svm();
-        let is_pae =
-            state.cr0 & CR0_PG != 0 && state.cr4 & CR4_PAE != 0 && state.efer & EFER_LMA == 0;
-        // A reserved bit cannot fault here; such an entry faults when it is used.
-        let pdptes = is_pae.then(|| self.latch_pdptes(state.cr3).unwrap_or_default());
-        self.replace_state(state, pdptes.flatten(), true);
-    }
-
-    /// Replaces the state by an [accepted](Self::accepted) one, in the host or the guest that the
-    /// processor executes. Without a flush, CR3 must be the only changed register that translations
-    /// depend on.
-    pub(crate) fn replace_state(&mut self, state: &State, pdptes: Option<[u64; 4]>, flushes: bool) {
-        (self.system.cr0, self.system.cr4, self.system.efer) = (state.cr0, state.cr4, state.efer);
-        (self.system.cr2, self.system.cr3) = (state.cr2, state.cr3);
-        self.system.seg = state.segments;
-        (self.system.ldtr, self.system.tr) = (state.ldtr, state.tr);
-        (self.system.gdtr, self.system.idtr) = (state.gdtr, state.idtr);
-        self.cpl = state.cpl;
-        self.system.pkru = state.pkru;
-        self.system.pkrs = state.pkrs;
-        self.system.dr = state.debug;
-        self.set_msrs(&state.msrs);
-        self.fx.set_image(&state.fx);
-        self.halted = state.halted;
-        self.events = EVENT_POLL | if state.halted { EVENT_HALT } else { 0 };
-        self.system.pdptes = pdptes;
-        match flushes {
-            true => self.paging_changed(),
-            false => {
-                self.root_changed();
-                self.user.change(|changes| changes.everything = true);
-            }
-        }
-        self.set_registers(&state.registers);
-    }
-
-    /// `state` with the values that this processor supports. A nested guest can have paging in real
-    /// mode. AMD APM volume 2, 15.19.
-    pub(crate) fn accepted(&self, state: &State, in_guest: bool) -> State {
-        let mut state = state.clone();
-        state.cr0 = state.cr0 & CR0_KNOWN | CR0_ET;
-        if state.cr0 & CR0_PE == 0 {
-            state.cpl = 0;
-            if !in_guest || state.efer & EFER_LME != 0 {
-                state.cr0 &= !CR0_PG;
-            }
-        }
-        state.cpl &= 3;
-        state.cr4 &= self.cpuid.cr4_mask();
-        // LMA follows from LME and CR0.PG.
-        let long = state.efer & EFER_LME != 0 && state.cr0 & CR0_PG != 0;
-        state.efer &= self.known_efer() & !EFER_LMA;
-        if long {
-            state.cr4 |= CR4_PAE;
-            state.efer |= EFER_LMA;
-        }
-        if !long || !state.segments[usize::from(CS)].has(LONG) {
-            state.registers.rip &= 0xffff_ffff;
-        }
-        state.registers.rflags = state.registers.rflags & flags::DEFINED | flags::FIXED;
-        state.debug[6] = state.debug[6] & 0xe00f | DR6_FIXED;
-        state.debug[7] = state.debug[7] & 0xffff_2fff | DR7_FIXED;
-        let mut fx = FxState::power_on();
-        fx.set_image(&state.fx);
-        state.fx = *fx.image();
-        state
-    }
-
-    fn set_msrs(&mut self, msrs: &[u64; 11]) {
-        let msr = &mut self.system.msr;
-        [
-            msr.star,
-            msr.lstar,
-            msr.cstar,
-            msr.fmask,
-            msr.kernel_gs_base,
-            msr.sysenter_cs,
-            msr.sysenter_esp,
-            msr.sysenter_eip,
-            msr.pat,
-            msr.tsc_aux,
-            msr.tsc_offset,
-        ] = *msrs;
+impl IndexMut<Msr> for State {
+    fn index_mut(&mut self, msr: Msr) -> &mut u64 {
+        &mut self.msrs[msr as usize]
     }
 }
 

@@ -22,9 +22,9 @@ use std::rc::Rc;
 use super::op::Op;
 use crate::codegen::moved::Pattern;
 use crate::codegen::unit::{Mode, UnitId, VARIANTS};
-use crate::cpu::Cpu;
-use crate::cpu::events::EVENT_STOP;
 use crate::cpu::segment::CS;
+use crate::exec::Cpu;
+use crate::exec::events::EVENT_STOP;
 use crate::memory::pages::{PAGE, PAGE_MASK};
 pub(crate) use ahead::HotBlock;
 pub(crate) use cache::BlockCache;
@@ -63,7 +63,7 @@ pub(crate) struct Block {
     valid: Cell<bool>,
     /// Number of times that the block was looked up for execution.
     heat: Cell<u32>,
-    /// Value of `heat` at the latest [`BlockCache::forget_cold`].
+    /// Value of `heat` at the latest [`BlockCache::evict_cold`].
     seen: Cell<u32>,
     /// Instructions that trap so often that translations leave them to the interpreter, a bit each.
     trapping: Cell<u64>,
@@ -399,7 +399,7 @@ impl Block {
 impl Cpu {
     fn keep(&mut self, block: &Rc<Block>) {
         if self.blocks.is_full() {
-            self.forget_code();
+            self.flush_code();
             let pages = [Some(&block.page), block.second_page.as_ref()];
             pages
                 .into_iter()
@@ -408,7 +408,7 @@ impl Cpu {
         }
         self.blocks.new += 1;
         if self.blocks.is_sweep_due() && self.translator.is_on() {
-            self.blocks.forget_cold();
+            self.blocks.evict_cold();
         }
         for page in [Some(block.gpa()), block.second_page()]
             .into_iter()

@@ -6,12 +6,13 @@
 use std::ops::{AddAssign, Sub};
 
 use super::stop_reason::StopReason;
-use crate::cpu::Cpu;
 use crate::cpu::exception::Origin;
+use crate::exec::Cpu;
+use crate::exec::views::{Debugger, Profiler};
 
 const RSP: usize = 4;
 
-/// Retired instructions, by the code that they belong to. See [`Cpu::set_counting`].
+/// Retired instructions, by the code that they belong to. See [`set_counting`](crate::profile::Profiler::set_counting).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InstructionCounts {
@@ -83,15 +84,15 @@ impl Counting {
     }
 }
 
-impl Cpu {
+impl Profiler {
     /// Starts [counting instructions](Self::instruction_counts) from zero, or stops. The guest
     /// cannot observe it. Counts are not saved: start again after a restore.
     ///
     /// Privilege is followed through interrupts, exceptions, system calls and the returns from
     /// them, but not through call gates, task switches or nested guests.
     pub fn set_counting(&mut self, is_on: bool) {
-        let (code, since) = (self.code_of_ring(), self.retired());
-        let counting = &mut self.observers.counting;
+        let (code, since) = (self.0.code_of_ring(), self.0.retired());
+        let counting = &mut self.0.observers.counting;
         (counting.is_on, counting.counts) = (is_on, InstructionCounts::default());
         (counting.code, counting.since) = (code, since);
     }
@@ -100,21 +101,25 @@ impl Cpu {
     /// An instruction that changes the privilege belongs to the ring in which it began.
     #[must_use]
     pub fn instruction_counts(&self) -> Option<InstructionCounts> {
-        let counting = &self.observers.counting;
-        counting.is_on.then(|| counting.counts_at(self.retired()))
+        let counting = &self.0.observers.counting;
+        counting.is_on.then(|| counting.counts_at(self.0.retired()))
     }
+}
 
+impl Debugger {
     /// Makes runs stop after each CPUID of this leaf, with [`StopReason::Marker`]. The caller may
     /// then replace the instruction's results in the registers.
-    pub fn set_marker_stops(&mut self, leaf: Option<u32>) {
-        self.observers.counting.marker = leaf;
+    pub fn catch_cpuid(&mut self, leaf: Option<u32>) {
+        self.0.observers.counting.marker = leaf;
     }
 
     /// Makes runs stop after each RDTSC and RDTSCP in ring 3, with [`StopReason::Clock`].
-    pub fn set_clock_stops(&mut self, stops: bool) {
-        self.observers.counting.stops_at_clock = stops;
+    pub fn catch_user_rdtsc(&mut self, stops: bool) {
+        self.0.observers.counting.stops_at_clock = stops;
     }
+}
 
+impl Cpu {
     /// Stops the run if the CPUID leaf is the marker leaf. Call before CPUID overwrites its input
     /// registers.
     #[inline]

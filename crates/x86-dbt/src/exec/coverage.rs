@@ -9,7 +9,8 @@ use rustc_hash::FxHashSet;
 
 use super::block::Block;
 use super::stops::{Moment, NOWHERE};
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
+use crate::exec::views::Profiler;
 use crate::memory::frame::Frame;
 use crate::memory::layout::{EDGES, location};
 
@@ -70,25 +71,25 @@ impl Frame {
     }
 }
 
-impl Cpu {
+impl Profiler {
     /// Sets whether [`edges`](Self::edges) are counted, and [new code](Self::take_new_code) noted.
     /// This drops all decoded and translated code.
     pub fn set_coverage(&mut self, is_on: bool) {
-        if self.observers.coverage.is_on != is_on {
-            self.observers.coverage.is_on = is_on;
-            self.translator.counts_edges = is_on;
-            self.forget_code();
+        if self.0.observers.coverage.is_on != is_on {
+            self.0.observers.coverage.is_on = is_on;
+            self.0.translator.counts_edges = is_on;
+            self.0.flush_code();
         }
     }
 
     /// Sets whether [new code](Self::take_new_code) is recorded without counting edges, which costs
     /// nothing once code has run. It is less exact: a block may extend past branches that were not
     /// taken. This drops all decoded and translated code.
-    pub fn note_new_code(&mut self, notes: bool) {
-        if self.observers.coverage.notes != notes {
-            self.observers.coverage.notes = notes;
-            self.observers.coverage.known.clear();
-            self.forget_code();
+    pub fn record_new_code(&mut self, notes: bool) {
+        if self.0.observers.coverage.notes != notes {
+            self.0.observers.coverage.notes = notes;
+            self.0.observers.coverage.known.clear();
+            self.0.flush_code();
         }
     }
 
@@ -96,23 +97,25 @@ impl Cpu {
     /// pairs share one. After 255 a counter continues at 1.
     #[must_use]
     pub fn edges(&self) -> &[u8; 1 << 16] {
-        self.tlb.frame.edges()
+        self.0.tlb.frame.edges()
     }
 
     /// Sets the counters to 0, and forgets the latest block, so that equal runs have equal counts.
     pub fn clear_edges(&mut self) {
-        self.tlb.frame.edges_mut().fill(0);
-        self.tlb.frame.header().edge = 0;
-        self.observers.coverage.inside = (NOWHERE, 0);
+        self.0.tlb.frame.edges_mut().fill(0);
+        self.0.tlb.frame.header().edge = 0;
+        self.0.observers.coverage.inside = (NOWHERE, 0);
     }
 
     /// The linear addresses of basic blocks that have run for the first time since
-    /// [coverage](Self::set_coverage) was enabled, or [new code](Self::note_new_code) was recorded.
+    /// [coverage](Self::set_coverage) was enabled, or [new code](Self::record_new_code) was recorded.
     /// Each is returned once.
     pub fn take_new_code(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.observers.coverage.new)
+        std::mem::take(&mut self.0.observers.coverage.new)
     }
+}
 
+impl Cpu {
     /// Whether the guest continues inside a block that is already counted: the interpreter has to
     /// complete it.
     #[inline(always)]

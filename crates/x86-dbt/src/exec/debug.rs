@@ -1,8 +1,8 @@
 //! Hardware breakpoints. Intel SDM volume 3, 18.2.
 
-use crate::cpu::Cpu;
 use crate::cpu::control::CR4_DE;
-use crate::cpu::events::{EVENT_BREAK, EVENT_TRAP};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_TRAP};
 use crate::memory::target::Kind;
 
 /// The access that triggers a breakpoint: the R/W field of DR7.

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use crate::cpu::Cpu;
+use crate::exec::views::Debugger;
 
 /// Maximum number of recorded accesses; further ones end the run again, so that none is lost.
 const NOTED_MAX: usize = 64;
@@ -37,13 +37,13 @@ impl ExemptCode {
     }
 }
 
-impl Cpu {
-    /// Sets code whose accesses to [watched](Self::watch) memory do not end runs.
+impl Debugger {
+    /// Sets code whose accesses to [watched](Self::add_watchpoint) memory do not end runs.
     /// [`take_exempt_accesses`](Self::take_exempt_accesses) returns these accesses: if it is not
     /// called for a while, they end runs, too. Writes to the stack by an interrupt that arrives in
     /// this code count as well.
     pub fn set_exempt_code(&mut self, code: &[Range<u64>]) {
-        let exempt = &mut self.observers.stops.exempt;
+        let exempt = &mut self.0.observers.stops.exempt;
         exempt.accesses.clear();
         if exempt.ranges == code {
             return;
@@ -63,6 +63,6 @@ impl Cpu {
     /// in order: the address of each, and its length in bytes. An access that is repeated
     /// immediately is returned once.
     pub fn take_exempt_accesses(&mut self) -> impl Iterator<Item = (u64, u64)> {
-        self.observers.stops.exempt.accesses.drain(..)
+        self.0.observers.stops.exempt.accesses.drain(..)
     }
 }

@@ -2,7 +2,8 @@
 //! there. Hosts do that by themselves for anonymous memory, but not for files.
 
 use crate::arena::HUGE_PAGE;
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
+use crate::exec::views::Mmu;
 use crate::memory::page_set::PageSet;
 
 /// The VMM's first-write callback, and the huge pages that it was called for.
@@ -11,18 +12,20 @@ pub(crate) struct FirstWrites {
     told: PageSet,
 }
 
-impl Cpu {
+impl Mmu {
     /// Calls `notify` with a guest-physical address when this processor is about to write to the
     /// aligned 2 MiB of RAM around it for the first time. A hint: writes to page tables and pages
-    /// that are writable in the TLB are not reported. [`set_ram`](Self::set_ram) drops the
+    /// that are writable in the TLB are not reported. [`set_ram`](crate::Cpu::set_ram) drops the
     /// function.
     pub fn on_first_writes(&mut self, notify: impl FnMut(u64) + Send + 'static) {
-        self.observers.first_writes = Some(FirstWrites {
+        self.0.observers.first_writes = Some(FirstWrites {
             notify: Box::new(notify),
             told: PageSet::default(),
         });
     }
+}
 
+impl Cpu {
     /// Runs the first-write callback if it is due. Call before a write that has missed the TLB.
     #[inline]
     pub(super) fn note_write(&mut self, gpa: u64) {

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use guest_paging::Gva;
 use guest_paging::x86::{self, Access, AccessKind, Context, Privilege, Registers};
 
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR4_PKE, CR4_PKS};
+use crate::exec::Cpu;
 use crate::memory::pages::{PAGE, by_page};
 
 impl Cpu {

@@ -1,7 +1,7 @@
 //! Memory accesses of a vCPU that forwards them all to its platform, by linear address.
 
-use crate::cpu::Cpu;
 use crate::cpu::exception::{Result, UD};
+use crate::exec::Cpu;
 use crate::memory::target::{Kind, Target};
 use crate::platform::Platform;
 

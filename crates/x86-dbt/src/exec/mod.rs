@@ -1,5 +1,4 @@
-//! The interpreter: the effect of each instruction on a [`Cpu`](crate::Cpu), and the loop that runs
-//! one block after another.
+//! The interpreter: the [`Cpu`], and the effect of each instruction and event on it.
 
 mod access;
 pub(crate) mod block;
@@ -7,24 +6,38 @@ pub(crate) mod counting;
 pub(crate) mod coverage;
 mod debug;
 pub(crate) mod decode;
+pub(crate) mod events;
 mod exempt_code;
+pub(crate) mod exit;
 pub(crate) mod first_writes;
 mod inspect;
 pub(crate) mod linear_access;
+pub(crate) mod msr;
+mod nested_walk;
 pub(crate) mod observe;
 pub(crate) mod op;
 pub(crate) mod ops;
 mod refill;
+mod reset;
 pub(crate) mod run;
+pub(crate) mod saved;
+pub(crate) mod send;
 pub(crate) mod shadow_paging;
 pub(crate) mod single;
+mod state;
 pub(crate) mod stop_reason;
 pub(crate) mod stops;
 pub(crate) mod svm;
-mod two_dimensions;
 pub(crate) mod user;
 pub(crate) mod user_changes;
+pub(crate) mod vcpu;
+pub(crate) mod vector_state;
+pub(crate) mod views;
+pub(crate) mod vmm;
 pub(crate) mod vmx;
 mod walk;
 mod walk_ahead;
 pub(crate) mod watchpoints;
+
+pub(crate) use vcpu::fields::Call;
+pub use vcpu::{Counters, Cpu};

@@ -5,7 +5,8 @@ use std::fmt;
 use guest_paging::Gva;
 use guest_paging::x86::{Access, Context};
 
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
+use crate::exec::views::Mmu;
 use crate::memory::page_set::PageSet;
 use crate::memory::pages::PAGE;
 
@@ -61,18 +62,21 @@ impl fmt::Debug for Watch {
     }
 }
 
-impl Cpu {
+impl Mmu {
     /// Sets the observer of page tables. It is first notified of the current registers. From now on
     /// a load of CR3 drops all translations, even those that the guest asks to keep.
-    pub fn observe_paging(&mut self, observer: Box<dyn PagingObserver>) {
-        self.observers.watch = Watch {
+    pub fn set_observer(&mut self, observer: Box<dyn PagingObserver>) {
+        self.0.observers.watch = Watch {
             observer: Some(observer),
             pages: PageSet::default(),
         };
-        self.tlb.flush();
-        self.tell(|observer, context| observer.registers_changed(context));
+        self.0.tlb.flush();
+        self.0
+            .tell(|observer, context| observer.registers_changed(context));
     }
+}
 
+impl Cpu {
     pub(crate) fn is_observed(&self) -> bool {
         self.observers.watch.observer.is_some()
     }

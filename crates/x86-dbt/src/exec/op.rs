@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use iced_x86::{FlowControl, Instruction};
 
-use crate::cpu::Cpu;
 use crate::cpu::exception::Result;
+use crate::exec::Cpu;
 use crate::native::NativeOp;
 use crate::platform::Platform;
 

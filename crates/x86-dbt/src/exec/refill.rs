@@ -1,6 +1,6 @@
 //! Misses of translated code in the soft TLB that do not need the interpreter.
 
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 use crate::memory::layout::{Bank, Entry, REACH};
 use crate::memory::pages::PAGE;
 use crate::memory::target::Kind;
@@ -52,7 +52,7 @@ impl Cpu {
         if kind == Kind::Write && (self.ram.is_tracked(gpa) || self.ram.is_clean(gpa)) {
             return Refilled::No;
         }
-        if self.sees_page(linear, gpa, kind) {
+        if self.traps_page(linear, gpa, kind) {
             return match !keeps_page && self.passes(linear, kind, known) {
                 true => Refilled::Passes,
                 false => Refilled::No,

@@ -13,9 +13,10 @@ use guest_paging::x86::{Access, PageSize, PagingMode};
 use guest_paging::{Gpa, Gva, Hpa, WalkError};
 
 use super::walk::WalkedPage;
-use crate::cpu::Cpu;
-use crate::cpu::events::EVENT_BREAK;
 use crate::cpu::exception::Result;
+use crate::exec::Cpu;
+use crate::exec::events::EVENT_BREAK;
+use crate::exec::views::Mmu;
 use crate::memory::layout::Bank;
 use crate::memory::pages::{PAGE, PAGE_MASK};
 use crate::memory::ram::Ram;
@@ -69,11 +70,11 @@ impl MachineMap for Identity<'_> {
 
 type ShadowedGuest<'g> = Guest<'g, Ram, Identity<'g>>;
 
-impl Cpu {
+impl Mmu {
     /// Makes the processor walk only shadow page tables, as under a hypervisor without nested
     /// paging; `None` returns to the guest's own. A [`Shadow`] with `config` handles the faults,
     /// loads of control registers, INVLPG, INVPCID, and writes to the guest's tables, including
-    /// those that [devices report](Self::memory_written). Call this between any two runs.
+    /// those that [devices report](crate::Cpu::memory_written). Call this between any two runs.
     ///
     /// The guest sees the same architecture with another TLB, so its instruction counts may differ.
     /// The setting is not part of the saved state, and a restored processor begins with an empty
@@ -82,7 +83,7 @@ impl Cpu {
     /// ```
     /// use x86_dbt::guest_paging::shadow::Config;
     /// use x86_dbt::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-    /// use x86_dbt::{Cpu, Cpuid, Exit, Features, Isolated, Ram, Segment, Vendor};
+    /// use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Isolated, Ram, Segment, Vendor};
     ///
     /// let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), 4 << 20)])?;
     /// // A page directory at 0x1000 with one page of 4 MiB, and HLT.
@@ -95,9 +96,9 @@ impl Cpu {
     /// state.registers.rip = 0x7c00;
     /// cpu.set_state(&state);
     ///
-    /// cpu.set_shadow_paging(Some(Config::new(1024, 64)))?;
-    /// assert_eq!(cpu.run(&mut Isolated, 10), Exit::Halt);
-    /// assert_eq!(cpu.shadow_counters().unwrap().exits_filled, 1);
+    /// cpu.mmu_mut().set_shadow_paging(Some(Config::new(1024, 64)))?;
+    /// assert_eq!(cpu.resume(&mut Isolated, 10), ExitReason::Halt);
+    /// assert_eq!(cpu.mmu().shadow_counters().unwrap().exits_filled, 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
@@ -114,17 +115,17 @@ impl Cpu {
             {
                 return Err(ShadowError::Config);
             }
-            if self.cpuid.has_svm() || self.cpuid.has_vmx() {
+            if self.0.cpuid.has_svm() || self.0.cpuid.has_vmx() {
                 return Err(ShadowError::Nesting);
             }
-            self.check_shadowed_ram(&self.ram)?;
+            self.0.check_shadowed_ram(&self.0.ram)?;
         }
-        self.shadow_paging = config.map(|config| {
-            let tables = Tables::new(config.tables_max, self.cpuid.processor());
+        self.0.shadow_paging = config.map(|config| {
+            let tables = Tables::new(config.tables_max, self.0.cpuid.processor());
             let engine = Shadow::new(config, tables);
             Box::new(ShadowPaging { engine, config })
         });
-        self.user.change(|changes| changes.everything = true);
+        self.0.user.change(|changes| changes.everything = true);
         self.flush_tlb();
         Ok(())
     }
@@ -132,13 +133,13 @@ impl Cpu {
     /// The configuration of [shadow paging](Self::set_shadow_paging), if it is on.
     #[must_use]
     pub fn shadow_config(&self) -> Option<Config> {
-        Some(self.shadow_paging.as_ref()?.config)
+        Some(self.0.shadow_paging.as_ref()?.config)
     }
 
     /// The exits and work of [shadow paging](Self::set_shadow_paging), if it is on.
     #[must_use]
     pub fn shadow_counters(&self) -> Option<Counters> {
-        Some(*self.shadow_paging.as_ref()?.engine.counters())
+        Some(*self.0.shadow_paging.as_ref()?.engine.counters())
     }
 
     /// Compares the whole shadow, if there is one, with the guest's tables. Slow; for tests.
@@ -147,15 +148,17 @@ impl Cpu {
     ///
     /// The invariant that is violated, as after a write to a guest table that nobody reported.
     pub fn check_shadow(&self) -> core::result::Result<(), Violation> {
-        self.shadow_paging.as_ref().map_or(Ok(()), |shadow| {
+        self.0.shadow_paging.as_ref().map_or(Ok(()), |shadow| {
             shadow.engine.check(Guest {
-                memory: &self.ram,
-                map: &Identity(&self.ram),
-                context: &self.derived.paging,
+                memory: &self.0.ram,
+                map: &Identity(&self.0.ram),
+                context: &self.0.derived.paging,
             })
         })
     }
+}
 
+impl Cpu {
     /// With shadow paging, panics unless this processor would learn of every write to `ram`.
     #[inline]
     pub(crate) fn assert_can_shadow(&self, ram: &Ram) {

@@ -2,14 +2,14 @@
 
 use crate::cpu::exception::Vector;
 
-/// Why a [run](crate::Cpu::run) ended although the guest would have continued.
+/// Why a [run](crate::Cpu::resume) ended although the guest would have continued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StopReason {
     /// The next instruction is at this linear address, one of
-    /// [`Cpu::set_stops`](crate::Cpu::set_stops).
+    /// [`set_breakpoints`](crate::debug::Debugger::set_breakpoints).
     Address(u64),
-    /// The guest has accessed memory that is [watched](crate::Cpu::watch).
+    /// The guest has accessed memory that is [watched](crate::debug::Debugger::add_watchpoint).
     Watch {
         /// The linear address of the access, as far as it lies on one page.
         linear: u64,
@@ -29,7 +29,7 @@ pub enum StopReason {
         length: u64,
     },
     /// The next instruction raises an exception, one of
-    /// [`Cpu::set_exception_stops`](crate::Cpu::set_exception_stops).
+    /// [`catch_exceptions`](crate::debug::Debugger::catch_exceptions).
     Exception {
         /// The exception vector.
         vector: Vector,
@@ -39,18 +39,18 @@ pub enum StopReason {
         address: Option<u64>,
     },
     /// The next instruction is a system call: see
-    /// [`Cpu::set_system_call_stops`](crate::Cpu::set_system_call_stops).
+    /// [`catch_system_calls`](crate::debug::Debugger::catch_system_calls).
     SystemCall {
         /// The vector of INT n; `None` for SYSCALL and SYSENTER.
         vector: Option<u8>,
     },
     /// The guest has executed CPUID with the leaf of
-    /// [`Cpu::set_marker_stops`](crate::Cpu::set_marker_stops).
+    /// [`catch_cpuid`](crate::debug::Debugger::catch_cpuid).
     Marker {
         /// ECX before the instruction.
         subleaf: u32,
     },
     /// User code has read the time-stamp counter: see
-    /// [`Cpu::set_clock_stops`](crate::Cpu::set_clock_stops).
+    /// [`catch_user_rdtsc`](crate::debug::Debugger::catch_user_rdtsc).
     Clock,
 }

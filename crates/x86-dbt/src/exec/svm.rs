@@ -35,9 +35,10 @@ pub use saved::{SavedSvm, SvmState};
 use stats::RunningCounters;
 pub use stats::{ExitCost, Sensitive, SvmCounters};
 
-use crate::cpu::Cpu;
 use crate::cpu::control::EFER_SVME;
 use crate::cpu::exception::{GP0, Result};
+use crate::exec::Cpu;
+use crate::exec::views::Nested;
 
 /// The registers that SVM adds.
 #[derive(Debug)]
@@ -51,7 +52,7 @@ pub(crate) struct Svm {
     /// An NMI from the platform is pending: until STGI, or because it has ended a guest's run.
     nmi_waits: bool,
     pub(crate) guest: Option<Box<Guest>>,
-    exit: Exit,
+    exit: ExitReason,
     /// The event whose delivery has failed, in the format of EXITINTINFO.
     undelivered: u64,
     /// The nested tables of the latest guest with nested paging.
@@ -72,7 +73,7 @@ pub(crate) struct Guest {
 
 /// Why a guest has exited.
 #[derive(Clone, Copy, Debug, Default)]
-struct Exit {
+struct ExitReason {
     code: u64,
     info: [u64; 2],
     /// The address after an instruction that was intercepted.
@@ -87,7 +88,7 @@ impl Default for Svm {
             host_save: 0,
             nmi_waits: false,
             guest: None,
-            exit: Exit::default(),
+            exit: ExitReason::default(),
             undelivered: 0,
             nesting: None,
             tally: RunningCounters::default(),
@@ -141,19 +142,21 @@ impl Svm {
     }
 }
 
+impl Nested {
+    /// Whether the processor executes a guest entered by the hypervisor that runs on it.
+    #[must_use]
+    pub fn is_in_guest(&self) -> bool {
+        self.0.svm.guest.is_some() || self.0.is_in_vmx_guest()
+    }
+}
+
 impl Cpu {
     /// Resets SVM on INIT, or when the VMM sets the state: no guest runs any more, and all
     /// translations of other ASIDs are dropped.
     pub(crate) fn reset_svm(&mut self) {
         self.svm.reset();
         self.vmx.reset();
-        self.tlb.replace_worlds(Vec::new());
-    }
-
-    /// Whether the processor executes a guest entered by the hypervisor that runs on it.
-    #[must_use]
-    pub fn is_in_guest(&self) -> bool {
-        self.svm.guest.is_some() || self.is_in_vmx_guest()
+        self.tlb.replace_asids(Vec::new());
     }
 
     /// Whether the processor executes a guest with nested paging.

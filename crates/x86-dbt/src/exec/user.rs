@@ -18,13 +18,15 @@ use super::ops::selector::is_null;
 use super::user_changes::{UserChanges, UserStops};
 use super::walk::access;
 use crate::codegen::undefined::outcome;
+use crate::cpu::Mode;
 use crate::cpu::control::{
     CR0_EM, CR0_TS, CR4_LA57, CR4_OSXSAVE, CR4_PKE, CR4_TSD, DR6_SINGLE_STEP,
 };
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
 use crate::cpu::segment::{CS, Descriptor, FS, GS, Segment};
 use crate::cpu::state::Registers;
-use crate::cpu::{Cpu, Mode};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
+use crate::exec::views::{Mmu, Native};
 use crate::flags::TF;
 use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE;
@@ -74,62 +76,226 @@ const USER_SELECTORS: [u16; 6] = [0, 0x33, 0x2b, 0, 0, 0];
 /// The end of user code's half of the address space.
 const USER_END: u64 = 1 << 47;
 
-impl Cpu {
-    /// Makes [`run`](Self::run) return [`Exit::Deadline`](crate::Exit::Deadline) when the kernel
-    /// returns to 64-bit user code of these address spaces;
-    /// [`has_come_to_user`](Self::has_come_to_user) then returns `true`. A run that begins in user
-    /// code executes it.
-    pub fn set_user_stops(&mut self, stops: UserStops) {
+impl Native {
+    /// Makes runs end with [`UserMode`](crate::ExitReason::UserMode) when the kernel returns to
+    /// 64-bit user code of these address spaces. A run that begins in user code executes it.
+    pub fn set_address_spaces(&mut self, stops: UserStops) {
         if stops == UserStops::Never {
-            self.user.changes = UserChanges::default();
+            self.0.user.changes = UserChanges::default();
         }
-        self.user.stops = stops;
-    }
-
-    /// Whether the latest run ended because the kernel returned to user code that may run natively.
-    #[must_use]
-    pub fn has_come_to_user(&self) -> bool {
-        self.user.has_come
+        self.0.user.stops = stops;
     }
 
     /// The number of user-code instructions with which the latest run began, and whether the kernel
     /// followed. The kernel is only detected in address spaces with stops.
     #[must_use]
-    pub fn began_with_user(&self) -> (u64, bool) {
-        let end = self.user.left.unwrap_or(self.ticks);
-        (end - self.user.began, self.user.left.is_some())
+    pub fn initial_user_instructions(&self) -> (u64, bool) {
+        let end = self.0.user.left.unwrap_or(self.0.ticks);
+        (end - self.0.user.began, self.0.user.left.is_some())
     }
 
+    /// Changes since the last call, recorded while there were [stops](Self::set_address_spaces).
+    pub fn take_changes(&mut self) -> UserChanges {
+        std::mem::take(&mut self.0.user.changes)
+    }
+
+    /// The registers of user code, if it can run natively now.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the user code cannot run natively.
+    pub fn context(&self) -> Result<UserContext, UserUnfit> {
+        if self.0.cpl != 3 || self.0.events & !(EVENT_POLL | EVENT_BREAK) != 0 {
+            return Err(UserUnfit::Busy);
+        }
+        let selectors = self.0.system.seg.map(|segment| segment.selector);
+        if self.0.derived.mode != Mode::Long64
+            || selectors != USER_SELECTORS
+            || self.0.has_own_descriptors()
+        {
+            return Err(UserUnfit::Segments);
+        }
+        let has_stops = self.0.observers.stops.has_breakpoints() || self.0.is_observed();
+        if self.0.flags & TF != 0 || self.0.system.dr[7] & 0xff != 0 || has_stops {
+            return Err(UserUnfit::Debugging);
+        }
+        if self.0.system.cr4 & (CR4_LA57 | CR4_PKE) != 0
+            || self.0.has_nested_paging()
+            || self.0.nested().is_in_guest()
+            || self.0.shadow_paging.is_some()
+        {
+            return Err(UserUnfit::Paging);
+        }
+        let has_avx = self.0.system.cr4 & CR4_OSXSAVE != 0;
+        if self.0.system.cr0 & (CR0_TS | CR0_EM) != 0 || self.0.cpuid.has_v3() && !has_avx {
+            return Err(UserUnfit::Vectors);
+        }
+        let vectors = self.0.vector_state().unwrap_or_default();
+        Ok(UserContext {
+            registers: self.0.registers(),
+            fs_base: self.0.system.seg[usize::from(FS)].base,
+            gs_base: self.0.system.seg[usize::from(GS)].base,
+            fx: *self.0.fx.image(),
+            ymm_upper: vectors.ymm_upper,
+            selectors,
+        })
+    }
+
+    /// Writes back the registers and changes nothing else: cached address translations stay.
+    pub fn set_context(&mut self, context: &UserContext) {
+        for (number, &selector) in (0..).zip(&context.selectors) {
+            if self.0.system.seg[usize::from(number)].selector != selector {
+                self.0.set_user_segment(number, selector);
+            }
+        }
+        self.0.fx.set_image(&context.fx);
+        if self.0.cpuid.has_v3() {
+            for (i, &[low, high]) in context.ymm_upper.iter().enumerate() {
+                self.0
+                    .fx
+                    .set_ymm_upper(i, u128::from(high) << 64 | u128::from(low));
+            }
+        }
+        self.0.system.seg[usize::from(FS)].base = context.fs_base;
+        self.0.system.seg[usize::from(GS)].base = context.gs_base;
+        self.0.set_registers(&context.registers);
+    }
+
+    /// Call before user code runs natively, and before its [changes](Self::take_changes) are
+    /// read, if there are processors in parallel: until [`leave`](Self::leave) they wait
+    /// for it as for a run, and [kick](crate::Kicker::listen) it.
+    pub fn enter(&mut self) {
+        self.0.begin_run();
+    }
+
+    /// Call after user code has run natively.
+    pub fn leave(&mut self) {
+        self.0.end_run();
+    }
+
+    /// The time-stamp counter and `IA32_TSC_AUX` that user code would read now; `None` if it may
+    /// not read them.
+    pub fn tsc(&mut self, p: &mut dyn Platform) -> Option<(u64, u32)> {
+        (self.0.system.cr4 & CR4_TSD == 0)
+            .then(|| (self.0.tsc(p), self.0.system.msr.tsc_aux as u32))
+    }
+
+    /// The instruction before RIP was executed natively, and must trap because of TF.
+    pub fn trap_after_step(&mut self) {
+        self.0.note_debug_condition(DR6_SINGLE_STEP);
+        self.0.events |= EVENT_TRAP;
+    }
+
+    /// The status flags that the next instruction changes if it is 64-bit code, and those of them
+    /// that it leaves undefined: in native execution they may differ.
+    #[must_use]
+    pub fn next_status_flags(&self) -> (u64, u64) {
+        let mut code = [0; 15];
+        let length = self.0.read_linear(self.0.rip, &mut code);
+        let mut decoder = Decoder::new(64, &code[..length], DecoderOptions::NONE);
+        outcome(&decoder.decode(), self.0.regs[1] as u8)
+    }
+
+    /// Walks to the page of a user address as an access by user code would, setting accessed and
+    /// dirty bits; returns whether the access is permitted. Raises no exception.
+    #[must_use]
+    pub fn touch_page(&mut self, linear: u64, write: bool, execute: bool) -> bool {
+        let kind = match (write, execute) {
+            (true, _) => AccessKind::Write,
+            (_, true) => AccessKind::Fetch,
+            _ => AccessKind::Read,
+        };
+        linear < USER_END
+            && self
+                .0
+                .walk_once(linear, access(kind, Bank::User), Bank::User)
+                .is_ok()
+    }
+
+    /// The last-level entries for the 2 MiB of linear addresses around `linear`, by the current
+    /// page tables: in the format of 64-bit paging, with the combined rights of all levels. Larger
+    /// pages are reported as pages of 4 KiB. The entry is 0 where user code has no access.
+    pub fn page_table_entries(&self, linear: u64, entries: &mut [u64; 512]) {
+        entries.fill(0);
+        if linear >= USER_END {
+            return;
+        }
+        let (mut table, mut rights, mut never) = (self.0.system.cr3 & ADDRESS, RIGHTS, 0);
+        for level in [39, 30, 21] {
+            let index = linear >> level & 511;
+            let Some(entry) = self.0.ram.atomic_u64(table + index * 8) else {
+                return;
+            };
+            let entry = entry.load(Ordering::Relaxed);
+            if entry & PRESENT == 0 {
+                return;
+            }
+            rights &= entry;
+            never |= entry & NO_EXECUTE;
+            if level < 39 && entry & PAGE_SIZE != 0 {
+                let size = 1 << level;
+                let first = entry & ADDRESS & !(size - 1) | linear & (size - 1) & !(REGION - 1);
+                let flags = rights | never | PRESENT | entry & (ACCESSED | DIRTY);
+                if rights & USER != 0 {
+                    let pages = (first..).step_by(PAGE as usize);
+                    let all = entries.iter_mut().zip(pages);
+                    all.for_each(|(entry, page)| *entry = page | flags);
+                }
+                return;
+            }
+            table = entry & ADDRESS;
+        }
+        let Some(page) = self.0.ram.page(table) else {
+            return;
+        };
+        for (at, entry) in (0..).step_by(8).zip(entries) {
+            let found: u64 = page.load(at);
+            if found & PRESENT != 0 && found & rights & USER != 0 {
+                *entry = found & (ADDRESS | PRESENT | ACCESSED | DIRTY)
+                    | found & rights
+                    | found & NO_EXECUTE
+                    | never;
+            }
+        }
+    }
+
+    /// Whether code was decoded from a guest-physical page: call
+    /// [`memory_written`](crate::Cpu::memory_written) before writing there.
+    #[must_use]
+    pub fn has_code(&self, gpa: u64) -> bool {
+        self.0.blocks.has_code(gpa)
+    }
+}
+
+impl Mmu {
     /// The address of the present page tables.
     #[must_use]
     pub fn page_table_root(&self) -> u64 {
-        self.system.cr3 & ADDRESS
+        self.0.system.cr3 & ADDRESS
     }
+}
 
-    /// Changes since the last call, recorded while there were [stops](Self::set_user_stops).
-    pub fn take_user_changes(&mut self) -> UserChanges {
-        std::mem::take(&mut self.user.changes)
-    }
-
+impl Cpu {
     /// Whether the run ends here, before user code continues.
     #[inline(never)]
-    pub(crate) fn comes_to_user(&mut self) -> bool {
+    pub(crate) fn exits_to_user(&mut self) -> bool {
         if self.cpl != 3 {
-            self.user.was_inside = true;
+            self.user.was_in_kernel = true;
             self.user.left.get_or_insert(self.ticks);
             return false;
         }
-        self.user.has_come = std::mem::take(&mut self.user.was_inside) && self.stops_for_user();
-        self.user.has_come
+        self.user.has_exited =
+            std::mem::take(&mut self.user.was_in_kernel) && self.stops_for_user();
+        self.user.has_exited
     }
 
     /// Whether translated code must exit, so that the run loop can stop before user code.
     #[inline(always)]
-    pub(crate) fn may_come_to_user(&mut self) -> bool {
+    pub(crate) fn may_exit_to_user(&mut self) -> bool {
         match self.cpl {
-            _ if !self.user.is_elsewhere() => false,
+            _ if !self.user.is_native() => false,
             3 => self.stops_for_user(),
-            _ => self.comes_to_user(),
+            _ => self.exits_to_user(),
         }
     }
 
@@ -138,51 +304,9 @@ impl Cpu {
     pub(crate) fn stops_for_user(&self) -> bool {
         match &self.user.stops {
             UserStops::Never => false,
-            UserStops::In(roots) => roots.contains(&self.page_table_root()),
+            UserStops::In(roots) => roots.contains(&self.mmu().page_table_root()),
             UserStops::Always => true,
         }
-    }
-
-    /// The registers of user code, if it can run natively now.
-    ///
-    /// # Errors
-    ///
-    /// The reason why the user code cannot run natively.
-    pub fn user_context(&self) -> Result<UserContext, UserUnfit> {
-        if self.cpl != 3 || self.events & !(EVENT_POLL | EVENT_BREAK) != 0 {
-            return Err(UserUnfit::Busy);
-        }
-        let selectors = self.system.seg.map(|segment| segment.selector);
-        if self.derived.mode != Mode::Long64
-            || selectors != USER_SELECTORS
-            || self.has_own_descriptors()
-        {
-            return Err(UserUnfit::Segments);
-        }
-        let has_stops = self.observers.stops.has_addresses() || self.is_observed();
-        if self.flags & TF != 0 || self.system.dr[7] & 0xff != 0 || has_stops {
-            return Err(UserUnfit::Debugging);
-        }
-        if self.system.cr4 & (CR4_LA57 | CR4_PKE) != 0
-            || self.has_nested_paging()
-            || self.is_in_guest()
-            || self.shadow_paging.is_some()
-        {
-            return Err(UserUnfit::Paging);
-        }
-        let has_avx = self.system.cr4 & CR4_OSXSAVE != 0;
-        if self.system.cr0 & (CR0_TS | CR0_EM) != 0 || self.cpuid.has_v3() && !has_avx {
-            return Err(UserUnfit::Vectors);
-        }
-        let vectors = self.vector_state().unwrap_or_default();
-        Ok(UserContext {
-            registers: self.registers(),
-            fs_base: self.system.seg[usize::from(FS)].base,
-            gs_base: self.system.seg[usize::from(GS)].base,
-            fx: *self.fx.image(),
-            ymm_upper: vectors.ymm_upper,
-            selectors,
-        })
     }
 
     /// Whether the program has segments that LAR and LSL would not find in native execution: an
@@ -214,128 +338,6 @@ impl Cpu {
         if segment.dpl() == 3 || found.is_none() {
             self.set_segment(number, segment);
         }
-    }
-
-    /// Writes back the registers and changes nothing else: cached address translations stay.
-    pub fn set_user_context(&mut self, context: &UserContext) {
-        for (number, &selector) in (0..).zip(&context.selectors) {
-            if self.system.seg[usize::from(number)].selector != selector {
-                self.set_user_segment(number, selector);
-            }
-        }
-        self.fx.set_image(&context.fx);
-        if self.cpuid.has_v3() {
-            for (i, &[low, high]) in context.ymm_upper.iter().enumerate() {
-                self.fx
-                    .set_ymm_upper(i, u128::from(high) << 64 | u128::from(low));
-            }
-        }
-        self.system.seg[usize::from(FS)].base = context.fs_base;
-        self.system.seg[usize::from(GS)].base = context.gs_base;
-        self.set_registers(&context.registers);
-    }
-
-    /// Call before user code runs natively, and before its [changes](Self::take_user_changes) are
-    /// read, if there are processors in parallel: until [`leave_user`](Self::leave_user) they wait
-    /// for it as for a run, and [kick](crate::Kicker::listen) it.
-    pub fn enter_user(&mut self) {
-        self.begin_run();
-    }
-
-    /// Call after user code has run natively.
-    pub fn leave_user(&mut self) {
-        self.end_run();
-    }
-
-    /// The time-stamp counter and `IA32_TSC_AUX` that user code would read now; `None` if it may
-    /// not read them.
-    pub fn user_tsc(&mut self, p: &mut dyn Platform) -> Option<(u64, u32)> {
-        (self.system.cr4 & CR4_TSD == 0).then(|| (self.tsc(p), self.system.msr.tsc_aux as u32))
-    }
-
-    /// The instruction before RIP was executed natively, and must trap because of TF.
-    pub fn trap_after_step(&mut self) {
-        self.note_debug_condition(DR6_SINGLE_STEP);
-        self.events |= EVENT_TRAP;
-    }
-
-    /// The status flags that the next instruction changes if it is 64-bit code, and those of them
-    /// that it leaves undefined: in native execution they may differ.
-    #[must_use]
-    pub fn next_status_flags(&self) -> (u64, u64) {
-        let mut code = [0; 15];
-        let length = self.read_linear(self.rip, &mut code);
-        let mut decoder = Decoder::new(64, &code[..length], DecoderOptions::NONE);
-        outcome(&decoder.decode(), self.regs[1] as u8)
-    }
-
-    /// Walks to the page of a user address as an access by user code would, setting accessed and
-    /// dirty bits; returns whether the access is permitted. Raises no exception.
-    #[must_use]
-    pub fn touch_user_page(&mut self, linear: u64, write: bool, execute: bool) -> bool {
-        let kind = match (write, execute) {
-            (true, _) => AccessKind::Write,
-            (_, true) => AccessKind::Fetch,
-            _ => AccessKind::Read,
-        };
-        linear < USER_END
-            && self
-                .walk_once(linear, access(kind, Bank::User), Bank::User)
-                .is_ok()
-    }
-
-    /// The last-level entries for the 2 MiB of linear addresses around `linear`, by the current
-    /// page tables: in the format of 64-bit paging, with the combined rights of all levels. Larger
-    /// pages are reported as pages of 4 KiB. The entry is 0 where user code has no access.
-    pub fn user_entries(&self, linear: u64, entries: &mut [u64; 512]) {
-        entries.fill(0);
-        if linear >= USER_END {
-            return;
-        }
-        let (mut table, mut rights, mut never) = (self.system.cr3 & ADDRESS, RIGHTS, 0);
-        for level in [39, 30, 21] {
-            let index = linear >> level & 511;
-            let Some(entry) = self.ram.atomic_u64(table + index * 8) else {
-                return;
-            };
-            let entry = entry.load(Ordering::Relaxed);
-            if entry & PRESENT == 0 {
-                return;
-            }
-            rights &= entry;
-            never |= entry & NO_EXECUTE;
-            if level < 39 && entry & PAGE_SIZE != 0 {
-                let size = 1 << level;
-                let first = entry & ADDRESS & !(size - 1) | linear & (size - 1) & !(REGION - 1);
-                let flags = rights | never | PRESENT | entry & (ACCESSED | DIRTY);
-                if rights & USER != 0 {
-                    let pages = (first..).step_by(PAGE as usize);
-                    let all = entries.iter_mut().zip(pages);
-                    all.for_each(|(entry, page)| *entry = page | flags);
-                }
-                return;
-            }
-            table = entry & ADDRESS;
-        }
-        let Some(page) = self.ram.page(table) else {
-            return;
-        };
-        for (at, entry) in (0..).step_by(8).zip(entries) {
-            let found: u64 = page.load(at);
-            if found & PRESENT != 0 && found & rights & USER != 0 {
-                *entry = found & (ADDRESS | PRESENT | ACCESSED | DIRTY)
-                    | found & rights
-                    | found & NO_EXECUTE
-                    | never;
-            }
-        }
-    }
-
-    /// Whether code was decoded from a guest-physical page: call
-    /// [`memory_written`](Self::memory_written) before writing there.
-    #[must_use]
-    pub fn has_code(&self, gpa: u64) -> bool {
-        self.blocks.has_code(gpa)
     }
 }
 

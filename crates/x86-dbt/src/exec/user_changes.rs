@@ -35,8 +35,8 @@ const CHANGES_MAX: usize = 4096;
 pub(crate) struct UserCode {
     pub(super) stops: UserStops,
     /// The run has been in the kernel since user code last ran.
-    pub(super) was_inside: bool,
-    pub(super) has_come: bool,
+    pub(super) was_in_kernel: bool,
+    pub(crate) has_exited: bool,
     /// The tick at which the run began, and the one at which it first entered the kernel.
     pub(super) began: u64,
     pub(super) left: Option<u64>,
@@ -45,20 +45,20 @@ pub(crate) struct UserCode {
 
 impl UserCode {
     #[inline(always)]
-    pub(crate) fn is_elsewhere(&self) -> bool {
+    pub(crate) fn is_native(&self) -> bool {
         self.stops != UserStops::Never
     }
 
     /// Resets the per-run tracking of user code. Call before a run.
     pub(crate) fn begin(&mut self, ticks: u64) {
-        self.was_inside = false;
-        self.has_come = false;
+        self.was_in_kernel = false;
+        self.has_exited = false;
         self.began = ticks;
         self.left = None;
     }
 
     pub(crate) fn change(&mut self, note: impl FnOnce(&mut UserChanges)) {
-        if !self.is_elsewhere() {
+        if !self.is_native() {
             return;
         }
         let changes = &mut self.changes;

@@ -24,11 +24,11 @@ mod vmcs;
 
 use controls::Controls;
 use enter::Host;
-use exit::Exit;
+use exit::ExitReason;
 use paging::{Nesting, Spaces};
 pub use saved::{SavedVmx, VmxState};
 
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 
 /// The registers that VMX adds.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ pub(crate) struct Vmx {
     current: Option<u64>,
     pub(super) guest: Option<Box<Guest>>,
     /// The exit in progress.
-    exit: Exit,
+    exit: ExitReason,
     /// The event whose delivery has failed.
     undelivered: event::ExitEventInfo,
     /// The reasons of a #DB in the guest, in the format of DR6, which gets them when it is

@@ -7,10 +7,11 @@ use guest_paging::x86::{
 };
 use guest_paging::{Gpa, Gva, TableMemory, Unbacked, WalkError};
 
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_PG, CR4_PAE};
-use crate::cpu::events::EVENT_BREAK;
 use crate::cpu::exception::{Exception, GP0, Result, Vector};
+use crate::exec::Cpu;
+use crate::exec::events::EVENT_BREAK;
+use crate::exec::views::Mmu;
 use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE;
 use crate::memory::ram::Ram;
@@ -79,14 +80,16 @@ impl TableMemory for Ram {
     }
 }
 
-impl Cpu {
+impl Mmu {
     /// Makes new TLB entries omit their page's size, so that INVLPG invalidates only 4 KiB of a
     /// large page. Real CPUs invalidate all of it: this is only for replaying runs that releases up
     /// to 7fb4af55 recorded. The setting is not part of the saved state.
     pub fn set_legacy_invlpg(&mut self, is_enabled: bool) {
-        self.has_legacy_invlpg = is_enabled;
+        self.0.has_legacy_invlpg = is_enabled;
     }
+}
 
+impl Cpu {
     /// Updates the walk's context from the control registers; must follow every change of CR0, CR3,
     /// CR4, EFER, PKRU or PKRS that does not use [`Cpu::root_changed`].
     pub(crate) fn paging_changed(&mut self) {
@@ -170,7 +173,7 @@ impl Cpu {
 
     /// Whether accesses of this kind to a page must take the slow path, as some of it is watched.
     /// Instructions that change memory in place only check the write tag.
-    pub(super) fn sees_page(&self, linear: u64, gpa: u64, kind: Kind) -> bool {
+    pub(super) fn traps_page(&self, linear: u64, gpa: u64, kind: Kind) -> bool {
         let watches = &self.observers.stops.watches;
         watches.has_page(linear, gpa, Kind::Read)
             || kind == Kind::Write && watches.has_page(linear, gpa, Kind::Write)
@@ -316,8 +319,8 @@ impl Cpu {
         translation: Translation,
     ) -> Target {
         let gpa = translation.gpa() | linear & (PAGE - 1);
-        let reads_seen = self.sees_page(linear, gpa, Kind::Read);
-        let writes_seen = reads_seen || self.sees_page(linear, gpa, Kind::Write);
+        let reads_seen = self.traps_page(linear, gpa, Kind::Read);
+        let writes_seen = reads_seen || self.traps_page(linear, gpa, Kind::Write);
         let is_write = kind == AccessKind::Write;
         let is_read_only = self.ram.is_read_only(gpa);
         let host = self.ram.page(gpa).filter(|_| !(is_write && is_read_only));

@@ -11,8 +11,9 @@ use guest_paging::x86::spec::ACCESSED;
 use guest_paging::{Gva, Observer, Reference, x86};
 
 use super::walk::{WalkedPage, access};
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_PG, CR4_PCIDE};
+use crate::exec::Cpu;
+use crate::exec::views::Mmu;
 use crate::memory::layout::Bank;
 use crate::memory::target::Kind;
 use crate::memory::translations::Translation;
@@ -26,20 +27,22 @@ impl Observer for AreAccessed {
     }
 }
 
-impl Cpu {
+impl Mmu {
     /// Lets the vCPU walk page tables before an instruction needs them, which makes TLB misses
     /// cheaper. Runs may then not repeat exactly. [`Ram::with_outside_writes`] implies the setting,
     /// which is not part of the saved state.
     ///
     /// [`Ram::with_outside_writes`]: crate::Ram::with_outside_writes
     pub fn set_speculative_walks(&mut self, is_enabled: bool) {
-        self.has_speculative_walks = is_enabled;
+        self.0.has_speculative_walks = is_enabled;
     }
+}
 
+impl Cpu {
     fn may_walk_early(&self) -> bool {
         (self.has_speculative_walks || self.ram.is_written_outside())
             && self.system.cr0 & CR0_PG != 0
-            && !self.is_in_guest()
+            && !self.nested().is_in_guest()
             && !self.is_observed()
             && self.shadow_paging.is_none()
     }

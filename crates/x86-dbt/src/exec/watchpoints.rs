@@ -5,11 +5,12 @@
 //! pages cost nothing extra.
 
 use super::stop_reason::StopReason;
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
+use crate::exec::views::Debugger;
 use crate::memory::pages::{PAGE, by_page};
 use crate::memory::target::{Kind, Target};
 
-/// Memory whose accesses end a run: see [`Cpu::watch`].
+/// Memory whose accesses end a run: see [`add_watchpoint`](crate::debug::Debugger::add_watchpoint).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Watchpoint {
     /// The start of the watched range, as a linear or a physical address.
@@ -247,54 +248,59 @@ impl Watches {
     }
 }
 
-impl Cpu {
+impl Debugger {
     /// Makes runs stop after each instruction that accesses this memory;
-    /// [`take_stop`](Self::take_stop) describes the access.
+    /// [`StopReason::Watch`] describes each access, up to eight for one instruction.
     ///
     /// There may be any number of watchpoints, of any length. Only accesses to their pages are
     /// slower. Reads of descriptor tables and task-state segments count as accesses, and so do the
     /// stack writes of interrupts and exceptions; fetches of instructions and page walks do not.
-    pub fn watch(&mut self, watchpoint: Watchpoint) {
-        self.observers.stops.watches.add(watchpoint);
-        self.see_accesses_to(&watchpoint);
+    pub fn add_watchpoint(&mut self, watchpoint: Watchpoint) {
+        self.0.observers.stops.watches.add(watchpoint);
+        self.0.trap_accesses_to(&watchpoint);
     }
 
     /// Removes a watchpoint; returns whether there was an equal one.
-    pub fn unwatch(&mut self, watchpoint: &Watchpoint) -> bool {
+    pub fn remove_watchpoint(&mut self, watchpoint: &Watchpoint) -> bool {
         // The watchpoint's pages return to the fast path at their next access.
         match watchpoint.few_pages() {
-            Some(pages) => pages.for_each(|page| self.tlb.frame.close_part(page)),
-            None => self.tlb.frame.close_parts(),
+            Some(pages) => pages.for_each(|page| self.0.tlb.frame.close_part(page)),
+            None => self.0.tlb.frame.close_parts(),
         }
-        self.observers.stops.watches.remove(*watchpoint)
+        self.0.observers.stops.watches.remove(*watchpoint)
     }
 
     /// Replaces all watchpoints.
-    pub fn set_watches(&mut self, watchpoints: &[Watchpoint]) {
-        if self.observers.stops.watches.all == watchpoints {
+    pub fn set_watchpoints(&mut self, watchpoints: &[Watchpoint]) {
+        if self.0.observers.stops.watches.all == watchpoints {
             return;
         }
-        let before = std::mem::replace(&mut self.observers.stops.watches.all, watchpoints.to_vec());
-        self.observers.stops.watches.sort();
-        self.tlb.frame.close_parts();
+        let before = std::mem::replace(
+            &mut self.0.observers.stops.watches.all,
+            watchpoints.to_vec(),
+        );
+        self.0.observers.stops.watches.sort();
+        self.0.tlb.frame.close_parts();
         for new in watchpoints.iter().filter(|watch| !before.contains(watch)) {
-            self.see_accesses_to(new);
+            self.0.trap_accesses_to(new);
         }
     }
+}
 
+impl Cpu {
     /// Makes accesses to newly watched memory take the slow path. A debugger that watches a
     /// kernel's freed memory calls this thousands of times a second: a few pages are therefore
     /// dropped one by one.
-    fn see_accesses_to(&mut self, watchpoint: &Watchpoint) {
+    fn trap_accesses_to(&mut self, watchpoint: &Watchpoint) {
         match watchpoint.few_pages() {
-            Some(pages) => pages.for_each(|page| self.tlb.forget_page(page)),
-            None => self.tlb.forget_entries(),
+            Some(pages) => pages.for_each(|page| self.tlb.invalidate_page(page)),
+            None => self.tlb.clear_entries(),
         }
     }
 
     /// Stops the run if an access to `targets`, which begins at `linear`, is watched.
     #[inline(always)]
-    pub(crate) fn see_access(
+    pub(crate) fn check_watchpoints(
         &mut self,
         targets: [Option<Target>; 2],
         linear: u64,
@@ -335,7 +341,7 @@ impl Cpu {
     }
 
     /// Stops the run if a device has written to watched memory.
-    pub(crate) fn see_device_write(&mut self, gpa: u64, length: u64) {
+    pub(crate) fn check_device_write(&mut self, gpa: u64, length: u64) {
         if self
             .observers
             .stops

@@ -3,8 +3,9 @@
 
 use super::unit::Unit;
 use crate::codegen::unit::{Mode, UnitId};
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 use crate::exec::block::{Block, HotBlock};
+use crate::exec::views::Jit;
 use crate::memory::layout::{Bank, call_cache};
 
 /// Maximum number of blocks in a list.
@@ -46,13 +47,41 @@ impl HotCode {
     }
 }
 
-impl Cpu {
+impl Jit {
     /// The list of code that is translated here.
     #[must_use]
     pub fn hot_code(&self) -> HotCode {
-        self.hot_code_of(|_| true)
+        self.0.hot_code_of(|_| true)
     }
 
+    /// Removes `most` blocks from `code` and translates them, if they are not translated yet, from
+    /// the current contents of memory; returns the number of new translations. Use this for a
+    /// processor that will be [restored](crate::Cpu::restore) while the guest still runs elsewhere: until
+    /// then, memory may change without a call of [`memory_written`](crate::Cpu::memory_written).
+    pub fn translate_ahead(&mut self, code: &mut HotCode, most: usize) -> usize {
+        let rest = code.blocks.split_off(most.min(code.blocks.len()));
+        let blocks = std::mem::replace(&mut code.blocks, rest);
+        // Observers may require blocks to end early.
+        if !self.0.translator.is_on()
+            || self.0.observers.stops.has_breakpoints()
+            || self.0.observers.coverage.is_on
+        {
+            return 0;
+        }
+        let pages = blocks.chunk_by(|a, b| a.page() == b.page());
+        let made = pages.map(|blocks| self.0.translate_page(blocks)).sum();
+        if code.is_empty() {
+            self.0.translator.chain_all();
+            self.0.translator.settling.begin();
+            if code.has_spaces {
+                self.0.tlb.expect_spaces();
+            }
+        }
+        made
+    }
+}
+
+impl Cpu {
     /// Like `hot_code`, for the units that `is_wanted` selects.
     pub(super) fn hot_code_of(&self, is_wanted: impl Fn(&Unit) -> bool) -> HotCode {
         let units = self.translator.units.iter().enumerate().rev();
@@ -70,32 +99,6 @@ impl Cpu {
             has_spaces: self.tlb.has_spaces(),
             blocks,
         }
-    }
-
-    /// Removes `most` blocks from `code` and translates them, if they are not translated yet, from
-    /// the current contents of memory; returns the number of new translations. Use this for a
-    /// processor that will be [restored](Self::restore) while the guest still runs elsewhere: until
-    /// then, memory may change without a call of [`memory_written`](Self::memory_written).
-    pub fn translate_ahead(&mut self, code: &mut HotCode, most: usize) -> usize {
-        let rest = code.blocks.split_off(most.min(code.blocks.len()));
-        let blocks = std::mem::replace(&mut code.blocks, rest);
-        // Observers may require blocks to end early.
-        if !self.translator.is_on()
-            || self.observers.stops.has_addresses()
-            || self.observers.coverage.is_on
-        {
-            return 0;
-        }
-        let pages = blocks.chunk_by(|a, b| a.page() == b.page());
-        let made = pages.map(|blocks| self.translate_page(blocks)).sum();
-        if code.is_empty() {
-            self.translator.chain_all();
-            self.translator.settling.begin();
-            if code.has_spaces {
-                self.tlb.expect_spaces();
-            }
-        }
-        made
     }
 
     /// Translates `blocks`, which lie on one page; returns the number of new translations.

@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::second_way::{KEEPS_PAGE, WRITES};
 use super::vectors::load_ymm;
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 use crate::memory::layout::Header;
 use crate::memory::target::Kind;
 use crate::native::FxState;

@@ -3,9 +3,10 @@
 
 use crate::alu::{image, status};
 use crate::codegen::unit::Shape;
+use crate::cpu::Mode as Operating;
 use crate::cpu::control::{CR4_FSGSBASE, CR4_TSD, EFER_SCE};
 use crate::cpu::segment::{CS, DS, ES, FS, GS, PRESENT, SS, Segment};
-use crate::cpu::{Cpu, Mode as Operating};
+use crate::exec::Cpu;
 use crate::exec::svm::codes;
 use crate::flags::{AC, FIXED, STATUS};
 use crate::memory::layout::{Bank, Header, SAME_RING};
@@ -78,7 +79,7 @@ impl Cpu {
         let x87 = (u64::from(self.fx.fop()), self.fx.fip(), self.fx.fdp());
         let flags = self.flags;
         let reads_bases = self.system.cr4 & CR4_FSGSBASE != 0;
-        let passes_pauses = !self.run.pause_ends_run && !self.is_in_guest();
+        let passes_pauses = !self.run.pause_ends_run && !self.nested().is_in_guest();
         let (quiet, kernel_gs_base) = (self.run.quiet.into(), self.system.msr.kernel_gs_base);
         let has_fast_calls = self.has_fast_calls();
         let header: &mut Header = self.tlb.frame.header();
@@ -103,7 +104,7 @@ impl Cpu {
             && self.flags & AC == 0
             // See `sync_header_tsc`.
             && self.system.cr4 & CR4_TSD == 0
-            && !self.is_in_guest()
+            && !self.nested().is_in_guest()
             && !self.stops_for_user()
             && !self.observers.stops.reports_system_calls()
             && !self.observers.counting.is_on

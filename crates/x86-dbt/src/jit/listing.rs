@@ -6,7 +6,8 @@ use std::ops::Range;
 use crate::codegen::emit::WHOLE_LINK;
 use crate::codegen::lowered::{Lowered, Mark};
 use crate::codegen::treatment::Treatment;
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
+use crate::exec::views::Jit;
 use crate::memory::layout::{Header, JUMP_CACHES, PARTS, PINS, RETURN_CACHES, TLB};
 
 /// A block of the guest's code and its translation.
@@ -88,22 +89,13 @@ const WORDS: [(usize, &str); 19] = [
     (JUMP_CACHES, "jumps"),
 ];
 
-impl Cpu {
+impl Jit {
     /// The start of the translated block at, or around, linear `address`; `None` if there is none,
     /// as most code runs too rarely.
     #[must_use]
     pub fn translated_block(&self, address: u64) -> Option<u64> {
-        let number = self.unit_at(address)?;
-        Some(self.translator.units[number].block.linear())
-    }
-
-    fn unit_at(&self, address: u64) -> Option<usize> {
-        self.translator.units.iter().rposition(|unit| {
-            let distance = address.wrapping_sub(unit.block.page.linear());
-            let mut stretches = unit.block.stretches();
-            unit.block.is_valid()
-                && stretches.any(|(start, len)| (start..start + len).contains(&distance))
-        })
+        let number = self.0.unit_at(address)?;
+        Some(self.0.translator.units[number].block.linear())
     }
 
     /// How the block at, or around, linear `address` is translated; `None` if it is not.
@@ -112,10 +104,10 @@ impl Cpu {
     /// needs no additional data while it runs.
     #[must_use]
     pub fn translation_at(&self, address: u64) -> Option<Translation> {
-        let number = self.unit_at(address)?;
-        let unit = &self.translator.units[number];
+        let number = self.0.unit_at(address)?;
+        let unit = &self.0.translator.units[number];
         let block = &unit.block;
-        let (lowered, marks, treatments) = self.translator.list(number);
+        let (lowered, marks, treatments) = self.0.translator.list(number);
         let mut rest = block.bytes();
         let own = block.ops.iter().map(|op| {
             let (own, after) = rest.split_at(op.len.into());
@@ -137,7 +129,18 @@ impl Cpu {
     /// How many blocks of 16-, 32- and 64-bit code have been translated so far.
     #[must_use]
     pub fn translated_by_width(&self) -> [u64; 3] {
-        self.translator.by_width
+        self.0.translator.by_width
+    }
+}
+
+impl Cpu {
+    fn unit_at(&self, address: u64) -> Option<usize> {
+        self.translator.units.iter().rposition(|unit| {
+            let distance = address.wrapping_sub(unit.block.page.linear());
+            let mut stretches = unit.block.stretches();
+            unit.block.is_valid()
+                && stretches.any(|(start, len)| (start..start + len).contains(&distance))
+        })
     }
 }
 

@@ -1,12 +1,12 @@
 //! The translator: blocks that run often are translated to host code that keeps the guest's
-//! registers in the host's.
-//!
-//! A [`Unit`](unit::Unit) is one block's host code for one [`Mode`]. It is entered only if the
-//! budget suffices for all of its instructions, and charges those that ran when it exits. It exits
-//! through a link to a unit that is not chained yet, to the interpreter for one instruction (a TLB
-//! miss, a device, or no template), or because the budget ends. Links and the entries of the jump
-//! caches stay valid as long as both blocks are: those from other pages lead to a unit's entry
-//! check, which is closed while its page is not mapped at its old place.
+//! registers in the host's. [`Jit`] tunes and inspects it.
+
+// A `Unit` is one block's host code for one `Mode`. It is entered only if the
+// budget suffices for all of its instructions, and charges those that ran when it exits. It exits
+// through a link to a unit that is not chained yet, to the interpreter for one instruction (a TLB
+// miss, a device, or no template), or because the budget ends. Links and the entries of the jump
+// caches stay valid as long as both blocks are: those from other pages lead to a unit's entry
+// check, which is closed while its page is not mapped at its old place.
 
 mod ahead;
 mod cache;
@@ -23,6 +23,7 @@ mod moving;
 mod onward;
 mod profiling;
 mod recent;
+mod run;
 #[expect(unsafe_code, reason = "called by translated code")]
 mod second_way;
 mod settled;
@@ -34,11 +35,13 @@ use std::ops::AddAssign;
 use std::rc::Rc;
 
 use crate::codegen::lowered::LinkKind;
+pub use crate::codegen::treatment::Treatment;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::cpu::control::{CR0_EM, CR0_TS, CR4_OSFXSR};
 use crate::cpu::segment::CS;
-use crate::cpu::{Call, Cpu};
 use crate::exec::block::{Block, MappedPage, OPS_MAX, entry};
+pub use crate::exec::views::Jit;
+use crate::exec::{Call, Cpu};
 use crate::memory::fetch_pages::FetchPage;
 use crate::memory::layout::{Bank, NO_LINK, UnitPages, call_cache};
 use crate::platform::Platform;
@@ -105,20 +108,22 @@ impl AddAssign for TranslatorCounters {
     }
 }
 
-impl Cpu {
+impl Jit {
     /// Sets how often a block is interpreted before it is translated: 16 times by default, and with
     /// `None` blocks are never translated. The value does not affect results, which are the same to
     /// the instruction.
-    pub fn set_translation(&mut self, after: Option<u32>) {
-        self.translator.threshold = after;
+    pub fn set_threshold(&mut self, after: Option<u32>) {
+        self.0.translator.threshold = after;
     }
 
     /// Work counters since construction.
     #[must_use]
-    pub fn translator_stats(&self) -> TranslatorCounters {
-        self.translator.stats
+    pub fn counters(&self) -> TranslatorCounters {
+        self.0.translator.stats
     }
+}
 
+impl Cpu {
     /// The mode to translate for; `None` where the interpreter must run.
     fn translation_mode(&self) -> Option<Mode> {
         let shape = self.derived.shape?;

@@ -4,7 +4,7 @@ use super::cache::{Translator, with_numbers};
 use crate::arena::Parts;
 use crate::codegen::emit::WHOLE_LINK;
 use crate::codegen::unit::UnitId;
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 use crate::exec::block::MappedPage;
 
 /// The parameters of a unit's translation, in addition to its block.

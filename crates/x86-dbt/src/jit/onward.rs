@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::cache::Translator;
 use crate::codegen::emit::WHOLE_LINK;
 use crate::codegen::unit::{Mode, UnitId};
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 use crate::exec::block::Block;
 
 /// Maximum number of units that are translated together: the guest waits for them.

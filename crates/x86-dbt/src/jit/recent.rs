@@ -6,22 +6,22 @@
 use super::Translator;
 use super::ahead::HotCode;
 use crate::codegen::unit::UnitId;
-use crate::cpu::Cpu;
+use crate::exec::views::Jit;
 use crate::memory::frame::Frame;
 
-impl Cpu {
+impl Jit {
     /// Starts to record the code that runs, for [`recent_code`](Self::recent_code). The guest's
     /// behaviour is unchanged; it is delayed once by a few milliseconds.
-    pub fn watch_code(&mut self) {
-        self.translator.watch(&mut self.tlb.frame);
+    pub fn record_recent_code(&mut self) {
+        self.0.translator.watch(&mut self.0.tlb.frame);
     }
 
     /// Of the code that is [translated](Self::hot_code) here, the part that has run since
-    /// [`watch_code`](Self::watch_code): a few thousand blocks, while tens of thousands once ran
+    /// [`record_recent_code`](Self::record_recent_code): a few thousand blocks, while tens of thousands once ran
     /// often. Without such a call, all of it.
     #[must_use]
     pub fn recent_code(&self) -> HotCode {
-        self.hot_code_of(|unit| unit.is_recent)
+        self.0.hot_code_of(|unit| unit.is_recent)
     }
 }
 

@@ -3,7 +3,7 @@
 //! and wastes space in the host's caches.
 
 use super::cache::Translator;
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 
 /// Number of instructions between two checks of the number of units.
 const LOOK_AFTER: u64 = 1 << 27;

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use crate::codegen::site::Site;
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL};
 use crate::cpu::exception::Origin;
-use crate::cpu::{Call, Cpu};
 use crate::exec::block::Block;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
+use crate::exec::{Call, Cpu};
 use crate::platform::Platform;
 
 impl Cpu {
@@ -60,7 +60,7 @@ impl Cpu {
         }
         // The instructions that follow are already charged.
         let charged = if goes_on { whole - end as u64 } else { 0 };
-        let stays = after.is_settled && !is_kicked && !self.may_come_to_user();
+        let stays = after.is_settled && !is_kicked && !self.may_exit_to_user();
         let resumes = goes_on || stays && self.resume_elsewhere(p);
         if resumes {
             self.translator.publish();

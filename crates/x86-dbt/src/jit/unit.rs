@@ -31,7 +31,7 @@ pub(super) struct Unit {
     pub(super) end: u32,
     /// Links that are chained to this unit.
     pub(super) incoming: SmallVec<[u32; 4]>,
-    /// Whether the unit has run since the [watch](super::Cpu::watch_code) began.
+    /// Whether the unit has run since the [watch](crate::jit::Jit::record_recent_code) began.
     pub(super) is_recent: bool,
     /// How often this unit's entry check was reached while another unit was at its address.
     pub(super) strays: u8,

@@ -42,7 +42,7 @@ struct Shared {
     /// The pending notifications of each holder; `None` for a free slot.
     invalidations: Vec<Option<Invalidations>>,
     /// A bit for each holder that represents processors of other processes: see
-    /// [`crate::RemoteCode`].
+    /// [`crate::mmu::RemoteCode`].
     remote: u64,
 }
 

@@ -14,7 +14,7 @@ use crate::arena::Mapping;
 /// smaller.
 const KICK: i64 = 1 << 62;
 
-/// Ends the [run](crate::Cpu::run) of a processor from another thread: the current one soon, or
+/// Ends the [run](crate::Cpu::resume) of a processor from another thread: the current one soon, or
 /// the next one at once.
 ///
 /// Usually the processor executes a few more instructions. A kick that arrives while it changes

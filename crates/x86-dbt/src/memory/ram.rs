@@ -21,7 +21,7 @@ pub use checkpoints::WriteNotice;
 pub(crate) use host_page::HostPage;
 pub use regions::RamError;
 pub(crate) use regions::Regions;
-use regions::ask_for_huge_pages;
+use regions::advise_huge_pages;
 
 /// The RAM of a machine, at fixed host addresses for as long as this value, or a clone of it,
 /// lives.
@@ -50,7 +50,7 @@ impl Ram {
     /// guests access more pages than its TLB holds.
     ///
     /// Pages that the guest writes are marked in the memory's dirty bitmap, if it has one, at the
-    /// latest when [`Cpu::run`](crate::Cpu::run) returns.
+    /// latest when [`Cpu::resume`](crate::Cpu::resume) returns.
     ///
     /// # Errors
     ///
@@ -96,7 +96,7 @@ impl Ram {
     /// Declares that the memory is written without notifying the vCPUs, as by a VMM's devices.
     ///
     /// Code is then compared with memory before it runs again after an interrupt, CPUID, a walk of
-    /// its page, or [`Cpu::expect_outside_writes`](crate::Cpu::expect_outside_writes). Otherwise
+    /// its page, or [`revalidate_code`](crate::mmu::Mmu::revalidate_code). Otherwise
     /// [`Mmio::take_written`](crate::Mmio::take_written) or
     /// [`Cpu::memory_written`](crate::Cpu::memory_written) must report each write to a page that
     /// may have had code.
@@ -141,7 +141,7 @@ impl Ram {
     pub fn prefer_huge_pages<M: GuestMemoryBackend>(memory: &M) {
         for region in memory.iter() {
             if let Ok(slice) = region.as_volatile_slice() {
-                ask_for_huge_pages(slice.ptr_guard_mut().as_ptr(), region.len());
+                advise_huge_pages(slice.ptr_guard_mut().as_ptr(), region.len());
             }
         }
     }

@@ -6,10 +6,10 @@
 //! module produces and processes them:
 //!
 //! 1. A processor decodes code on a page of which the others do not know: it [is
-//!    found](CodeNews::found). The others [hold](RemoteCode::hold) it from then on, and confirm.
+//!    found](CodeChanges::found). The others [hold](RemoteCode::hold) it from then on, and confirm.
 //!    Code that was decoded before the confirmation is [dropped](RemoteCode::confirm), as another
 //!    process may have written in the meantime.
-//! 2. A processor writes to a page that is held: it [is written](CodeNews::written). The others
+//! 2. A processor writes to a page that is held: it [is written](CodeChanges::written). The others
 //!    [drop](RemoteCode::drop_page) all code of the page, and confirm. The page then has no holder.
 //!
 //! Runs end right after an instruction that causes such a notification. If the processor waits for
@@ -32,7 +32,7 @@ pub struct RemoteCode {
 /// are identified by the guest-physical address of their first byte; each is listed once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct CodeNews {
+pub struct CodeChanges {
     /// Pages on which a processor here has decoded code.
     pub found: Vec<u64>,
     /// Pages with code that were written here.
@@ -41,7 +41,7 @@ pub struct CodeNews {
     pub everything: bool,
 }
 
-impl CodeNews {
+impl CodeChanges {
     /// Whether there is nothing to send.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -51,8 +51,8 @@ impl CodeNews {
 
 impl Ram {
     /// For a guest whose memory is shared with other processes that have processors of their own.
-    /// From now on [`Cpu::run`](crate::Cpu::run) returns early when there are
-    /// [notifications](RemoteCode::take_news) for them.
+    /// From now on [`Cpu::resume`](crate::Cpu::resume) returns early when there are
+    /// [notifications](RemoteCode::take_changes) for them.
     ///
     /// # Panics
     ///
@@ -67,10 +67,10 @@ impl Ram {
 
 impl RemoteCode {
     /// Takes the notifications for the other processes. No processor may be in the middle of a run.
-    pub fn take_news(&mut self) -> CodeNews {
+    pub fn take_changes(&mut self) -> CodeChanges {
         self.holder.clear_urgency();
         let Some(heard) = self.holder.take_invalidations() else {
-            return CodeNews::default();
+            return CodeChanges::default();
         };
         let Invalidations {
             written,
@@ -80,9 +80,9 @@ impl RemoteCode {
         } = heard;
         if everything {
             self.drop_all();
-            return CodeNews {
+            return CodeChanges {
                 everything,
-                ..CodeNews::default()
+                ..CodeChanges::default()
             };
         }
         let pages = |addresses: Vec<u64>| {
@@ -105,7 +105,7 @@ impl RemoteCode {
         for &gpa in &found {
             self.hold(gpa);
         }
-        CodeNews {
+        CodeChanges {
             found,
             written,
             everything,
@@ -150,7 +150,7 @@ mod tests {
     use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
     use super::*;
-    use crate::{Cpu, Cpuid, Exit, Features, Isolated, Segment, Vendor};
+    use crate::{Cpu, Cpuid, ExitReason, Features, Isolated, Segment, Vendor};
 
     const CODE: u64 = 0x7000;
 
@@ -175,12 +175,12 @@ mod tests {
         // inc ax; jmp $ - 1
         let mut cpu = processor(&memory(), b"\x40\xeb\xfd");
         let mut remote = cpu.ram().remote_code();
-        assert_eq!(cpu.run(&mut Isolated, 100), Exit::Deadline);
+        assert_eq!(cpu.resume(&mut Isolated, 100), ExitReason::Deadline);
         assert_eq!(cpu.ticks(), 1, "the run ends after the first instruction");
-        assert_eq!(remote.take_news().found, [CODE]);
+        assert_eq!(remote.take_changes().found, [CODE]);
         remote.confirm(CODE);
-        assert_eq!(cpu.run(&mut Isolated, 100), Exit::Deadline);
-        assert_eq!((cpu.ticks(), remote.take_news().is_empty()), (101, true));
+        assert_eq!(cpu.resume(&mut Isolated, 100), ExitReason::Deadline);
+        assert_eq!((cpu.ticks(), remote.take_changes().is_empty()), (101, true));
     }
 
     #[test]
@@ -190,12 +190,12 @@ mod tests {
         let mut remote = cpu.ram().remote_code();
         remote.hold(CODE);
         remote.hold(0x9fff);
-        assert_eq!(cpu.run(&mut Isolated, 100), Exit::Deadline);
+        assert_eq!(cpu.resume(&mut Isolated, 100), ExitReason::Deadline);
         assert_eq!(cpu.ticks(), 1);
-        let news = remote.take_news();
+        let news = remote.take_changes();
         assert_eq!((news.written, news.found), (vec![0x9000], vec![]));
-        assert_eq!(cpu.run(&mut Isolated, 100), Exit::Halt);
-        assert!(remote.take_news().is_empty());
+        assert_eq!(cpu.resume(&mut Isolated, 100), ExitReason::Halt);
+        assert!(remote.take_changes().is_empty());
     }
 
     #[test]
@@ -205,16 +205,20 @@ mod tests {
         let mut cpu = processor(&memory, b"\x40\xeb\xfd");
         let mut remote = cpu.ram().remote_code();
         remote.hold(CODE);
-        cpu.run(&mut Isolated, 1_000);
+        cpu.resume(&mut Isolated, 1_000);
         assert_eq!(cpu.registers().gpr[0], 500);
         // Writes by another process are not noticed here: dec ax.
         memory.write_obj(0x48_u8, GuestAddress(CODE)).unwrap();
-        cpu.run(&mut Isolated, 200);
+        cpu.resume(&mut Isolated, 200);
         assert_eq!(cpu.registers().gpr[0], 600);
         remote.drop_page(CODE + 1);
-        cpu.run(&mut Isolated, 1);
-        assert_eq!(remote.take_news().found, [CODE], "nobody held it any more");
-        cpu.run(&mut Isolated, 199);
+        cpu.resume(&mut Isolated, 1);
+        assert_eq!(
+            remote.take_changes().found,
+            [CODE],
+            "nobody held it any more"
+        );
+        cpu.resume(&mut Isolated, 199);
         assert_eq!(cpu.registers().gpr[0], 500);
     }
 
@@ -222,7 +226,7 @@ mod tests {
     fn run_is_not_interrupted_without_peers() {
         let mut cpu = processor(&memory(), b"\x40\xeb\xfd");
         drop(cpu.ram().remote_code());
-        cpu.run(&mut Isolated, 100);
+        cpu.resume(&mut Isolated, 100);
         assert_eq!(cpu.ticks(), 100);
     }
 }

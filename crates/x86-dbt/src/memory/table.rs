@@ -34,12 +34,12 @@ pub(crate) struct Table {
     /// The slot in which a guest-physical page may have a write tag, by [`bucket`], or [`SEVERAL`].
     /// A boot protects 5,000 pages, and would otherwise search all slots for each.
     writers: Box<[u16]>,
-    missed: Missed,
+    missed: Deferred,
 }
 
 /// Changes that were missed while the guest was in another address space.
 #[derive(Default)]
-struct Missed {
+struct Deferred {
     /// All entries became invalid.
     all: bool,
     /// All non-global entries became invalid.
@@ -90,7 +90,7 @@ impl Table {
             local: Vec::new(),
             slots: Box::new([0; ENTRIES]),
             writers: vec![0; BUCKETS].into(),
-            missed: Missed::default(),
+            missed: Deferred::default(),
         }
     }
 
@@ -260,16 +260,16 @@ impl Table {
     }
 
     /// Records a missed [`flush`](Self::flush), while the guest is in another address space.
-    pub(crate) fn miss_flush(&mut self) {
-        self.missed = Missed {
+    pub(crate) fn defer_flush(&mut self) {
+        self.missed = Deferred {
             all: true,
-            ..Missed::default()
+            ..Deferred::default()
         };
-        self.forget_space();
+        self.flush_pcid();
     }
 
     /// Records a missed flush of the entries that are not global.
-    pub(crate) fn forget_space(&mut self) {
+    pub(crate) fn flush_pcid(&mut self) {
         self.missed.local = true;
         self.pcid = None;
         self.fetch_pages.clear();
@@ -277,9 +277,9 @@ impl Table {
 
     /// Records a missed [`flush_page`](Self::flush_page): in other spaces, only global entries
     /// become invalid.
-    pub(crate) fn miss_page(&mut self, page: u64) {
+    pub(crate) fn defer_page_flush(&mut self, page: u64) {
         if self.missed.pages.len() == MISSED_MAX {
-            self.miss_flush();
+            self.defer_flush();
         }
         if !self.missed.all {
             self.missed.pages.push(page);
@@ -288,9 +288,9 @@ impl Table {
 
     /// Records a missed [`flush_page`](Self::flush_page) for a watched page, which applies to all
     /// spaces.
-    pub(crate) fn miss_watch(&mut self, page: u64) {
+    pub(crate) fn defer_watch(&mut self, page: u64) {
         if self.missed.hidden.len() == MISSED_MAX {
-            self.miss_flush();
+            self.defer_flush();
         }
         if !self.missed.all {
             self.missed.hidden.push(page);
@@ -298,9 +298,9 @@ impl Table {
     }
 
     /// Records a missed [`protect`](Self::protect).
-    pub(crate) fn miss_protection(&mut self, page: u64) {
+    pub(crate) fn defer_protect(&mut self, page: u64) {
         if self.missed.protected.len() == MISSED_MAX {
-            self.miss_protections();
+            self.defer_protect_all();
         }
         if !self.missed.all && !self.missed.all_protected {
             self.missed.protected.push(page);
@@ -308,13 +308,13 @@ impl Table {
     }
 
     /// Records a missed [`protect_all`](Self::protect_all).
-    pub(crate) fn miss_protections(&mut self) {
+    pub(crate) fn defer_protect_all(&mut self) {
         self.missed.all_protected = true;
     }
 
     /// Applies the missed changes. The guest has returned, and `frame` has selected these entries.
     pub(crate) fn catch_up(&mut self, frame: &mut Frame) {
-        let Missed {
+        let Deferred {
             all,
             local,
             mut pages,

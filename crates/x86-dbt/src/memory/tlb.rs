@@ -8,7 +8,8 @@
 //! (Intel SDM volume 3, 4.10.1), and nothing is copied.
 
 mod asid_context;
-mod put_back;
+mod roll_back;
+pub(crate) mod saved;
 
 use std::io;
 use std::ops::AddAssign;
@@ -158,7 +159,7 @@ impl Tlb {
             table.fetch_pages.retain(|id| !moved.contains(id));
         }
         for id in moved {
-            self.revoke_elsewhere(id);
+            self.revoke_in_inactive_asids(id);
         }
         self.epoch += 1;
     }
@@ -199,7 +200,7 @@ impl Tlb {
         for table in self.others() {
             table.fetch_pages.clear();
         }
-        self.forget_presence();
+        self.clear_presence();
     }
 
     /// Searches the second way; exchanges a hit with the entry in the first.
@@ -233,30 +234,30 @@ impl Tlb {
         self.translations.clear();
         self.table.flush(&mut self.frame);
         self.fetch_pages.revoke_all(&mut self.frame);
-        self.away.iter_mut().for_each(Table::miss_flush);
+        self.away.iter_mut().for_each(Table::defer_flush);
         self.stats.flushes += 1;
         self.changed();
     }
 
     /// Empties the tables, which fill again without page walks, to change their tags.
-    pub(crate) fn forget_entries(&mut self) {
+    pub(crate) fn clear_entries(&mut self) {
         self.table.flush(&mut self.frame);
-        self.others().for_each(Table::miss_flush);
+        self.others().for_each(Table::defer_flush);
         self.changed();
     }
 
-    /// Like `forget_entries`, for one page in every bank.
-    pub(crate) fn forget_page(&mut self, linear: u64) {
+    /// Like `clear_entries`, for one page in every bank.
+    pub(crate) fn invalidate_page(&mut self, linear: u64) {
         let page = linear & PAGE_MASK;
         self.table.flush_page(&mut self.frame, page, false);
-        self.others().for_each(|table| table.miss_watch(page));
+        self.others().for_each(|table| table.defer_watch(page));
         // The translation itself, and lookups that depend on it, stay valid.
         self.frame.unpin_page(page);
     }
 
     /// Removes the translations of the current address space that are not global.
     pub(crate) fn flush_local(&mut self) {
-        self.translations.clear_here();
+        self.translations.clear_current();
         self.empty_local();
     }
 
@@ -270,15 +271,15 @@ impl Tlb {
 
     /// Changes from one PCID to another; with `keep`, the translations of the new one are still
     /// valid.
-    pub(crate) fn change_space(&mut self, left: u16, entered: u16, keep: bool) {
+    pub(crate) fn switch_pcid(&mut self, left: u16, entered: u16, keep: bool) {
         if left == entered {
             if !keep {
                 self.flush_local();
             }
             return;
         }
-        if let Some(forgotten) = self.translations.change_space(left, entered, keep) {
-            self.forget_table(forgotten);
+        if let Some(forgotten) = self.translations.switch_pcid(left, entered, keep) {
+            self.release_table(forgotten);
         }
         let known = self.away.iter().position(|t| t.pcid == Some(entered));
         let Some(at) = known.or_else(|| self.room(keep)) else {
@@ -286,7 +287,7 @@ impl Tlb {
         };
         let mut table = self.away.remove(at);
         if known.is_none() || !keep {
-            table.forget_space();
+            table.flush_pcid();
         }
         self.table.pcid = Some(left);
         let fetch_pages = &mut self.table.fetch_pages;
@@ -341,22 +342,22 @@ impl Tlb {
     }
 
     /// Removes the translations of a PCID that is not the current one.
-    pub(crate) fn forget_space(&mut self, pcid: u16) {
-        self.translations.forget_space(pcid);
-        self.forget_table(pcid);
+    pub(crate) fn flush_pcid(&mut self, pcid: u16) {
+        self.translations.flush_pcid(pcid);
+        self.release_table(pcid);
     }
 
-    fn forget_table(&mut self, pcid: u16) {
+    fn release_table(&mut self, pcid: u16) {
         let kept = self.away.iter_mut().find(|t| t.pcid == Some(pcid));
         if let Some(table) = kept {
-            table.forget_space();
+            table.flush_pcid();
         }
     }
 
     /// Removes the translations of all PCIDs but the current one.
-    pub(crate) fn forget_spaces(&mut self) {
-        self.translations.forget_spaces();
-        self.away.iter_mut().for_each(Table::forget_space);
+    pub(crate) fn flush_all_pcids(&mut self) {
+        self.translations.flush_all_pcids();
+        self.away.iter_mut().for_each(Table::flush_pcid);
     }
 
     /// Call after every removal of translations.
@@ -378,7 +379,7 @@ impl Tlb {
         self.translations.remove(page);
         self.table.flush_page(&mut self.frame, page, false);
         for table in &mut self.away {
-            table.miss_page(page);
+            table.defer_page_flush(page);
         }
         self.fetch_pages.revoke_page(&mut self.frame, page);
     }
@@ -391,7 +392,7 @@ impl Tlb {
         self.frame.unpin();
         self.table.protect(&mut self.frame, &[page]);
         for table in self.others() {
-            table.miss_protection(page);
+            table.defer_protect(page);
         }
     }
 
@@ -400,7 +401,7 @@ impl Tlb {
         self.protections += 1;
         self.frame.unpin();
         self.table.protect_all(&mut self.frame);
-        self.others().for_each(Table::miss_protections);
+        self.others().for_each(Table::defer_protect_all);
     }
 }
 

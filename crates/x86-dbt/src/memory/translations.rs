@@ -118,13 +118,13 @@ impl Pages {
     }
 
     /// Whether the record of changes is complete.
-    pub(crate) fn knows_changes(&self) -> bool {
+    pub(crate) fn has_change_log(&self) -> bool {
         self.changes.is_some()
     }
 
     /// Restores changed translations to the values of `was`, and clears the record; returns the
     /// changed keys, each once. `None`, without any effect, if the record is incomplete.
-    pub(crate) fn put_back(
+    pub(crate) fn roll_back(
         &mut self,
         was: impl Fn(u64) -> Option<Translation>,
     ) -> Option<Vec<u64>> {
@@ -273,7 +273,7 @@ impl Translations {
     }
 
     /// Removes the translations of the current address space that are not global.
-    pub(crate) fn clear_here(&mut self) {
+    pub(crate) fn clear_current(&mut self) {
         self.here.clear();
     }
 
@@ -296,7 +296,7 @@ impl Translations {
     }
 
     /// Switches from PCID `left` to `entered`; returns the PCID that was evicted, if any.
-    pub(crate) fn change_space(&mut self, left: u16, entered: u16, keep: bool) -> Option<u16> {
+    pub(crate) fn switch_pcid(&mut self, left: u16, entered: u16, keep: bool) -> Option<u16> {
         let known = self.away.iter().position(|(pcid, _)| *pcid == entered);
         let is_full = self.away.len() + 1 == SPACES_MAX;
         let place = if is_full { known.or(Some(0)) } else { known };
@@ -310,12 +310,12 @@ impl Translations {
     }
 
     /// Removes an address space that is not the current one.
-    pub(crate) fn forget_space(&mut self, pcid: u16) {
+    pub(crate) fn flush_pcid(&mut self, pcid: u16) {
         self.away.retain(|(kept, _)| *kept != pcid);
     }
 
     /// Removes all address spaces but the current one.
-    pub(crate) fn forget_spaces(&mut self) {
+    pub(crate) fn flush_all_pcids(&mut self) {
         self.away.clear();
     }
 }

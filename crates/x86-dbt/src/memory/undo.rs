@@ -16,7 +16,7 @@ use super::copies::Copies;
 use super::pages::{PAGE, by_page};
 use super::ram::Regions;
 
-/// The contents of RAM at one time, to [restore](crate::Ram::go_back) later.
+/// The contents of RAM at one time, to [restore](crate::Ram::restore) later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Checkpoint(u64);
 
@@ -189,7 +189,7 @@ impl Undo {
     }
 
     /// Restores the pages that were written since the checkpoint, and removes later checkpoints.
-    pub(crate) fn go_back(
+    pub(crate) fn restore(
         &self,
         to: Checkpoint,
         has_code: impl Fn(u64) -> bool,
@@ -233,7 +233,7 @@ impl Undo {
     }
 
     /// Removes a checkpoint; copies that the one before it needs are kept.
-    pub(crate) fn forget(&self, checkpoint: Checkpoint) -> bool {
+    pub(crate) fn remove(&self, checkpoint: Checkpoint) -> bool {
         let mut guard = self.log();
         let log = &mut *guard;
         let Some(at) = log.position(checkpoint) else {

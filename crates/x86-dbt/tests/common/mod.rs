@@ -3,9 +3,10 @@
 use iced_x86::code_asm::CodeAssembler;
 use vm_memory::bitmap::AtomicBitmap;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap};
+use x86_dbt::debug::StopReason;
 use x86_dbt::{
-    Clock, Cpu, Cpuid, Exit, Features, InterruptSource, Mmio, PortIo, Ram, Registers, Segment,
-    State, SteadyTsc, StopReason, Vendor,
+    Clock, Cpu, Cpuid, ExitReason, Features, InterruptSource, Mmio, PortIo, Ram, Registers,
+    Segment, State, SteadyTsc, Vendor,
 };
 
 pub(crate) const CODE: u64 = 0x1000;
@@ -169,14 +170,26 @@ impl Guest {
         self.load(at, code);
         self.cpu.memory_written(at, code.len() as u64);
         self.cpu.set_state(state);
-        self.cpu.set_exception_stops(u32::MAX);
-        self.run_for(1);
-        match self.cpu.take_stop() {
-            Some(StopReason::Exception { vector, error, .. }) => {
+        self.cpu.debug_mut().catch_exceptions(u32::MAX);
+        match self.run_for(1) {
+            ExitReason::Debug(StopReason::Exception { vector, error, .. }) => {
                 Err((vector as u8, error.unwrap_or(0)))
             }
             _ => Ok(self.cpu.state()),
         }
+    }
+
+    /// The debug events among `first` and the exits that coincide with it, and whether the guest
+    /// can continue.
+    pub(crate) fn debug_events(&mut self, first: ExitReason) -> (Vec<StopReason>, bool) {
+        let (mut events, mut is_runnable) = (Vec::new(), true);
+        for exit in std::iter::once(first).chain(self.cpu.pending_exits()) {
+            match exit {
+                ExitReason::Debug(event) => events.push(event),
+                other => is_runnable &= other.is_runnable(),
+            }
+        }
+        (events, is_runnable)
     }
 
     /// CS, RIP, SS and RSP.
@@ -195,13 +208,13 @@ impl Guest {
     }
 
     /// Runs until HLT, a shutdown or the deadline.
-    pub(crate) fn run(&mut self) -> Exit {
-        self.cpu.run(&mut self.bare, u64::MAX)
+    pub(crate) fn run(&mut self) -> ExitReason {
+        self.cpu.resume(&mut self.bare, u64::MAX)
     }
 
     /// Runs for `budget` instructions.
-    pub(crate) fn run_for(&mut self, budget: u64) -> Exit {
-        self.cpu.run(&mut self.bare, budget)
+    pub(crate) fn run_for(&mut self, budget: u64) -> ExitReason {
+        self.cpu.resume(&mut self.bare, budget)
     }
 
     pub(crate) fn gpr(&self, number: usize) -> u64 {

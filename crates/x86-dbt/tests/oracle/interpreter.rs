@@ -3,7 +3,7 @@
 
 use iced_x86::{Decoder, DecoderOptions, FlowControl, Mnemonic};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, Isolated, Ram, Segment, TableRegister, Vendor};
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Isolated, Ram, Segment, TableRegister, Vendor};
 
 use super::native_unit::address;
 use x86_oracle::case::{
@@ -223,7 +223,7 @@ impl Subject for Interpreter {
     fn step(&mut self, state: &State) -> Option<Outcome> {
         self.load(state);
         for _ in 0..STEPS_MAX {
-            assert_eq!(self.cpu.step(&mut self.outside), None);
+            assert_eq!(self.cpu.debug_mut().step(&mut self.outside), None);
             let unfinished = state.repeats && self.cpu.registers().rip == state.rip;
             if !unfinished {
                 break;
@@ -240,7 +240,7 @@ pub(crate) struct Translator(Interpreter);
 impl Translator {
     pub(crate) fn new() -> Self {
         let mut interpreter = Interpreter::new();
-        interpreter.cpu.set_translation(Some(0));
+        interpreter.cpu.jit_mut().set_threshold(Some(0));
         interpreter.next = JUMP_TO_SELF;
         Self(interpreter)
     }
@@ -248,7 +248,7 @@ impl Translator {
     /// Number of cases that ran as host code, and number of their instructions without a
     /// translation.
     pub(crate) fn translated(&self) -> (u64, u64) {
-        let stats = self.0.cpu.translator_stats();
+        let stats = self.0.cpu.jit().counters();
         (stats.units, stats.left_to_interpreter)
     }
 }
@@ -272,7 +272,10 @@ impl Subject for Translator {
             return None;
         }
         self.0.load(state);
-        assert_eq!(self.0.cpu.run(&mut self.0.outside, 2), Exit::Deadline);
+        assert_eq!(
+            self.0.cpu.resume(&mut self.0.outside, 2),
+            ExitReason::Deadline
+        );
         Some(self.0.outcome(state))
     }
 }

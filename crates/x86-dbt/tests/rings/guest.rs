@@ -1,7 +1,8 @@
 //! A kernel and a user program in separate rings, and their results.
 
 use iced_x86::code_asm::*;
-use x86_dbt::{Exit, SavedCpu, Segment, State, TableRegister, TranslatorCounters};
+use x86_dbt::jit::TranslatorCounters;
+use x86_dbt::{ExitReason, Msr, SavedCpu, Segment, State, TableRegister};
 
 use crate::common::{CODE, Guest, assembled};
 use crate::saved::random::Recorder;
@@ -103,7 +104,10 @@ fn start(state: &mut State) {
     };
     let table = |base| TableRegister { base, limit: 0x8ff };
     (state.gdtr, state.idtr) = (table(GDT), table(IDT));
-    state.msrs[..4].copy_from_slice(&[0x001b_0008 << 32, KERNEL, 0, FMASK.into()]);
+    state[Msr::Star] = 0x001b_0008 << 32;
+    state[Msr::Lstar] = KERNEL;
+    state[Msr::Cstar] = 0;
+    state[Msr::Fmask] = FMASK.into();
     (state.registers.rip, state.registers.rflags) = (USER + CODE, 0x202);
     state.registers.gpr[4] = USER_STACK;
 }
@@ -163,7 +167,7 @@ fn load_handlers(guest: &Guest) {
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Ending {
-    exit: Exit,
+    exit: ExitReason,
     saved: SavedCpu,
     system_calls: u64,
     platform: Recorder,
@@ -177,19 +181,19 @@ pub(super) fn run(
     budgets: &[u64],
     ticks: u64,
 ) -> Vec<Ending> {
-    guest.cpu.set_translation(translate);
+    guest.cpu.jit_mut().set_threshold(translate);
     let mut platform = Recorder::new(period);
     let mut endings = Vec::new();
     for &budget in budgets.iter().cycle() {
         let left = ticks - guest.cpu.ticks();
-        let exit = guest.cpu.run(&mut platform, budget.min(left));
+        let exit = guest.cpu.resume(&mut platform, budget.min(left));
         endings.push(Ending {
             exit,
             saved: guest.cpu.save(),
-            system_calls: guest.cpu.system_calls(),
+            system_calls: guest.cpu.profile().system_calls(),
             platform: platform.take_log(),
         });
-        if exit != Exit::Deadline || guest.cpu.ticks() >= ticks {
+        if exit != ExitReason::Deadline || guest.cpu.ticks() >= ticks {
             break;
         }
     }
@@ -209,7 +213,7 @@ pub(super) fn compare(make: &dyn Fn() -> Guest) -> (Guest, TranslatorCounters) {
     }
     let mut guest = make();
     run(&mut guest, Some(1), u64::MAX, &[u64::MAX], TICKS);
-    let counters = guest.cpu.translator_stats();
+    let counters = guest.cpu.jit().counters();
     (guest, counters)
 }
 

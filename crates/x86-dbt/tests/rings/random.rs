@@ -117,7 +117,7 @@ fn random_ring_changes_match_interpreter() {
                 state.cr4 |= u64::from(smap) << 21;
                 state.cr0 |= u64::from(aligned) << 18;
                 guest.cpu.set_state(&state);
-                guest.cpu.set_coverage(covered);
+                guest.cpu.profile_mut().set_coverage(covered);
                 guest
             };
             let mut interpreted = make();
@@ -128,7 +128,7 @@ fn random_ring_changes_match_interpreter() {
             for (expected, found) in expected.iter().zip(&found) {
                 prop_assert_eq!(expected, found);
             }
-            prop_assert!(interpreted.cpu.edges() == translated.cpu.edges());
+            prop_assert!(interpreted.cpu.profile().edges() == translated.cpu.profile().edges());
             Ok(())
         },
     );

@@ -53,7 +53,7 @@ fn damaged_states_are_refused_or_run() {
     );
     for_a_while(&case, |(steps, damages, before, translate)| {
         let mut guest = guest(&steps);
-        guest.cpu.run(&mut Recorder::new(100), before);
+        guest.cpu.resume(&mut Recorder::new(100), before);
         let mut saved = serde_json::to_value(guest.cpu.save()).unwrap();
         // The registers' image alone contains 512 numbers, so half of the changes are made
         // elsewhere.
@@ -68,15 +68,15 @@ fn damaged_states_are_refused_or_run() {
         let Ok(saved) = serde_json::from_value::<SavedCpu>(saved) else {
             return Ok(());
         };
-        guest.cpu.set_translation(translate);
+        guest.cpu.jit_mut().set_threshold(translate);
         if guest.cpu.restore(&saved).is_err() {
             refused.set(refused.get() + 1);
             return Ok(());
         }
         prop_assert_eq!(&guest.cpu.save(), &saved);
         let mut platform = Recorder::new(saved.ticks % 1000 + 50);
-        guest.cpu.run(&mut platform, 1500);
-        guest.cpu.step(&mut platform);
+        guest.cpu.resume(&mut platform, 1500);
+        guest.cpu.debug_mut().step(&mut platform);
         ran.set(ran.get() + 1);
         Ok(())
     });

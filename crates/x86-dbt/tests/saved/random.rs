@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{TestCaseResult, TestRunner};
-use x86_dbt::{Clock, Cpu, Exit, InterruptSource, Mmio, PortIo, SteadyTsc};
+use x86_dbt::{Clock, Cpu, ExitReason, InterruptSource, Mmio, PortIo, SteadyTsc};
 
 use super::{TABLE, handle, memory};
 use crate::common::{CODE, Guest, STACK};
@@ -236,7 +236,7 @@ fn case() -> impl Strategy<Value = Case> {
 
 fn run_to(cpu: &mut Cpu, platform: &mut Recorder, ticks: u64) -> bool {
     while cpu.ticks() < ticks {
-        if cpu.run(platform, ticks - cpu.ticks()) != Exit::Deadline {
+        if cpu.resume(platform, ticks - cpu.ticks()) != ExitReason::Deadline {
             return false;
         }
     }
@@ -251,9 +251,9 @@ fn shutdown_updates_platform_clock() {
             a.nop().unwrap();
             a.ud2().unwrap();
         });
-        guest.cpu.set_translation(translate);
+        guest.cpu.jit_mut().set_threshold(translate);
         let mut platform = Recorder::new(100);
-        assert_eq!(guest.cpu.run(&mut platform, 100), Exit::Shutdown);
+        assert_eq!(guest.cpu.resume(&mut platform, 100), ExitReason::Shutdown);
         assert_eq!(platform.retired, 2);
     }
 }
@@ -266,22 +266,22 @@ fn page_tables(guest: &Guest) -> Vec<u64> {
 fn check(case: &Case) -> TestCaseResult {
     let mut guest = guest(&case.steps);
     let mut platform = Recorder::new(case.period);
-    guest.cpu.set_translation(case.translate[0]);
+    guest.cpu.jit_mut().set_threshold(case.translate[0]);
     run_to(&mut guest.cpu, &mut platform, case.before);
     for _ in 0..case.steps_before {
-        guest.cpu.step(&mut platform);
+        guest.cpu.debug_mut().step(&mut platform);
     }
     let mut twin = super::restored(&guest);
-    twin.cpu.set_translation(case.translate[1]);
+    twin.cpu.jit_mut().set_threshold(case.translate[1]);
     let mut other = platform.clone();
     for &budget in case.after.iter().cycle().take(20) {
-        let exit = guest.cpu.run(&mut platform, budget);
-        prop_assert_eq!(twin.cpu.run(&mut other, budget), exit);
+        let exit = guest.cpu.resume(&mut platform, budget);
+        prop_assert_eq!(twin.cpu.resume(&mut other, budget), exit);
         prop_assert_eq!(twin.cpu.save(), guest.cpu.save());
         prop_assert_eq!(&other, &platform);
         // Accessed and dirty bits that differ now may be set by later accesses.
         prop_assert_eq!(page_tables(&twin), page_tables(&guest));
-        if exit != Exit::Deadline {
+        if exit != ExitReason::Deadline {
             break;
         }
     }
@@ -330,7 +330,7 @@ fn restore_is_invisible_to_guest() {
 fn check_again(case: &Case) -> TestCaseResult {
     let mut guest = guest(&case.steps);
     let mut platform = Recorder::new(case.period);
-    guest.cpu.set_translation(case.translate[0]);
+    guest.cpu.jit_mut().set_threshold(case.translate[0]);
     run_to(&mut guest.cpu, &mut platform, case.before);
     let (checkpoint, start) = (guest.cpu.ram().checkpoint(), guest.cpu.save());
     let mut known = Vec::new();
@@ -338,17 +338,17 @@ fn check_again(case: &Case) -> TestCaseResult {
         // Each run is longer than the previous one, and reaches the same points on its way.
         let mut now = platform.clone();
         for (at, &budget) in case.after.iter().cycle().take(4 + 2 * round).enumerate() {
-            let exit = guest.cpu.run(&mut now, budget);
+            let exit = guest.cpu.resume(&mut now, budget);
             let end = (exit, guest.cpu.save(), now.clone(), page_tables(&guest));
             match known.get(at) {
                 Some(known) => prop_assert_eq!(&end, known),
                 None => known.push(end),
             }
-            if exit != Exit::Deadline {
+            if exit != ExitReason::Deadline {
                 break;
             }
         }
-        guest.cpu.ram().go_back(checkpoint);
+        guest.cpu.ram().restore(checkpoint);
         guest.cpu.restore(&start).unwrap();
         prop_assert_eq!(guest.cpu.save(), start.clone());
     }

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseResult;
-use x86_dbt::{Exit, StopReason, WatchKind, WatchedAddress, Watchpoint};
+use x86_dbt::ExitReason;
+use x86_dbt::debug::{StopReason, WatchKind, WatchedAddress, Watchpoint};
 
 use crate::common::Guest;
 use crate::saved::memory;
@@ -86,8 +87,8 @@ struct Trace {
 fn trace(case: &Case) -> Trace {
     let mut guest = guest(&case.steps);
     let mut platform = Recorder::new(case.period);
-    guest.cpu.set_translation(None);
-    guest.cpu.set_watches(&case.watches);
+    guest.cpu.jit_mut().set_threshold(None);
+    guest.cpu.debug_mut().set_watchpoints(&case.watches);
     let mut trace = Trace {
         moments: Vec::new(),
         accesses: Vec::new(),
@@ -95,14 +96,15 @@ fn trace(case: &Case) -> Trace {
     let (mut last, mut reasons) = ((0, 0), Vec::new());
     while guest.cpu.ticks() < TICKS {
         // Accepts a pending interrupt first.
-        let exit = guest.cpu.run(&mut platform, 0);
-        reasons.extend(std::iter::from_fn(|| guest.cpu.take_stop()));
+        let exit = guest.cpu.resume(&mut platform, 0);
+        let (events, is_runnable) = guest.debug_events(exit);
+        reasons.extend(events);
         reasons.truncate(8);
         let now = guest.cpu.ticks();
         trace
             .accesses
             .extend(reasons.drain(..).map(|reason| (now, reason)));
-        if exit != Exit::Deadline {
+        if !is_runnable {
             break;
         }
         let here = (now - guest.cpu.retired(), guest.cpu.registers().rip);
@@ -110,8 +112,9 @@ fn trace(case: &Case) -> Trace {
         if before.0 == here.0 || before.1 != here.1 {
             trace.moments.push((now, here.1));
         }
-        guest.cpu.step(&mut platform);
-        reasons.extend(std::iter::from_fn(|| guest.cpu.take_stop()));
+        if let Some(exit) = guest.cpu.debug_mut().step(&mut platform) {
+            reasons.extend(guest.debug_events(exit).0);
+        }
         // A run ends here, although an interrupt may wake the processor immediately.
         if guest.cpu.state().halted {
             break;
@@ -125,18 +128,16 @@ fn run(case: &Case, guest: &mut Guest, platform: &mut Recorder) -> Found {
     let mut found = Vec::new();
     for &budget in case.budgets.iter().cycle() {
         let budget = budget.min(TICKS - guest.cpu.ticks());
-        let exit = guest.cpu.run(platform, budget);
+        let exit = guest.cpu.resume(platform, budget);
         let now = guest.cpu.ticks();
-        found.extend(std::iter::from_fn(|| guest.cpu.take_stop()).map(|reason| (now, reason)));
-        if exit != Exit::Deadline || now == TICKS {
+        let (events, is_runnable) = guest.debug_events(exit);
+        found.extend(events.into_iter().map(|reason| (now, reason)));
+        if !is_runnable || now == TICKS {
             break;
         }
     }
     // An exception that was pending at the end is delivered, as it is without stops.
-    while guest.cpu.run(platform, 0) == Exit::Deadline {
-        let Some(reason) = guest.cpu.take_stop() else {
-            break;
-        };
+    while let ExitReason::Debug(reason) = guest.cpu.resume(platform, 0) {
         found.push((guest.cpu.ticks(), reason));
     }
     found
@@ -149,17 +150,18 @@ fn check(case: &Case) -> TestCaseResult {
 
     let mut plain = guest(&case.steps);
     let mut expected_platform = Recorder::new(case.period);
-    plain.cpu.set_translation(case.translate);
+    plain.cpu.jit_mut().set_threshold(case.translate);
     run(case, &mut plain, &mut expected_platform);
 
     let mut subject = guest(&case.steps);
     let mut platform = Recorder::new(case.period);
-    subject.cpu.set_translation(case.translate);
-    subject.cpu.set_watches(&case.watches);
-    subject.cpu.set_exception_stops(case.exceptions);
+    subject.cpu.jit_mut().set_threshold(case.translate);
+    subject.cpu.debug_mut().set_watchpoints(&case.watches);
+    subject.cpu.debug_mut().catch_exceptions(case.exceptions);
     subject
         .cpu
-        .set_stops(&stops.iter().copied().collect::<Vec<_>>());
+        .debug_mut()
+        .set_breakpoints(&stops.iter().copied().collect::<Vec<_>>());
     let found = run(case, &mut subject, &mut platform);
 
     prop_assert_eq!(subject.cpu.save(), plain.cpu.save());

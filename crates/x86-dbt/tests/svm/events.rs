@@ -67,7 +67,7 @@ fn triple_fault_exits_to_host() {
     state.registers.rip = CODE;
     state.halted = false;
     host.guest.cpu.set_state(&state);
-    assert_eq!(host.guest.run(), Exit::Shutdown);
+    assert_eq!(host.guest.run(), ExitReason::Shutdown);
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn virtual_interrupt_respects_if_shadow_and_tpr() {
     for translated in [None, Some(0)] {
         let new = |priority: u64| {
             let mut host = Host::new(Mode::Long, code);
-            host.guest.cpu.set_translation(translated);
+            host.guest.cpu.jit_mut().set_threshold(translated);
             let waits = V_INTR_MASKING | V_IRQ | priority | 0x31 << 32;
             host.put(VIRTUAL_INTERRUPT, waits);
             host.handle(Mode::Long, 0x31, |a| a.db(VMMCALL).unwrap());
@@ -193,7 +193,7 @@ fn interrupt_shadow_is_loaded_and_saved() {
             a.sti().unwrap();
             a.hlt().unwrap();
         });
-        host.guest.cpu.set_translation(translated);
+        host.guest.cpu.jit_mut().set_threshold(translated);
         host.intercept(0x78);
         assert_eq!((host.run(), host.get(SHADOW)), (0x78, 1));
     }
@@ -213,7 +213,7 @@ fn intercepted_nmi_goes_to_host() {
         }),
     );
     // CLGI.
-    assert_eq!(host.guest.run_for(1), Exit::Deadline);
+    assert_eq!(host.guest.run_for(1), ExitReason::Deadline);
     host.guest.bare.nmi = true;
     assert_eq!(host.run(), 0x61);
     let saved = host.guest.cpu.save();

@@ -69,7 +69,10 @@ fn intercepted_instruction_exits_without_side_effects() {
     for translated in [false, true] {
         for Case(code, exit, info) in &CASES {
             let mut host = Host::with_bytes(Mode::Long, code);
-            host.guest.cpu.set_translation(translated.then_some(0));
+            host.guest
+                .cpu
+                .jit_mut()
+                .set_threshold(translated.then_some(0));
             host.intercept(*exit);
             host.put(RAX, 0x1234);
             host.put(RFLAGS, 0x2);
@@ -219,7 +222,7 @@ fn tsc_offset_applies_in_translated_code() {
             a.rdtsc().unwrap();
             a.db(VMMCALL).unwrap();
         });
-        host.guest.cpu.set_translation(translated);
+        host.guest.cpu.jit_mut().set_threshold(translated);
         host.put(TSC_OFFSET, 5 << 32);
         assert_eq!(host.run(), EXIT_VMMCALL);
         // MOV, VMRUN, and RDTSC itself.

@@ -2,7 +2,8 @@
 
 use iced_x86::code_asm::*;
 
-use x86_dbt::NestedWalks;
+use x86_dbt::Msr;
+use x86_dbt::nested::NestedWalks;
 
 use super::*;
 use crate::common::CODE;
@@ -76,7 +77,7 @@ fn npt_relocates_guest_memory() {
             }
             _ => visits(a),
         });
-        host.guest.cpu.set_translation(translated);
+        host.guest.cpu.jit_mut().set_threshold(translated);
         host.nest(NPT);
         host.map(NPT, PAGE, ELSEWHERE | 7);
         // The bytes of VMMCALL.
@@ -168,8 +169,8 @@ fn go_around(host: &mut Host) -> u64 {
     let mut registers = host.guest.cpu.registers();
     registers.rip = CODE;
     host.guest.cpu.set_registers(&registers);
-    assert_eq!(host.guest.run_for(100), Exit::Deadline);
-    assert!(!host.guest.cpu.is_in_guest());
+    assert_eq!(host.guest.run_for(100), ExitReason::Deadline);
+    assert!(!host.guest.cpu.nested().is_in_guest());
     host.get(EXIT_CODE)
 }
 
@@ -182,7 +183,7 @@ fn asid_keeps_translations_until_flushed() {
     });
     for translated in [None, Some(0)] {
         let mut host = Host::new(Mode::Protected, visits);
-        host.guest.cpu.set_translation(translated);
+        host.guest.cpu.jit_mut().set_threshold(translated);
         host.nest(NPT);
         host.guest.load(PAGE, VMMCALL);
         host.guest.load(ELSEWHERE, VMMCALL);
@@ -232,7 +233,7 @@ const WALKS: [Option<NestedWalks>; 3] = [
 impl Host {
     fn measure(&mut self, walks: Option<NestedWalks>) {
         if let Some(policy) = walks {
-            self.guest.cpu.measure_nested_walks(policy);
+            self.guest.cpu.nested_mut().measure_walks(policy);
         }
     }
 }
@@ -273,7 +274,7 @@ fn walks_are_counted_by_the_entries_that_they_read() {
         host.nest(NPT);
         host.guest.load(PAGE, VMMCALL);
         assert_eq!(host.run(), EXIT_VMMCALL);
-        host.guest.cpu.nested_walks().unwrap()
+        host.guest.cpu.nested().walk_counters().unwrap()
     });
     // If the guest does not use paging, there are four levels of nested tables. Each of its tables
     // and the page itself are below three levels.
@@ -305,7 +306,7 @@ fn virtual_vmload_and_vmsave_use_gpas() {
     host.guest.load(PAGE + STAR, &[2]);
     host.put(VIRTUALIZED, 2);
     assert_eq!(host.run(), EXIT_VMMCALL);
-    assert_eq!(host.guest.cpu.state().msrs[0], 1);
+    assert_eq!(host.guest.cpu.state()[Msr::Star], 1);
     assert_eq!(host.entry(PAGE), ELSEWHERE | 7 | ACCESSED | DIRTY);
     // If the page is read-only, the guest exits to the host.
     host.map(NPT, PAGE, ELSEWHERE | 1 | USER);
@@ -331,10 +332,10 @@ fn init_leaves_guest_mode_and_flushes_tlb() {
     host.guest.load(PAGE, &[1]);
     host.guest.load(ELSEWHERE, &[2]);
     let start = host.guest.cpu.state();
-    assert_eq!(host.guest.run_for(50), Exit::Deadline);
-    assert!(host.guest.cpu.is_in_guest());
-    host.guest.cpu.init();
-    assert!(!host.guest.cpu.is_in_guest());
+    assert_eq!(host.guest.run_for(50), ExitReason::Deadline);
+    assert!(host.guest.cpu.nested().is_in_guest());
+    host.guest.cpu.vmm_mut().init();
+    assert!(!host.guest.cpu.nested().is_in_guest());
     // The same host with 4 KiB pages, one of which is mapped differently, and a guest that exits.
     for n in 0..512u64 {
         let gpa = if n << 12 == PAGE { ELSEWHERE } else { n << 12 };

@@ -7,7 +7,8 @@ use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseResult;
-use x86_dbt::{SavedCpu, State, SvmState};
+use x86_dbt::nested::SvmState;
+use x86_dbt::{SavedCpu, State};
 
 use super::*;
 use crate::common::CODE;
@@ -182,11 +183,11 @@ const END: u64 = 6000;
 fn run(case: &Case, translate: Option<u32>, piece: u64, saves: bool) -> (End, u64) {
     let mut host = nested(case);
     let mut platform = Recorder::new(case.period);
-    host.guest.cpu.set_translation(translate);
+    host.guest.cpu.jit_mut().set_threshold(translate);
     let to = |host: &mut Host, platform: &mut Recorder, end: u64| {
         while host.guest.cpu.ticks() < end {
             let budget = piece.min(end - host.guest.cpu.ticks());
-            if host.guest.cpu.run(platform, budget) != Exit::Deadline {
+            if host.guest.cpu.resume(platform, budget) != ExitReason::Deadline {
                 return;
             }
         }
@@ -199,7 +200,7 @@ fn run(case: &Case, translate: Option<u32>, piece: u64, saves: bool) -> (End, u6
         other.guest.load(0, &memory(&host.guest));
         other.guest.cpu.restore(&saved).unwrap();
         assert_eq!(other.guest.cpu.save(), saved);
-        other.guest.cpu.set_translation(translate);
+        other.guest.cpu.jit_mut().set_threshold(translate);
         host = other;
     }
     to(&mut host, &mut platform, END);
@@ -207,7 +208,7 @@ fn run(case: &Case, translate: Option<u32>, piece: u64, saves: bool) -> (End, u6
     let exits = host.guest.read_u64(COUNT);
     let end = (
         cpu.state(),
-        cpu.svm_state(),
+        cpu.nested().svm_state(),
         cpu.retired(),
         memory(&host.guest),
         platform,
@@ -246,7 +247,7 @@ fn corrupt_nested_state_is_rejected_or_runs() {
     let damaged = (case(), vec(damage(), 1..4), prop::option::of(0u32..3));
     for_a_while(&damaged, |(case, damages, translate)| {
         let mut host = nested(&case);
-        host.guest.cpu.run(&mut Recorder::new(100), case.before);
+        host.guest.cpu.resume(&mut Recorder::new(100), case.before);
         let mut saved = serde_json::to_value(host.guest.cpu.save()).unwrap();
         for (selector, number, flips) in damages {
             replace(selector.select(leaves(&mut saved["svm"])), number, flips);
@@ -254,14 +255,14 @@ fn corrupt_nested_state_is_rejected_or_runs() {
         let Ok(saved) = serde_json::from_value::<SavedCpu>(saved) else {
             return Ok(());
         };
-        host.guest.cpu.set_translation(translate);
+        host.guest.cpu.jit_mut().set_threshold(translate);
         if host.guest.cpu.restore(&saved).is_err() {
             refused.set(refused.get() + 1);
             return Ok(());
         }
         prop_assert_eq!(&host.guest.cpu.save(), &saved);
         let mut platform = Recorder::new(saved.ticks % 1000 + 50);
-        host.guest.cpu.run(&mut platform, 1500);
+        host.guest.cpu.resume(&mut platform, 1500);
         ran.set(ran.get() + 1);
         Ok(())
     });

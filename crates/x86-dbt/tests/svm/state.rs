@@ -11,7 +11,7 @@ fn in_guest(fields: &[(u64, u64)]) -> Host {
         host.put(at, value);
     }
     host.guest.run_for(10);
-    assert!(host.guest.cpu.is_in_guest());
+    assert!(host.guest.cpu.nested().is_in_guest());
     host
 }
 

@@ -1,6 +1,7 @@
 //! Descriptor checks, gates and returns. Intel SDM volume 3, chapters 5 and 6.
 
 use super::*;
+use x86_dbt::Msr;
 
 /// CALL and JMP ptr16:32.
 pub(super) const CALL: u8 = 0x9a;
@@ -311,8 +312,10 @@ fn fast_system_calls_work_in_protected_mode() {
     assert_eq!(guest.execute(&user, &sysenter), Err((13, 0)));
     assert_eq!(guest.execute(&user, &sysret), Err((6, 0)));
     (user.efer, user.registers.rflags) = (1, 0x203);
-    user.msrs[0] = 0x0063_0040_0000_3000;
-    user.msrs[5..8].copy_from_slice(&[0x40, 0x5000, 0x4000]);
+    user[Msr::Star] = 0x0063_0040_0000_3000;
+    user[Msr::SysenterCs] = 0x40;
+    user[Msr::SysenterEsp] = 0x5000;
+    user[Msr::SysenterEip] = 0x4000;
     user.registers.gpr[1..3].copy_from_slice(&[0x111, 0x222]);
     for (enter, inside, leave, outside, flags) in [
         (

@@ -1,6 +1,7 @@
 //! The causes of exits, and the information that the host receives.
 
 use super::*;
+use x86_dbt::Msr;
 
 /// The control that makes an instruction exit: a field and its bits.
 type Control = (u64, u64);
@@ -60,7 +61,7 @@ fn intercepted_instruction_exits_without_side_effects() {
                 0xb8, 0x34, 0x12, 0, 0, 0xb9, 0x77, 2, 0, 0, 0xba, 0x80, 0, 0, 0,
             ];
             let mut host = Host::with_bytes(Mode::Long, &[&before[..], code].concat());
-            host.guest.cpu.set_translation(translated);
+            host.guest.cpu.jit_mut().set_threshold(translated);
             host.add(*field, *bits);
             assert_eq!(host.run(), Some(*reason), "{code:x?}");
             assert_eq!(host.get(QUALIFICATION), *qualification, "{code:x?}");
@@ -206,7 +207,7 @@ fn failed_entry_loads_host_state() {
     // Bit 1 must always be set in a guest's RFLAGS.
     host.put(RFLAGS, 0);
     assert_eq!(host.run(), Some(INVALID_GUEST));
-    assert_eq!(host.guest.cpu.state().msrs[1], 0x1234);
+    assert_eq!(host.guest.cpu.state()[Msr::Lstar], 0x1234);
 }
 
 #[test]

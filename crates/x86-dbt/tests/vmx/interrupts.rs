@@ -11,12 +11,12 @@ fn preemption_timer_counts_every_32_tsc_ticks() {
     for translated in [None, Some(0)] {
         // INC EBX in an endless loop.
         let mut host = Host::with_bytes(Mode::Long, &[0xff, 0xc3, 0xeb, 0xfc]);
-        host.guest.cpu.set_translation(translated);
+        host.guest.cpu.jit_mut().set_threshold(translated);
         host.add(PIN, 1 << 6);
         host.put(0x482e, 100);
         // The timer ends the first run, and the exit starts the second.
         host.load_table(WRITES, host.writes.clone());
-        assert_eq!(host.guest.run(), Exit::Deadline);
+        assert_eq!(host.guest.run(), ExitReason::Deadline);
         assert_eq!(host.run(), Some(52));
         // The TSC counts instructions, and the first period may be incomplete.
         let executed = 2 * host.guest.gpr(3);

@@ -43,7 +43,7 @@ fn ept_violation_exits() {
             (PAGE | 0x17, 49, None),
         ] {
             let mut host = Host::new(Mode::Long, visits);
-            host.guest.cpu.set_translation(translated);
+            host.guest.cpu.jit_mut().set_threshold(translated);
             host.map_small_pages();
             host.map(PAGE, entry);
             assert_eq!(host.run(), Some(reason), "{entry:#x}");

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
 use machine::Machine;
-use machine::x86_dbt::{ExitCost, NestedWalkCounters, NestedWalks};
+use machine::x86_dbt::nested::{ExitCost, NestedWalkCounters, NestedWalks};
 
 use crate::kinds::Kind;
 use crate::levels::CpuVendor;
@@ -57,12 +57,12 @@ impl Hypervisor {
 
     /// Uses `policy` for page walks of the inner guest, and counts them.
     pub(crate) fn measure_walks(&mut self, policy: NestedWalks) {
-        self.machine.processor().measure_nested_walks(policy);
+        self.machine.processor().nested_mut().measure_walks(policy);
     }
 
     /// The counters of the nested guest's page walks, if they are enabled.
     pub(crate) fn walks(&mut self) -> Option<NestedWalkCounters> {
-        self.machine.processor().nested_walks()
+        self.machine.processor().nested().walk_counters()
     }
 
     /// Runs the guest for `kind`. Returns the cost of its exits.

@@ -92,7 +92,7 @@ fn executed(code: &[u8], bits: u32) -> Result<Vec<Finding>> {
         }
         let here = scan(&bytes, rip, bits).take_while(|finding| finding.address == rip);
         findings.extend(here.filter(is_silent));
-        cpu.step(&mut Isolated);
+        cpu.debug_mut().step(&mut Isolated);
     }
     bail!("it does not end within {STEPS_MAX} instructions")
 }

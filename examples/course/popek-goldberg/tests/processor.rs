@@ -134,7 +134,7 @@ impl Processor {
         let mut state = self.cpu.state();
         set(&mut state, environment);
         self.cpu.set_state(&state);
-        self.cpu.step(&mut Isolated);
+        self.cpu.debug_mut().step(&mut Isolated);
         let rip = self.cpu.registers().rip;
         let vector = rip.checked_sub(HANDLERS)? / 16;
         u8::try_from(vector).ok().filter(|&vector| vector < 32)

@@ -94,8 +94,9 @@ pub(crate) fn run(sample: &Sample, together: bool, rounds: u32) -> Result<Cost> 
             let from = hardware.registers().rip;
             ensure!(sample.contains(from), "{}: lost at {from:#x}", sample.name);
             let (before, apart, began) = (outside.accesses, outside.apart, Instant::now());
-            ensure!(hardware.step(&mut outside).is_none(), "{hardware:?}");
-            let waits = hardware.has_stop();
+            let exit = hardware.debug_mut().step(&mut outside);
+            ensure!(exit.is_none_or(|exit| exit.is_runnable()), "{hardware:?}");
+            let waits = exit.is_some();
             if !waits && outside.accesses == before {
                 continue;
             }
@@ -157,9 +158,9 @@ impl Monitor {
         let limit = if together { LIMIT } else { 1 };
         let cpu = self.engine.processor();
         cpu.set_registers(&hardware.registers());
-        let ran = cpu.run_cluster(outside, cluster, limit);
+        let ran = cpu.vmm_mut().run_cluster(outside, cluster, limit);
         ensure!(
-            ran > 0 && !cpu.has_stop(),
+            ran > 0 && cpu.pending_exits().next().is_none(),
             "the hypervisor cannot continue: {cpu:?}"
         );
         hardware.set_registers(&cpu.registers());

@@ -63,8 +63,8 @@ pub(crate) fn table(kernel: &Path, args: &Args) -> Result<Table> {
         machine.parts_mut().0.set_shadow_paging(config)?;
         run_to_power_off(&mut machine).with_context(|| name.clone())?;
         let cpu = machine.processor();
-        cpu.check_shadow().with_context(|| name.clone())?;
-        let counters = cpu.shadow_counters().unwrap_or_default();
+        cpu.mmu().check_shadow().with_context(|| name.clone())?;
+        let counters = cpu.mmu().shadow_counters().unwrap_or_default();
         let numbers = [
             cpu.retired(),
             counters.exits(),

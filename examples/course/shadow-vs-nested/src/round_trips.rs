@@ -1,7 +1,7 @@
 //! Counts the exits of a KVM guest for each network round trip, one by one and with nearby exits
 //! handled together.
 
-use ::machine::x86_dbt::ClusterPolicy;
+use ::machine::x86_dbt::vmm::ClusterPolicy;
 use ::machine::{Chipset, Device, Engine, KvmEngine, Machine};
 use anyhow::{Context, Result};
 use clap::ValueEnum;

@@ -6,7 +6,7 @@ use example_support::cli::{self, ends_with, succeed};
 use guest_paging::shadow::Config;
 use linux_guests::debian::{self, Files};
 use linux_guests::{Flavour, initramfs};
-use machine::x86_dbt::ShadowError;
+use machine::x86_dbt::mmu::ShadowError;
 use machine::{Machine, Replay, greeting};
 use test_support::require;
 
@@ -122,7 +122,7 @@ fn machine_keeps_shadow_paging_across_a_restore_and_refuses_two_vcpus() {
     machine.run_until("one").unwrap();
     let saved = machine.save().unwrap();
     machine.restore(&saved).unwrap();
-    assert_eq!(machine.processor().shadow_config(), config);
+    assert_eq!(machine.processor().mmu().shadow_config(), config);
 
     let mut machine = builder().processors(2).build().unwrap();
     let refused = machine.parts_mut().0.set_shadow_paging(config);

@@ -1,7 +1,8 @@
 //! Keeps translated code consistent when another process writes the original code.
 
 use anyhow::Result;
-use machine::x86_dbt::{Ram, RemoteCode};
+use machine::x86_dbt::Ram;
+use machine::x86_dbt::mmu::RemoteCode;
 
 use crate::link::{Link, Message};
 

@@ -1,6 +1,6 @@
 //! A vCPU that a process runs, and its scheduling.
 
-use machine::x86_dbt::{Cpu, Exit, Platform};
+use machine::x86_dbt::{Cpu, ExitReason, Platform};
 use machine::{Signal, Waiting};
 
 /// Instructions per time slice. Between slices the process reads messages from the other one.
@@ -51,11 +51,11 @@ impl Vcpu {
     pub(crate) fn take(&mut self, cpu: &mut Cpu, signal: Signal) {
         match signal {
             Signal::Init => {
-                cpu.init();
+                cpu.vmm_mut().init();
                 self.activity = Activity::AwaitsStartUp;
             }
             Signal::StartUp(vector) if self.activity == Activity::AwaitsStartUp => {
-                cpu.start_up(vector);
+                cpu.vmm_mut().sipi(vector);
                 self.activity = Activity::Runs;
             }
             // The SIPI is ignored.
@@ -74,17 +74,17 @@ impl Vcpu {
 
     pub(crate) fn run(&mut self, cpu: &mut Cpu, platform: &mut dyn Platform) -> SliceOutcome {
         self.activity = Activity::Runs;
-        cpu.set_pause_exit(true);
-        match cpu.run(platform, TURN) {
-            Exit::Shutdown => SliceOutcome::Shutdown,
-            Exit::Halt => {
+        cpu.vmm_mut().set_pause_exit(true);
+        match cpu.resume(platform, TURN) {
+            ExitReason::Shutdown => SliceOutcome::Shutdown,
+            ExitReason::Halt => {
                 self.activity = Activity::Halted {
-                    maskable: cpu.is_interruptible(),
+                    maskable: cpu.vmm().is_interruptible(),
                 };
                 SliceOutcome::Halted
             }
-            Exit::Deadline if cpu.has_paused() => SliceOutcome::Paused,
-            Exit::Deadline => SliceOutcome::Runnable,
+            ExitReason::Pause => SliceOutcome::Paused,
+            _ => SliceOutcome::Runnable,
         }
     }
 }

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
-use machine::x86_dbt::{
-    Cpu, Cpuid, Exit, Features, Isolated, Ram, Segment, State, Translation, Vendor,
-};
+use machine::x86_dbt::jit::Translation;
+use machine::x86_dbt::{Cpu, Cpuid, ExitReason, Features, Isolated, Ram, Segment, State, Vendor};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 use crate::text::{Block, Listing};
@@ -71,25 +70,25 @@ fn call(code: &[u8], width: Width, argument: u64, earlier: u32) -> Result<Listin
     );
     let mut cpu = load(code, width, argument)?;
     let start = cpu.state();
-    cpu.set_translation(Some(earlier));
+    cpu.jit_mut().set_threshold(Some(earlier));
     // A block hides older ones that begin inside it, so they are collected after each call.
     let mut blocks = BTreeMap::new();
     let mut collect = |cpu: &Cpu| {
         let found = (CODE..CODE + code.len() as u64)
-            .filter_map(|at| cpu.translation_at(at).filter(|of| of.linear == at));
+            .filter_map(|at| cpu.jit().translation_at(at).filter(|of| of.linear == at));
         blocks.extend(found.map(|block| (block.linear, titled(&block))));
     };
     for _ in 0..earlier {
-        cpu.run(&mut Isolated, INSTRUCTIONS);
+        cpu.resume(&mut Isolated, INSTRUCTIONS);
         collect(&cpu);
         cpu.set_state(&start);
     }
     let before = cpu.retired();
-    let exit = cpu.run(&mut Isolated, INSTRUCTIONS);
+    let exit = cpu.resume(&mut Isolated, INSTRUCTIONS);
     let result = cpu.registers().gpr[0];
     let how = match exit {
-        Exit::Halt if cpu.registers().rip == END + 1 => format!("it answered {result:#x}"),
-        Exit::Deadline => format!("it did not come back within {INSTRUCTIONS} instructions"),
+        ExitReason::Halt if cpu.registers().rip == END + 1 => format!("it answered {result:#x}"),
+        ExitReason::Deadline => format!("it did not come back within {INSTRUCTIONS} instructions"),
         other => format!("it ended at {:#x}: {other:?}", cpu.registers().rip),
     };
     collect(&cpu);
@@ -116,9 +115,10 @@ pub(crate) fn adaptation() -> Result<Listing> {
         cpu.set_registers(&registers);
         // A new translation is made when the loop is entered again.
         for _ in 0..100 {
-            cpu.run(&mut Isolated, 30);
+            cpu.resume(&mut Isolated, 30);
         }
         let block = cpu
+            .jit()
             .translation_at(CODE)
             .context("the loop is not translated")?;
         blocks.push(Block::new(title.to_owned(), &block));
@@ -148,7 +148,7 @@ pub(crate) fn load(code: &[u8], width: Width, argument: u64) -> Result<Cpu> {
     state.registers.gpr[7] = argument;
     cpu.set_state(&state);
     // Translate code already when it runs for the first time.
-    cpu.set_translation(Some(0));
+    cpu.jit_mut().set_threshold(Some(0));
     Ok(cpu)
 }
 

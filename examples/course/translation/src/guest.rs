@@ -9,7 +9,7 @@ use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
 use machine::Machine;
 use machine::kernel::KernelImage;
-use machine::x86_dbt::Translation;
+use machine::x86_dbt::jit::Translation;
 
 use crate::text::{Block, Listing};
 
@@ -117,8 +117,8 @@ pub(crate) fn sample(machine: &mut Machine) -> Result<Samples> {
 /// Boots Debian, runs `commands` in its shell, and returns the blocks with the most samples.
 pub(crate) fn hottest(commands: &str, top: usize) -> Result<Listing> {
     let mut machine = boot(commands)?;
-    let before = machine.processor().translated_by_width();
-    let calls_before = machine.processor().system_calls();
+    let before = machine.processor().jit().translated_by_width();
+    let calls_before = machine.processor().profile().system_calls();
     let samples = sample(&mut machine)?;
     let returns = 1e6 * samples.returns();
     let Samples {
@@ -126,8 +126,8 @@ pub(crate) fn hottest(commands: &str, top: usize) -> Result<Listing> {
         looks,
         interpreted,
     } = samples;
-    let after = machine.processor().translated_by_width();
-    let calls = machine.processor().system_calls() - calls_before;
+    let after = machine.processor().jit().translated_by_width();
+    let calls = machine.processor().profile().system_calls() - calls_before;
     let [narrow, middle, wide] = std::array::from_fn(|n| after[n] - before[n]);
     let mut met: Vec<_> = met.into_values().collect();
     met.sort_by_key(|(block, times)| (std::cmp::Reverse(*times), block.linear));

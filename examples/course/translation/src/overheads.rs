@@ -93,9 +93,12 @@ pub(crate) fn show(commands: &str, svg: Option<&Path>) -> Result<()> {
 
 fn translated(commands: &str) -> Result<Costs> {
     let mut machine = guest::boot(commands)?;
-    let (before, calls) = (machine.cost(), machine.processor().system_calls());
+    let (before, calls) = (machine.cost(), machine.processor().profile().system_calls());
     let returns = guest::sample(&mut machine)?.returns();
-    let (after, calls) = (machine.cost(), machine.processor().system_calls() - calls);
+    let (after, calls) = (
+        machine.cost(),
+        machine.processor().profile().system_calls() - calls,
+    );
     let since = |of: fn(&machine::DbtCost) -> u64| (of(&after) - of(&before)) as f64;
     let prices = EventCosts::measure()?;
     Ok(CAUSES.map(|(cause, _)| match cause {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use iced_x86::IcedError;
 use iced_x86::code_asm::{CodeAssembler, al, dword_ptr, eax, ecx, edx, ptr, rax, rbx, rdi};
-use machine::x86_dbt::{Cpu, Exit, Isolated};
+use machine::x86_dbt::{Cpu, ExitReason, Isolated};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::alone::{self, CODE, Width};
@@ -82,7 +82,7 @@ fn each_turn(
     let (exit, time) = timed(&mut cpu, 2_000_000);
     let turns = cpu.registers().gpr[3];
     ensure!(
-        exit == Exit::Deadline && turns > 0,
+        exit == ExitReason::Deadline && turns > 0,
         "a measuring loop ended with {exit:?}"
     );
     Ok(time / turns as f64)
@@ -102,17 +102,17 @@ fn translation() -> Result<f64> {
     a.hlt()?;
     let mut cpu = alone::load(&a.assemble(CODE)?, Width::Quad, DATA)?;
     let (exit, time) = timed(&mut cpu, 1_000_000);
-    let translated = cpu.translator_stats().instructions;
+    let translated = cpu.jit().counters().instructions;
     ensure!(
-        exit == Exit::Halt && translated > 0,
+        exit == ExitReason::Halt && translated > 0,
         "the measuring code ended with {exit:?}"
     );
     Ok(time / translated as f64)
 }
 
-fn timed(cpu: &mut Cpu, instructions: u64) -> (Exit, f64) {
+fn timed(cpu: &mut Cpu, instructions: u64) -> (ExitReason, f64) {
     let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let began = now();
-    let exit = cpu.run(&mut Isolated, instructions);
+    let exit = cpu.resume(&mut Isolated, instructions);
     (exit, (now() - began).as_secs_f64() * 1e9)
 }

@@ -5,7 +5,7 @@ use iced_x86::{
     Decoder, DecoderOptions, Formatter, Instruction, IntelFormatter, OpKind, Register,
     SymbolResolver, SymbolResult,
 };
-use machine::x86_dbt::{Translation, Treatment};
+use machine::x86_dbt::jit::{Translation, Treatment};
 
 /// The output: a description, and blocks of code.
 pub(crate) struct Listing {

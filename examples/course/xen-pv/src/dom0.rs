@@ -4,7 +4,8 @@ use anyhow::{Context, Result, bail};
 use linux_guests::initramfs::{Addressing, READY, RamDisk};
 use linux_guests::{Flavour, debian};
 use machine::kernel::{self, ElfEntry, Guest, KernelImage, Loader, Ram};
-use machine::x86_dbt::{Cpu, Registers, StopReason, Vector};
+use machine::x86_dbt::debug::StopReason;
+use machine::x86_dbt::{Cpu, Registers, Vector};
 use machine::{Machine, Outcome, PciRoot, Progress, Stop, acpi_tables};
 
 /// A machine that runs Xen.
@@ -82,7 +83,7 @@ impl Dom0 {
                 bail!("Dom0 ended early:\n{}", self.console());
             }
         }
-        self.processor().set_system_call_stops(true);
+        self.processor().debug_mut().catch_system_calls(true);
         Ok(())
     }
 
@@ -91,7 +92,7 @@ impl Dom0 {
         let vectors = [Vector::PageFault, Vector::GeneralProtection];
         let vectors = vectors.map(|vector| 1 << vector as u32);
         let vectors = if stops { vectors[0] | vectors[1] } else { 0 };
-        self.processor().set_exception_stops(vectors);
+        self.processor().debug_mut().catch_exceptions(vectors);
     }
 
     /// Runs until Dom0 is about to enter Xen; returns `None` when it has powered off.
@@ -110,7 +111,7 @@ impl Dom0 {
             let state = self.processor().state();
             // An interrupt may occur before the instruction, which is then reached again.
             let (engine, board) = self.0.parts_mut();
-            engine.processor().run(board, 0);
+            engine.processor().resume(board, 0);
             let is_next = self.processor().registers().rip == state.registers.rip;
             // Xen runs in ring 0, and also causes faults.
             if state.cpl == 3 && is_next {

@@ -2,7 +2,7 @@
 //! random code keeps running.
 
 use arbitrary::{Result, Unstructured};
-use x86_dbt::{Segment, State, TableRegister};
+use x86_dbt::{Msr, Segment, State, TableRegister};
 
 use super::Devices;
 use super::program::{Program, operand};
@@ -132,8 +132,12 @@ impl Guest {
             }
         }
         // SYSCALL, SYSENTER, the call gate and the other task restart the program.
-        state.msrs[..3].copy_from_slice(&[0x0023_0008 << 32 | origin, origin, origin]);
-        state.msrs[5..8].copy_from_slice(&[8, KERNEL_STACK, origin]);
+        state[Msr::Star] = 0x0023_0008 << 32 | origin;
+        state[Msr::Lstar] = origin;
+        state[Msr::Cstar] = origin;
+        state[Msr::SysenterCs] = 8;
+        state[Msr::SysenterEsp] = KERNEL_STACK;
+        state[Msr::SysenterEip] = origin;
         memory.set_bytes(GDT + 0x50, &low_bytes::<2>(origin));
         memory.set_bytes(OTHER_TSS + 0x20, &low_bytes::<2>(origin));
         self.instructions = program.starts;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use arbitrary::{Result, Unstructured};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::{Cpu, Cpuid, Exit, Features, NestedWalks, Ram, SavedCpu, State, Vendor};
+use x86_dbt::nested::NestedWalks;
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, SavedCpu, State, Vendor};
 
 use super::Devices;
 use crate::image::Image;
@@ -63,7 +64,7 @@ pub(crate) struct Start {
 }
 
 pub(crate) struct Outcome {
-    pub(crate) exit: Exit,
+    pub(crate) exit: ExitReason,
     pub(crate) cpu: SavedCpu,
     pub(crate) memory: Image,
     devices: Devices,
@@ -114,7 +115,7 @@ impl Model {
     pub(crate) fn run(self, start: &Start, settings: Settings) -> Outcome {
         self.with_vcpu(|vcpu| {
             vcpu.run(start, settings, &mut |cpu, devices, budget| {
-                cpu.run(devices, budget)
+                cpu.resume(devices, budget)
             })
         })
     }
@@ -138,8 +139,8 @@ impl Vcpu {
         let ram = Ram::new(memory.clone()).expect("whole pages");
         let mut cpu = Cpu::new(model.cpuid(), ram).expect("executable memory");
         match model {
-            Model::SvmTwoDimensional => cpu.measure_nested_walks(NestedWalks::TwoDimensional),
-            Model::SvmComposed => cpu.measure_nested_walks(NestedWalks::Composed),
+            Model::SvmTwoDimensional => cpu.nested_mut().measure_walks(NestedWalks::TwoDimensional),
+            Model::SvmComposed => cpu.nested_mut().measure_walks(NestedWalks::Composed),
             _ => {}
         }
         if let Some(mut vectors) = cpu.vector_state() {
@@ -153,12 +154,12 @@ impl Vcpu {
         }
     }
 
-    /// Runs the guest by calls of `execute`, which stands for [`Cpu::run`].
+    /// Runs the guest by calls of `execute`, which stands for [`Cpu::resume`].
     pub(crate) fn run(
         &mut self,
         start: &Start,
         settings: Settings,
-        execute: &mut dyn FnMut(&mut Cpu, &mut Devices, u64) -> Exit,
+        execute: &mut dyn FnMut(&mut Cpu, &mut Devices, u64) -> ExitReason,
     ) -> Outcome {
         let Self { cpu, memory, reset } = self;
         memory
@@ -168,9 +169,9 @@ impl Vcpu {
         cpu.set_ram(Ram::new(memory.clone()).expect("whole pages"));
         cpu.restore(reset).expect("the state after reset");
         cpu.set_state(&start.state);
-        cpu.set_translation(settings.translate_after);
-        let (mut devices, mut exit, mut calls) = (start.devices.clone(), Exit::Deadline, 0);
-        while exit == Exit::Deadline && cpu.ticks() < start.ticks {
+        cpu.jit_mut().set_threshold(settings.translate_after);
+        let (mut devices, mut exit, mut calls) = (start.devices.clone(), ExitReason::Deadline, 0);
+        while exit.is_runnable() && cpu.ticks() < start.ticks {
             let budget = settings.budget.min(start.ticks - cpu.ticks());
             exit = execute(cpu, &mut devices, budget);
             if settings.restore_after == Some(calls) {
@@ -181,7 +182,12 @@ impl Vcpu {
             calls += 1;
         }
         let mut outcome = Outcome {
-            exit,
+            // Other exits depend on the engine, not on the guest.
+            exit: if exit.is_runnable() {
+                ExitReason::Deadline
+            } else {
+                exit
+            },
             cpu: cpu.save(),
             memory: Image::zeroed(RAM_BYTES),
             devices,

@@ -11,10 +11,8 @@ use kvm_bindings::{kvm_regs, kvm_sregs};
 use kvm_state::processor;
 use pc_board::{Board, TSC_HZ};
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::{
-    Clock, Cluster, ClusterPolicy, ClusterRole, Cpu, Cpuid, Features, InterruptSource, Mmio,
-    PortIo, Vendor,
-};
+use x86_dbt::vmm::{Cluster, ClusterPolicy, ClusterRole};
+use x86_dbt::{Clock, Cpu, Cpuid, Features, InterruptSource, Mmio, PortIo, Vendor};
 
 use super::super::{RFLAGS_IF, board_has_nmi, time_since};
 use super::ClusterCounters;
@@ -57,9 +55,9 @@ impl Clusters {
         let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, TSC_HZ);
         let pinned = x86_dbt::Ram::new(ram.clone()).map_err(EngineError::Ram)?;
         let mut cpu = Cpu::new(cpuid, pinned).map_err(EngineError::Stubs)?;
-        cpu.set_translation(None);
+        cpu.jit_mut().set_threshold(None);
         // Leave exception delivery to the KVM vCPU.
-        cpu.set_exception_stops(u32::MAX);
+        cpu.debug_mut().catch_exceptions(u32::MAX);
         Ok(Self {
             cpu,
             ram: ram.clone(),
@@ -156,7 +154,7 @@ impl Clusters {
             self.system = is_alike.then_some(*sregs);
         }
         // The guest may have changed its page tables.
-        self.cpu.flush_tlb();
+        self.cpu.mmu_mut().flush_tlb();
         self.system.is_some()
     }
 
@@ -219,7 +217,7 @@ impl Clusters {
         clock: (u64, Instant),
     ) -> u64 {
         let has_interrupts = self.cpu.registers().rflags & RFLAGS_IF != 0;
-        let writes = self.cpu.stats().traced_writes;
+        let writes = self.cpu.counters().traced_writes;
         let mut devices = ClusterPlatform {
             board,
             clock,
@@ -227,10 +225,10 @@ impl Clusters {
         };
         let (mut done, mut seen) = (0, 0);
         while done < MAX_CLUSTER_INSTRUCTIONS {
-            let ran = self.cpu.run_cluster(&mut devices, cluster, 1);
+            let ran = self.cpu.vmm_mut().run_cluster(&mut devices, cluster, 1);
             done += ran;
             let reached = std::mem::replace(&mut seen, devices.accesses) != devices.accesses;
-            if ran == 0 || self.cpu.stats().traced_writes != writes {
+            if ran == 0 || self.cpu.counters().traced_writes != writes {
                 break;
             }
             if reached {
@@ -244,11 +242,11 @@ impl Clusters {
             }
         }
         self.counters.saved += devices.accesses;
-        if self.cpu.has_stop() {
+        if self.cpu.pending_exits().next().is_some() {
             // A fault may have changed the interpreter's CR2, so force a reload.
             self.system = None;
         }
-        if self.cpu.stats().traced_writes != writes {
+        if self.cpu.counters().traced_writes != writes {
             // The cached copy of the page may be stale.
             self.pages.remove(&(gpa - gpa % PAGE));
         }

@@ -6,7 +6,7 @@ use kvm_bindings::{KVM_X86_SHADOW_INT_MOV_SS, KVM_X86_SHADOW_INT_STI};
 use kvm_state::processor::{MSRS, VcpuState, from_kvm, reset_value, to_kvm};
 use pc_board::{Board, BoardConfig, Chipset};
 use vm_memory::{Bytes, GuestAddress};
-use x86_dbt::{Cpu, SavedCpu, Segment, VectorState};
+use x86_dbt::{Cpu, Msr, SavedCpu, Segment, VectorState};
 
 use crate::dbt::{CpuModel, DbtEngine};
 
@@ -38,7 +38,7 @@ fn busy(cpu: &mut Cpu) -> SavedCpu {
     for (msr, value) in state.msrs[..8].iter_mut().zip(1..) {
         *msr = value * 0x0010_0001;
     }
-    (state.msrs[9], state.msrs[10]) = (7, 12_345);
+    (state[Msr::TscAux], state[Msr::TscOffset]) = (7, 12_345);
     for (at, byte) in state.fx[32..416].iter_mut().enumerate() {
         // Each x87 register has ten bytes of sixteen.
         *byte = if at < 128 && at % 16 >= 10 {

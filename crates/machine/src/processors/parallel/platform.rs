@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use x86_dbt::{Clock, InterruptSource, Mmio, NativeTime, PortIo, RealTimeBudget};
+use x86_dbt::vmm::RealTimeBudget;
+use x86_dbt::{Clock, InterruptSource, Mmio, NativeTime, PortIo};
 
 use super::{MASKABLE, NMI, RunState};
 

@@ -126,7 +126,7 @@ impl Worker {
         let (commands, receiver) = mpsc::channel::<Command>();
         let (reply, replies) = mpsc::channel();
         let work = move || {
-            x86_dbt::grow_thread_heap();
+            x86_dbt::vmm::grow_thread_heap();
             let mut direct = None;
             let mut current_config: Option<Arc<NativeConfig>> = None;
             for command in receiver {

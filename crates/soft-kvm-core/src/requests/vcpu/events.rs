@@ -21,7 +21,7 @@ impl VcpuFile {
             ..kvm_vcpu_events::default()
         };
         self.collect_nmis(vcpu);
-        let (context, blocking) = (&vcpu.context, vcpu.cpu.interruptibility());
+        let (context, blocking) = (&vcpu.context, vcpu.cpu.vmm().interruptibility());
         if let Some(vector) = context.interrupt {
             (events.interrupt.injected, events.interrupt.nr) = (1, vector);
         }
@@ -73,13 +73,13 @@ impl VcpuFile {
         });
         vcpu.context.interrupt = (events.interrupt.injected != 0).then_some(events.interrupt.nr);
         vcpu.context.is_nmi_injected = events.nmi.injected != 0;
-        let mut blocking = vcpu.cpu.interruptibility();
+        let mut blocking = vcpu.cpu.vmm().interruptibility();
         (blocking.nmi_blocked, blocking.trap_pending) = (events.nmi.masked != 0, false);
         if has(KVM_VCPUEVENT_VALID_SHADOW) {
             blocking.interrupt_shadow = events.interrupt.shadow != 0;
             blocking.debug_shadow = u32::from(events.interrupt.shadow) == KVM_X86_SHADOW_INT_MOV_SS;
         }
-        vcpu.cpu.set_interruptibility(blocking);
+        vcpu.cpu.vmm_mut().set_interruptibility(blocking);
         if has(KVM_VCPUEVENT_VALID_NMI_PENDING) {
             vcpu.context.nmis = 0;
             queue_nmis(vcpu, events.nmi.pending);
@@ -109,24 +109,26 @@ impl VcpuFile {
     pub(super) fn inject(&self, vcpu: &mut Vcpu) {
         let (cpu, mut platform) = (&mut vcpu.cpu, self.platform(&mut vcpu.context));
         if let Some(vector) = platform.context.interrupt.take() {
-            cpu.inject_interrupt(&mut platform, vector);
+            cpu.vmm_mut().inject_interrupt(&mut platform, vector);
         }
         if std::mem::take(&mut platform.context.is_nmi_injected) {
-            cpu.inject_interrupt(&mut platform, NMI);
-            let mut blocking = cpu.interruptibility();
+            cpu.vmm_mut().inject_interrupt(&mut platform, NMI);
+            let mut blocking = cpu.vmm().interruptibility();
             blocking.nmi_blocked = true;
-            cpu.set_interruptibility(blocking);
+            cpu.vmm_mut().set_interruptibility(blocking);
         }
         // Last, so that its handler runs first.
         if let Some(InjectedException { vector, error }) = platform.context.exception.take() {
-            cpu.inject_exception(&mut platform, vector, error.map(|error| error as u16));
+            cpu.vmm_mut()
+                .inject_exception(&mut platform, vector, error.map(|error| error as u16));
         }
     }
 }
 
 /// One NMI can be in its handler and one more can wait; further ones are merged.
 pub(super) fn queue_nmis(vcpu: &mut Vcpu, count: u8) {
-    let is_in_handler = vcpu.cpu.interruptibility().nmi_blocked || vcpu.context.is_nmi_injected;
+    let is_in_handler =
+        vcpu.cpu.vmm().interruptibility().nmi_blocked || vcpu.context.is_nmi_injected;
     vcpu.context.nmis = vcpu
         .context
         .nmis

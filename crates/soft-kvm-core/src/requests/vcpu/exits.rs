@@ -98,7 +98,7 @@ impl VcpuFile {
     pub(super) fn write_exit(&self, vcpu: &mut Vcpu, reason: u32) {
         let takes_interrupts = vcpu.cpu.registers().rflags & RFLAGS_IF != 0;
         let mut is_ready = takes_interrupts
-            && !vcpu.cpu.interruptibility().interrupt_shadow
+            && !vcpu.cpu.vmm().interruptibility().interrupt_shadow
             && !vcpu.context.has_injection();
         if let Ok(irqchip) = self.vm.irqchip() {
             vcpu.context.priority = irqchip.lapics[self.index()].task_priority();

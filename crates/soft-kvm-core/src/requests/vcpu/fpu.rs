@@ -29,7 +29,7 @@ pub(super) fn fpu(image: &Image) -> kvm_fpu {
 pub(super) fn set_fpu(cpu: &mut Cpu, fpu: &kvm_fpu) -> IoctlResult {
     let mut image = cpu.state().fx;
     merge(fpu, &mut image);
-    cpu.set_fx(&image);
+    cpu.vmm_mut().set_fx(&image);
     Ok(0)
 }
 
@@ -62,7 +62,7 @@ pub(super) fn set_xsave(cpu: &mut Cpu, area: &Area) -> IoctlResult {
     let (mut image, mut state) = ([0; 512], cpu.vector_state().unwrap_or_default());
     vectors::decode(area, &mut image, &mut state);
     set_vectors(cpu, &state)?;
-    cpu.set_fx(&image);
+    cpu.vmm_mut().set_fx(&image);
     Ok(0)
 }
 

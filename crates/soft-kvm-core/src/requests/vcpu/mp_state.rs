@@ -21,7 +21,7 @@ impl VcpuFile {
                 .irqchip()
                 .is_ok_and(|mut irqchip| irqchip.take_kick(self.index()))
         {
-            vcpu.cpu.wake();
+            vcpu.cpu.vmm_mut().wake();
         }
         match is_started && vcpu.cpu.is_halted() {
             true => KVM_MP_STATE_HALTED,
@@ -35,10 +35,10 @@ impl VcpuFile {
         require(
             state == KVM_MP_STATE_RUNNABLE || has_lapic && state <= KVM_MP_STATE_SIPI_RECEIVED,
         )?;
-        vcpu.cpu.wake();
+        vcpu.cpu.vmm_mut().wake();
         vcpu.mp_state = match state {
             KVM_MP_STATE_HALTED => {
-                vcpu.cpu.halt();
+                vcpu.cpu.vmm_mut().halt();
                 KVM_MP_STATE_RUNNABLE
             }
             KVM_MP_STATE_SIPI_RECEIVED => {
@@ -75,7 +75,7 @@ impl VcpuFile {
         if let Some(vector) = irqchip.lapics[id].take_start_up()
             && vcpu.mp_state == KVM_MP_STATE_INIT_RECEIVED
         {
-            vcpu.cpu.start_up(vector);
+            vcpu.cpu.vmm_mut().sipi(vector);
             vcpu.mp_state = KVM_MP_STATE_RUNNABLE;
         }
         vcpu.mp_state == KVM_MP_STATE_RUNNABLE

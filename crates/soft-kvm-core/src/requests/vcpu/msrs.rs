@@ -42,7 +42,10 @@ impl VcpuFile {
         if EmulatedMsrs::owns(index) {
             return vcpu.context.emulated.read(index, true);
         }
-        let value = vcpu.cpu.msr(&mut self.platform(&mut vcpu.context), index);
+        let value = vcpu
+            .cpu
+            .vmm_mut()
+            .read_msr(&mut self.platform(&mut vcpu.context), index);
         // VMMs save all listed MSRs, also those that their model lacks.
         value.or_else(|| (index == TSC_ADJUST).then_some(0))
     }
@@ -50,16 +53,18 @@ impl VcpuFile {
     fn write_msr(&self, vcpu: &mut Vcpu, index: u32, value: u64) -> bool {
         match index {
             TSC => self.set_tsc(vcpu, value),
-            TSC_ADJUST => vcpu.cpu.set_tsc_adjust(value),
+            TSC_ADJUST => vcpu.cpu.vmm_mut().set_tsc_adjust(value),
             APIC_BASE if vcpu.context.is_apic_base(value) => self.set_apic_base(vcpu, value),
             EFER if value & !EFER_KNOWN == 0 => vcpu.change_state(|state| state.efer = value),
             _ if EmulatedMsrs::owns(index) => {
                 return vcpu.context.emulated.write(index, value, true);
             }
             _ => {
-                return vcpu
-                    .cpu
-                    .set_msr(&mut self.platform(&mut vcpu.context), index, value);
+                return vcpu.cpu.vmm_mut().write_msr(
+                    &mut self.platform(&mut vcpu.context),
+                    index,
+                    value,
+                );
             }
         }
         true
@@ -69,7 +74,7 @@ impl VcpuFile {
     fn set_tsc(&self, vcpu: &mut Vcpu, value: u64) {
         let own = value.wrapping_sub(now());
         let offset = synchronize_tsc(&mut self.vm.lock().tsc, self.id, own, value == 0);
-        vcpu.cpu.set_tsc_offset(offset);
+        vcpu.cpu.vmm_mut().set_tsc_offset(offset);
         vcpu.context.emulated.paravirt.clock_changed();
         self.update_deadline_timer(vcpu);
     }
@@ -77,7 +82,7 @@ impl VcpuFile {
     /// Passes the TSC offset to the APIC's TSC-deadline timer. Call after each change of the TSC.
     pub(super) fn update_deadline_timer(&self, vcpu: &Vcpu) {
         if let Ok(mut irqchip) = self.vm.irqchip() {
-            irqchip.lapics[self.index()].set_tsc_offset(vcpu.cpu.tsc_offset());
+            irqchip.lapics[self.index()].set_tsc_offset(vcpu.cpu.vmm().tsc_offset());
         }
     }
 }

@@ -27,11 +27,11 @@ pub(super) fn set_general(vcpu: &mut Vcpu, new: &kvm_regs) -> IoctlResult {
         // Abandon the instruction that was waiting for a device.
         vcpu.context.cancel_exits();
     }
-    let interruptibility = vcpu.cpu.interruptibility();
+    let interruptibility = vcpu.cpu.vmm().interruptibility();
     vcpu.cpu.set_registers(&registers(new));
-    vcpu.cpu.set_interruptibility(interruptibility);
+    vcpu.cpu.vmm_mut().set_interruptibility(interruptibility);
     // The VMM may have loaded another program.
-    vcpu.cpu.compare_all_code();
+    vcpu.cpu.mmu_mut().revalidate_all_code();
     Ok(0)
 }
 
@@ -103,7 +103,7 @@ impl VcpuFile {
             (sregs.cs.selector, sregs.cs.base, old.registers.rip) == (0xf000, 0xffff_0000, 0xfff0);
         if is_reset && sregs.cr0 & CR0_PE == 0 && super::mp_state::is_bootstrap(vcpu) {
             vcpu.mp_state = KVM_MP_STATE_RUNNABLE;
-            vcpu.cpu.wake();
+            vcpu.cpu.vmm_mut().wake();
         }
         Ok(0)
     }

@@ -5,7 +5,9 @@ use std::thread;
 
 use kvm_bindings::*;
 use parking_lot::MutexGuard;
-use x86_dbt::{Exit, grow_thread_heap};
+use x86_dbt::debug::StopReason;
+use x86_dbt::vmm::grow_thread_heap;
+use x86_dbt::{Cpu, ExitReason};
 
 use super::VcpuFile;
 use super::exits::RFLAGS_IF;
@@ -109,9 +111,12 @@ impl VcpuFile {
             return Ok(Some(Ok(0)));
         }
         let wants_exit = self.wants_exit(call);
-        let exit = is_started.then(|| self.enter(vcpu, wants_exit));
+        let exit = is_started.then(|| Exits::collect(self.enter(vcpu, wants_exit), &mut vcpu.cpu));
         self.handle.set_phase(ThreadPhase::OutsideGuest);
-        let (ticks, has_paused) = (vcpu.cpu.ticks(), vcpu.cpu.has_paused());
+        let (ticks, has_paused) = (
+            vcpu.cpu.ticks(),
+            exit.is_some_and(|exits| exits.last == ExitReason::Pause),
+        );
         let is_delay = vcpu.context.delay_loop.end_run(ticks, has_paused);
         call.has_run |= !(is_started && self.wants_exit(call));
         call.is_idle = match exit {
@@ -166,7 +171,7 @@ impl VcpuFile {
     }
 
     /// Executes guest code for one time slice.
-    fn enter(&self, vcpu: &mut Vcpu, wants_exit: bool) -> Exit {
+    fn enter(&self, vcpu: &mut Vcpu, wants_exit: bool) -> ExitReason {
         self.update_clocks(vcpu);
         let irqchip = self.vm.shared_irqchip();
         let deadline = irqchip.and_then(|irqchip| irqchip.lock().deadline(self.index()));
@@ -174,14 +179,14 @@ impl VcpuFile {
         // Enabling PAUSE exits for the first time flushes the code cache, so do it in the first
         // run.
         let sees_pauses = has_others || !vcpu.has_run || vcpu.context.delay_loop.is_possible();
-        vcpu.cpu.set_pause_exit(sees_pauses);
+        vcpu.cpu.vmm_mut().set_pause_exit(sees_pauses);
         // A restarted instruction must complete before an injected event is delivered.
         let has_response = vcpu.context.has_response();
         let length = match wants_exit || has_response && vcpu.context.has_injection() {
             true => 1,
             false => vcpu.context.budget(deadline, vcpu.cpu.ticks()),
         };
-        vcpu.cpu.expect_outside_writes();
+        vcpu.cpu.mmu_mut().revalidate_code();
         if !std::mem::replace(&mut vcpu.has_run, true) && !has_seccomp() {
             grow_thread_heap();
         }
@@ -192,7 +197,9 @@ impl VcpuFile {
         }
         let (cpu, mut platform) = (&mut vcpu.cpu, self.platform(&mut vcpu.context));
         if vcpu.debug.steps {
-            cpu.step(&mut platform).unwrap_or(Exit::Deadline)
+            cpu.debug_mut()
+                .step(&mut platform)
+                .unwrap_or(ExitReason::Deadline)
         } else {
             let memory = || self.vm.lock().slots.file_backed_memory();
             vcpu.native.run(cpu, &mut platform, length, memory)
@@ -200,7 +207,7 @@ impl VcpuFile {
     }
 
     /// Handles the end of a run, and fills in `kvm_run` if the VMM is needed.
-    fn handle_exit(&self, vcpu: &mut Vcpu, exit: Exit) -> NextAction {
+    fn handle_exit(&self, vcpu: &mut Vcpu, exits: Exits) -> NextAction {
         self.update_clocks(vcpu);
         if let Some(vector) = vcpu.context.eoi_vector.take() {
             self.write_exit(vcpu, KVM_EXIT_IOAPIC_EOI);
@@ -210,31 +217,33 @@ impl VcpuFile {
         if vcpu.context.has_exit() {
             return NextAction::Run;
         }
-        let stop = vcpu.debug.take_exit(&mut vcpu.cpu);
-        let steps = vcpu.debug.steps && exit == Exit::Deadline && !vcpu.context.has_response();
+        let stop = exits
+            .debug
+            .and_then(|reason| vcpu.debug.exit_for(&vcpu.cpu, reason));
+        let steps = vcpu.debug.steps && exits.last.is_runnable() && !vcpu.context.has_response();
         if let Some(stop) = stop.or_else(|| steps.then(|| vcpu.debug.stepped(&vcpu.cpu))) {
             self.write_exit(vcpu, KVM_EXIT_DEBUG);
             self.page.set_debug_exit(&stop);
             return NextAction::Return;
         }
-        let reason = match exit {
+        let reason = match exits.last {
             _ if vcpu.context.has_window => KVM_EXIT_IRQ_WINDOW_OPEN,
-            Exit::Shutdown => {
-                vcpu.cpu.clear_shutdown();
+            ExitReason::Shutdown => {
+                vcpu.cpu.vmm_mut().clear_shutdown();
                 KVM_EXIT_SHUTDOWN
             }
-            Exit::Halt => {
+            ExitReason::Halt => {
                 if let Ok(mut irqchip) = self.vm.irqchip() {
                     if irqchip.take_kick(self.index()) {
-                        vcpu.cpu.wake();
+                        vcpu.cpu.vmm_mut().wake();
                         return NextAction::Run;
                     }
                     return NextAction::Sleep;
                 }
-                vcpu.cpu.wake();
+                vcpu.cpu.vmm_mut().wake();
                 KVM_EXIT_HLT
             }
-            Exit::Deadline => return NextAction::Run,
+            _ => return NextAction::Run,
         };
         self.write_exit(vcpu, reason);
         NextAction::Return
@@ -252,7 +261,7 @@ impl VcpuFile {
         let takes_events =
             vcpu.mp_state == KVM_MP_STATE_RUNNABLE && !vcpu.context.blocks_interrupts;
         let takes_interrupts = takes_events && vcpu.cpu.registers().rflags & RFLAGS_IF != 0;
-        let takes_nmis = takes_events && !vcpu.cpu.interruptibility().nmi_blocked;
+        let takes_nmis = takes_events && !vcpu.cpu.vmm().interruptibility().nmi_blocked;
         if !takes_nmis {
             // Blocked NMIs left in the local APIC would keep the thread awake.
             self.collect_nmis(vcpu);
@@ -286,9 +295,29 @@ impl VcpuFile {
         let (paravirt, ticks) = (&mut vcpu.context.emulated.paravirt, vcpu.cpu.ticks());
         if paravirt.is_due(ticks) {
             let vm = &mut *self.vm.lock();
-            paravirt.update(&mut vm.slots, vm.clock, vcpu.cpu.tsc_offset(), ticks);
+            paravirt.update(&mut vm.slots, vm.clock, vcpu.cpu.vmm().tsc_offset(), ticks);
             self.update_deadline_timer(vcpu);
         }
+    }
+}
+
+/// The exits of one run.
+#[derive(Clone, Copy)]
+struct Exits {
+    /// The first debug event: KVM reports one `KVM_EXIT_DEBUG` for an instruction.
+    debug: Option<StopReason>,
+    /// `Pause`, `Halt`, `Shutdown`, or else `Deadline`.
+    last: ExitReason,
+}
+
+impl Exits {
+    fn collect(first: ExitReason, cpu: &mut Cpu) -> Self {
+        let (last, _) = cpu.vmm_mut().defer_debug_exits(first);
+        let debug = match cpu.pending_exits().reduce(|first, _| first) {
+            Some(ExitReason::Debug(reason)) => Some(reason),
+            _ => None,
+        };
+        Self { debug, last }
     }
 }
 

@@ -1,9 +1,9 @@
 //! Moves the bytes of a checked access to or from RAM and devices.
 
 use super::OFFSET;
-use crate::cpu::Cpu;
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL};
 use crate::cpu::exception::{Result, UD};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
 use crate::memory::pages::PAGE;
 use crate::memory::target::{Kind, Target};
 use crate::platform::Platform;
@@ -22,7 +22,7 @@ impl Cpu {
         if self.run.linear.is_some() {
             return self.read_from_platform(p, linear, bytes);
         }
-        self.see_access(targets, linear, bytes.len(), Kind::Read);
+        self.check_watchpoints(targets, linear, bytes.len(), Kind::Read);
         let split = bytes.len().min((PAGE - (linear & OFFSET)) as usize);
         let (first, second) = bytes.split_at_mut(split);
         for (target, part) in targets.into_iter().zip([first, second]) {
@@ -45,7 +45,7 @@ impl Cpu {
         if self.run.linear.is_some() {
             return self.write_to_platform(p, linear, bytes);
         }
-        self.see_access(targets, linear, bytes.len(), Kind::Write);
+        self.check_watchpoints(targets, linear, bytes.len(), Kind::Write);
         let split = bytes.len().min((PAGE - (linear & OFFSET)) as usize);
         let (first, second) = bytes.split_at(split);
         for (target, part) in targets.into_iter().zip([first, second]) {
@@ -74,7 +74,7 @@ impl Cpu {
     /// instruction to the next run.
     pub(crate) fn wait_for(&mut self, p: &mut dyn Platform) -> Result {
         if p.must_wait() {
-            self.hold_for_device();
+            self.defer_for_device();
             return Err(UD);
         }
         Ok(())

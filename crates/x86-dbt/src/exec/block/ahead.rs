@@ -10,8 +10,7 @@ use std::rc::Rc;
 
 use super::{Block, INSTRUCTION_MAX, Key, OPS_MAX};
 use crate::codegen::unit::{Mode, Shape};
-use crate::cpu::Cpu;
-use crate::exec::decode;
+use crate::exec::{Cpu, decode};
 use crate::memory::pages::{PAGE, PAGE_MASK};
 
 /// A block that another processor has translated, with its statistics.

@@ -82,9 +82,9 @@ pub(crate) struct BlockCache {
     pub(super) outside_write_events: u64,
     /// The rest of the block in which the latest run ended.
     pub(super) rest: Option<Rest>,
-    /// Blocks added since [`forget_cold`](Self::forget_cold).
+    /// Blocks added since [`evict_cold`](Self::evict_cold).
     pub(super) new: usize,
-    /// Calls of `forget_cold` so far.
+    /// Calls of `evict_cold` so far.
     sweeps: usize,
     /// Buffer for decoded instructions, empty in between.
     pub(super) scratch: Vec<Op>,
@@ -261,13 +261,13 @@ impl BlockCache {
         places
     }
 
-    /// Whether it is time for [`forget_cold`](Self::forget_cold).
+    /// Whether it is time for [`evict_cold`](Self::evict_cold).
     pub(super) fn is_sweep_due(&self) -> bool {
         self.new > COLD_AFTER || self.sweeps < BOOT_SWEEPS && self.new > COLD_AFTER / BOOT_SWEEPS
     }
 
     /// Drops the untranslated blocks that have not run since the last call.
-    pub(super) fn forget_cold(&mut self) {
+    pub(super) fn evict_cold(&mut self) {
         self.new = 0;
         self.sweeps += 1;
         self.blocks.retain(|_, block| {
@@ -285,12 +285,12 @@ impl BlockCache {
             }
             !here.is_empty()
         });
-        self.recent.forget_invalid();
-        self.forget_pages();
+        self.recent.remove_invalid();
+        self.evict_pages();
     }
 
     /// Releases pages that no block uses.
-    fn forget_pages(&mut self) {
+    fn evict_pages(&mut self) {
         self.mapped.retain(|_, Numbered { page, .. }| {
             let ours = 1 + usize::from(page.is_movable());
             Rc::strong_count(page) > ours

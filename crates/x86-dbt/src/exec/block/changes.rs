@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{Ordering, fence};
 
-use crate::cpu::Cpu;
-use crate::cpu::events::EVENT_BREAK;
+use crate::exec::Cpu;
+use crate::exec::events::EVENT_BREAK;
 use crate::memory::code_pages::Invalidations;
 use crate::memory::pages::{PAGE, by_page};
 
@@ -37,7 +37,7 @@ impl Cpu {
     /// Drops the code decoded from `[gpa, gpa + len)`, all on one page.
     pub(super) fn drop_code(&mut self, gpa: u64, len: u64) {
         let gone = self.blocks.invalidate(gpa, len);
-        self.copy_again(gpa, len);
+        self.refresh_copy(gpa, len);
         self.stats.blocks_invalidated += gone.len() as u64;
         for unit in gone.iter().flat_map(|block| block.units()) {
             self.translator.detach(&mut self.tlb.frame, unit);
@@ -112,7 +112,7 @@ impl Cpu {
     #[inline(never)]
     fn apply_invalidations(&mut self, invalidations: &Invalidations) {
         if invalidations.everything {
-            self.forget_code();
+            self.flush_code();
         }
         if invalidations.everything || invalidations.all_protected {
             self.tlb.protect_all();
@@ -130,7 +130,7 @@ impl Cpu {
     }
 
     /// Drops all decoded code, when the native stubs that it uses are gone.
-    pub(crate) fn forget_code(&mut self) {
+    pub(crate) fn flush_code(&mut self) {
         self.blocks.clear();
         self.forget_translations();
         self.events |= EVENT_BREAK;

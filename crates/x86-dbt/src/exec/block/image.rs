@@ -201,7 +201,7 @@ impl Image {
         !self.is_fixed.get() && !self.users.borrow().iter().any(|&user| is_there(user))
     }
 
-    pub(super) fn forget_users(&self) {
+    pub(super) fn clear_users(&self) {
         self.users.borrow_mut().clear();
     }
 }

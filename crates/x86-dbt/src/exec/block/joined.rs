@@ -12,7 +12,7 @@ use iced_x86::{Decoder, DecoderOptions, OpKind};
 
 use super::{Block, OPS_MAX};
 use crate::codegen::unit::Mode;
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::memory::pages::PAGE_MASK;
 

@@ -4,8 +4,7 @@
 use std::rc::Rc;
 
 use super::{Block, INSTRUCTION_MAX, OPS_MAX};
-use crate::cpu::Cpu;
-use crate::exec::decode;
+use crate::exec::{Cpu, decode};
 use crate::memory::pages::PAGE;
 
 /// Runs after which the rest is decoded. The longer block must run a few times before it is
@@ -26,7 +25,7 @@ impl Cpu {
     /// Whether an observer is notified of blocks, or requires them to end elsewhere.
     pub(super) fn is_code_noted(&self) -> bool {
         let coverage = &self.observers.coverage;
-        coverage.is_on || coverage.notes || self.observers.stops.has_addresses()
+        coverage.is_on || coverage.notes || self.observers.stops.has_breakpoints()
     }
 
     /// Replaces the beginning of a block by the whole block once it has run often enough.

@@ -3,12 +3,11 @@
 use std::rc::Rc;
 
 use super::{Block, INSTRUCTION_MAX, Key, MappedPage, OPS_MAX, SHORT};
-use crate::cpu::Cpu;
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL};
 use crate::cpu::exception::{GP0, Result};
 use crate::cpu::segment::CS;
-use crate::exec::decode;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
 use crate::exec::op::Op;
+use crate::exec::{Cpu, decode};
 use crate::memory::layout::Bank;
 use crate::memory::pages::{PAGE, PAGE_MASK};
 use crate::memory::target::{Kind, Target};
@@ -93,7 +92,9 @@ impl Cpu {
     /// A block made from the same bytes, decoded at another linear address.
     pub(super) fn move_block(&mut self, key: Key) -> Option<Rc<Block>> {
         // Stops and coverage end blocks early, depending on their address.
-        if !key.can_move() || self.observers.stops.has_addresses() || self.observers.coverage.is_on
+        if !key.can_move()
+            || self.observers.stops.has_breakpoints()
+            || self.observers.coverage.is_on
         {
             return None;
         }

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use super::image::{Image, User};
 use super::{Block, Key, MappedPage};
 use crate::codegen::moved;
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 use crate::memory::pages::PAGE_MASK;
 
 /// The root of address spaces that cannot be checked: a nested guest has other page tables.
@@ -73,7 +73,7 @@ impl Cpu {
             self.check_moved(&page);
             self.blocks.number(&page);
         }
-        image.forget_users();
+        image.clear_users();
         true
     }
 
@@ -82,7 +82,7 @@ impl Cpu {
         if !page.is_movable() {
             return;
         }
-        let root = if self.is_in_guest() {
+        let root = if self.nested().is_in_guest() {
             UNKNOWN
         } else {
             self.system.cr3 & PAGE_MASK
@@ -99,7 +99,7 @@ impl Cpu {
     /// Whether the address space of `user` still maps the page.
     fn is_there(&self, user: User) -> bool {
         user.root == UNKNOWN
-            || self.is_in_guest()
+            || self.nested().is_in_guest()
             || self.physical_address_in(user.root, user.linear) == Some(user.gpa)
     }
 }

@@ -8,8 +8,9 @@
 
 use super::Block;
 use super::cache::{LINE, lines};
-use crate::cpu::Cpu;
-use crate::cpu::events::EVENT_BREAK;
+use crate::exec::Cpu;
+use crate::exec::events::EVENT_BREAK;
+use crate::exec::views::Mmu;
 use crate::memory::pages::{PAGE, PAGE_MASK};
 use crate::memory::ram::HostPage;
 
@@ -130,6 +131,38 @@ impl Epoch {
     }
 }
 
+impl Mmu {
+    /// Compares code with [memory that others write](crate::Ram::with_outside_writes). Call this
+    /// before a run if a device may have written since the latest one.
+    pub fn revalidate_code(&mut self) {
+        if !self.0.ram.is_written_outside() {
+            return;
+        }
+        self.0.blocks.outside_write_events += 1;
+        let epoch = self.0.blocks.epoch;
+        match epoch.all() {
+            Some(pages) => pages.iter().for_each(|&gpa| self.0.revalidate_page(gpa)),
+            None => self.0.start_epoch(),
+        }
+    }
+
+    /// Compares each page of code with [memory that others
+    /// write](crate::Ram::with_outside_writes) before it runs again, and flushes the TLB.
+    pub fn revalidate_all_code(&mut self) {
+        self.0.blocks.outside_write_events += 1;
+        self.0.start_epoch();
+        self.flush_tlb();
+    }
+
+    /// Counts the events after which the guest may know of an [outside
+    /// write](crate::Ram::with_outside_writes). A caller that runs its own copy of guest code must
+    /// compare it with memory when this has changed.
+    #[must_use]
+    pub fn outside_write_events(&self) -> u64 {
+        self.0.blocks.outside_write_events
+    }
+}
+
 impl Cpu {
     /// Copies the code of a new block, if it may change without notice.
     pub(super) fn copy_code(&mut self, block: &Block) {
@@ -167,7 +200,7 @@ impl Cpu {
         let epoch = Some(self.blocks.epoch.number);
         for page in std::iter::once(&block.page).chain(&block.second_page) {
             if page.compared_in.replace(epoch) != epoch {
-                self.compare_copy(page.gpa());
+                self.revalidate_page(page.gpa());
             }
         }
         !block.is_valid()
@@ -175,7 +208,7 @@ impl Cpu {
 
     /// Refreshes the copy of decoded code after a reported write of `len` bytes at `gpa`, all on
     /// one page.
-    pub(super) fn copy_again(&mut self, gpa: u64, len: u64) {
+    pub(super) fn refresh_copy(&mut self, gpa: u64, len: u64) {
         if self.ram.is_written_outside()
             && let Some(here) = self.blocks.pages.get_mut(&(gpa / PAGE))
             && let Some(host) = self.ram.page(gpa)
@@ -189,12 +222,12 @@ impl Cpu {
     #[inline]
     pub(crate) fn compare_code(&mut self, gpa: u64) {
         if self.ram.is_written_outside() {
-            self.compare_copy(gpa & PAGE_MASK);
+            self.revalidate_page(gpa & PAGE_MASK);
         }
     }
 
     #[inline(never)]
-    fn compare_copy(&mut self, gpa: u64) {
+    fn revalidate_page(&mut self, gpa: u64) {
         let Some(here) = self.blocks.pages.get(&(gpa / PAGE)) else {
             return;
         };
@@ -203,36 +236,6 @@ impl Cpu {
         if let Some((start, len)) = host.and_then(|host| here.copy.difference(host)) {
             self.drop_code(gpa + start, len);
         }
-    }
-
-    /// Compares code with [memory that others write](crate::Ram::with_outside_writes). Call this
-    /// before a run if a device may have written since the latest one.
-    pub fn expect_outside_writes(&mut self) {
-        if !self.ram.is_written_outside() {
-            return;
-        }
-        self.blocks.outside_write_events += 1;
-        let epoch = self.blocks.epoch;
-        match epoch.all() {
-            Some(pages) => pages.iter().for_each(|&gpa| self.compare_copy(gpa)),
-            None => self.start_epoch(),
-        }
-    }
-
-    /// Compares each page of code with [memory that others
-    /// write](crate::Ram::with_outside_writes) before it runs again, and flushes the TLB.
-    pub fn compare_all_code(&mut self) {
-        self.blocks.outside_write_events += 1;
-        self.start_epoch();
-        self.flush_tlb();
-    }
-
-    /// Counts the events after which the guest may know of an [outside
-    /// write](crate::Ram::with_outside_writes). A caller that runs its own copy of guest code must
-    /// compare it with memory when this has changed.
-    #[must_use]
-    pub fn outside_write_events(&self) -> u64 {
-        self.blocks.outside_write_events
     }
 
     fn start_epoch(&mut self) {
@@ -247,7 +250,7 @@ impl Cpu {
     /// Like `expect_outside_writes`, for an instruction: the rest of its block is fetched again.
     pub(crate) fn refetch_code(&mut self) {
         if self.ram.is_written_outside() {
-            self.expect_outside_writes();
+            self.mmu_mut().revalidate_code();
             self.tlb.epoch += 1;
             self.events |= EVENT_BREAK;
         }

@@ -91,7 +91,7 @@ impl Recent {
     }
 
     /// Releases the blocks that were dropped.
-    pub(super) fn forget_invalid(&mut self) {
+    pub(super) fn remove_invalid(&mut self) {
         for slot in &mut self.slots {
             slot.block.take_if(|block| !block.is_valid());
         }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use super::Block;
 use super::cache::Rest;
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 
 impl Cpu {
     /// Keeps the rest of `block`, of which `done` instructions have run, if it comes next. `epoch`

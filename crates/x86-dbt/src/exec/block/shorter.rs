@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use super::Block;
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
 
 impl Cpu {
     /// Replaces a block that never ran past a branch by the part up to that branch.

@@ -3,7 +3,7 @@
 
 use rustc_hash::FxHashSet;
 
-use crate::cpu::Cpu;
+use crate::exec::views::Native;
 use crate::memory::pages::{PAGE, PAGE_MASK};
 
 #[derive(Default)]
@@ -34,31 +34,32 @@ impl Watched {
     }
 }
 
-impl Cpu {
+impl Native {
     /// Makes guest-physical pages count as [code](Self::has_code) until their next write, which
     /// [`take_written_code`](Self::take_written_code) reports.
     ///
-    /// Call this after [`enter_user`](Self::enter_user) and before reading the pages, and apply the
-    /// [changes](Self::take_user_changes) before user code runs.
-    pub fn watch_user_code(&mut self, pages: &[u64]) {
+    /// Call this after [`enter`](Self::enter) and before reading the pages, and apply the
+    /// [changes](Self::take_changes) before user code runs.
+    pub fn watch_code_pages(&mut self, pages: &[u64]) {
         for gpa in pages.iter().map(|gpa| gpa & PAGE_MASK) {
             let page = gpa / PAGE;
-            if self.blocks.watched.pages.insert(page) && !self.blocks.pages.contains_key(&page) {
-                self.tlb.protect(gpa);
-                self.user.change(|changes| changes.code.push(gpa));
-                self.blocks.holder.hold(page);
+            if self.0.blocks.watched.pages.insert(page) && !self.0.blocks.pages.contains_key(&page)
+            {
+                self.0.tlb.protect(gpa);
+                self.0.user.change(|changes| changes.code.push(gpa));
+                self.0.blocks.holder.hold(page);
             }
         }
-        if self.blocks.holder.is_urgent() {
+        if self.0.blocks.holder.is_urgent() {
             // Waits for parallel processors. No code was read yet, so there is none to drop.
-            self.blocks.holder.end_run();
-            self.begin_run();
+            self.0.blocks.holder.end_run();
+            self.0.begin_run();
         }
     }
 
-    /// The addresses of [watched](Self::watch_user_code) pages that may have been written since
+    /// The addresses of [watched](Self::watch_code_pages) pages that may have been written since
     /// the last call.
     pub fn take_written_code(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.blocks.watched.ended)
+        std::mem::take(&mut self.0.blocks.watched.ended)
     }
 }

@@ -202,7 +202,7 @@ mod tests {
     fn address_size_matches_decoder() {
         // For instructions with an operand in memory, its size is used; no processor here has VIA's
         // instructions.
-        let is_elsewhere = |code: Code| {
+        let is_native = |code: Code| {
             let kinds = code.op_code().op_kinds().iter();
             let mut kinds = kinds.map(|kind| format!("{kind:?}"));
             let mut features = code.cpuid_features().iter();
@@ -213,7 +213,7 @@ mod tests {
             }) || features.any(|feature| format!("{feature:?}").starts_with("PADLOCK"))
         };
         let mut compared = 0;
-        for code in Code::values().filter(|&code| !is_elsewhere(code)) {
+        for code in Code::values().filter(|&code| !is_native(code)) {
             let own = own_address_bits(code).unwrap_or(0);
             assert_eq!(own, code.op_code().address_size(), "{code:?}");
             compared += 1;

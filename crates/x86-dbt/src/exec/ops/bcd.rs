@@ -1,7 +1,7 @@
 //! Decimal adjustment, outside 64-bit mode only. Intel SDM volume 2, AAA to DAS.
 
-use crate::cpu::Cpu;
 use crate::cpu::exception::{DE, Result};
+use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::flags::{AF, CF, PF, SF, STATUS, ZF};
 use crate::platform::Platform;

@@ -2,8 +2,8 @@
 
 use super::operand::{Place, Source};
 use crate::alu::Width;
-use crate::cpu::Cpu;
 use crate::cpu::exception::Result;
+use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::flags::CF;
 use crate::platform::Platform;

@@ -4,11 +4,10 @@ use super::data::condition;
 use super::operand::Source;
 use super::stack::SP;
 use crate::alu::Width;
-use crate::cpu::Call;
-use crate::cpu::Cpu;
 use crate::cpu::exception::{GP0, Result};
 use crate::cpu::segment::{CS, SS};
 use crate::exec::op::Op;
+use crate::exec::{Call, Cpu};
 use crate::memory::target::Kind;
 use crate::platform::Platform;
 

@@ -4,14 +4,14 @@
 use super::selector::{code_of, is_null, null_stack, rpl};
 use super::task::Switch;
 use crate::alu::Width;
-use crate::cpu::Cpu;
 use crate::cpu::cpuid::Vendor;
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL};
 use crate::cpu::exception::{GP0, Result, SS0, gp, np, ss, ts};
 use crate::cpu::segment::{
     BIG, CALL_GATE16, CALL_GATE32, CS, Descriptor, LONG, SS, Segment, TASK_GATE, TSS16_AVAILABLE,
     TSS32_AVAILABLE,
 };
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
 use crate::exec::op::Op;
 use crate::memory::target::Kind;
 use crate::platform::Platform;

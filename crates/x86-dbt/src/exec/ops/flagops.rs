@@ -1,9 +1,10 @@
 //! Instructions on single flags and on the flags register.
 
+use crate::cpu::Mode;
 use crate::cpu::control::{CR4_PVI, CR4_SMAP, CR4_VME};
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL, EVENT_SHADOW};
 use crate::cpu::exception::{GP0, Result, UD};
-use crate::cpu::{Cpu, Mode};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_SHADOW};
 use crate::exec::op::Op;
 use crate::flags::{self, CF, DF, IF, VIF, VIP};
 use crate::platform::Platform;

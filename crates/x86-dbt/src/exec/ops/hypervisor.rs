@@ -2,10 +2,28 @@
 //! registers, and injects exceptions.
 
 use super::interrupt::Event;
-use crate::cpu::events::{EVENT_SHADOW, EVENT_SHADOW_DEBUG};
+use crate::cpu::Mode;
 use crate::cpu::exception::{GP0, Origin, Result, UD, Vector};
-use crate::cpu::{Cpu, Mode};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_SHADOW, EVENT_SHADOW_DEBUG};
+use crate::exec::views::Vmm;
 use crate::platform::{MsrAnswer, Platform};
+
+impl Vmm {
+    /// Delivers an exception between two runs, as a hypervisor injects one. The handler returns to
+    /// the next instruction, or after it if that is INT3 or INTO.
+    pub fn inject_exception(&mut self, p: &mut dyn Platform, vector: u8, error: Option<u16>) {
+        const TRAPS: [u8; 2] = [Vector::Breakpoint as u8, Vector::Overflow as u8];
+        self.0
+            .inject_event(p, vector, error, TRAPS.contains(&vector).into());
+    }
+
+    /// Delivers an interrupt between two runs, as a hypervisor injects one: even if RFLAGS.IF is
+    /// clear.
+    pub fn inject_interrupt(&mut self, p: &mut dyn Platform, vector: u8) {
+        self.0.inject_event(p, vector, None, 0);
+    }
+}
 
 impl Cpu {
     /// Does VMCALL or VMMCALL; `false` if the platform has no hypervisor.
@@ -48,30 +66,17 @@ impl Cpu {
             MsrAnswer::Done(value) => Ok(value),
             MsrAnswer::Refused => Err(GP0),
             MsrAnswer::Later => {
-                self.hold_for_device();
+                self.defer_for_device();
                 Err(UD)
             }
         }
-    }
-
-    /// Delivers an exception between two runs, as a hypervisor injects one. The handler returns to
-    /// the next instruction, or after it if that is INT3 or INTO.
-    pub fn inject_exception(&mut self, p: &mut dyn Platform, vector: u8, error: Option<u16>) {
-        const TRAPS: [u8; 2] = [Vector::Breakpoint as u8, Vector::Overflow as u8];
-        self.inject_event(p, vector, error, TRAPS.contains(&vector).into());
-    }
-
-    /// Delivers an interrupt between two runs, as a hypervisor injects one: even if RFLAGS.IF is
-    /// clear.
-    pub fn inject_interrupt(&mut self, p: &mut dyn Platform, vector: u8) {
-        self.inject_event(p, vector, None, 0);
     }
 
     /// Injects an event whose handler returns to RIP + `length`.
     fn inject_event(&mut self, p: &mut dyn Platform, vector: u8, error: Option<u16>, length: u64) {
         self.begin_run();
         self.begin_stops();
-        self.wake();
+        self.vmm_mut().wake();
         self.events &= !(EVENT_SHADOW | EVENT_SHADOW_DEBUG);
         let event = Event {
             vector,

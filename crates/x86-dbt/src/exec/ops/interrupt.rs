@@ -3,14 +3,15 @@
 
 use super::selector::{code_of, is_null, null_stack};
 use super::task::Switch;
+use crate::cpu::Mode;
 use crate::cpu::control::{CR4_VME, DR7_FIXED};
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
 use crate::cpu::exception::{Exception, GP0, Origin, Result, SS0, Vector, gp, np};
 use crate::cpu::segment::{
     BIG, CS, DS, Descriptor, ES, FS, GS, INTERRUPT_GATE16, INTERRUPT_GATE32, LONG, SS, Segment,
     TASK_GATE, TRAP_GATE16, TRAP_GATE32,
 };
-use crate::cpu::{Cpu, Mode};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
 use crate::exec::op::Op;
 use crate::exec::svm::{EXIT, codes};
 use crate::flags::{self, IF, NT, OF, RF, TF, VM};
@@ -145,7 +146,7 @@ impl Cpu {
             _ if cpu.is_long() => cpu.deliver_long(p, event),
             _ => cpu.deliver_protected(p, event),
         });
-        if self.is_in_guest() {
+        if self.nested().is_in_guest() {
             self.note_undelivered(event, delivered.is_err());
         }
         delivered?;

@@ -2,8 +2,8 @@
 
 use super::operand::{HIGH_BYTE, Source};
 use crate::alu::Width;
-use crate::cpu::Cpu;
 use crate::cpu::exception::{DE, Result};
+use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::platform::Platform;
 

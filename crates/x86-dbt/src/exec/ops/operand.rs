@@ -1,8 +1,8 @@
 //! Operands: registers, immediates and memory, as type parameters of handlers.
 
 use crate::alu::Width;
-use crate::cpu::Cpu;
 use crate::cpu::exception::Result;
+use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::platform::Platform;
 

@@ -2,11 +2,12 @@
 
 use super::operand::Source;
 use crate::alu::Width;
+use crate::cpu::Mode;
 use crate::cpu::cpuid::Vendor;
-use crate::cpu::events::{EVENT_BREAK, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::cpu::exception::{Exception, GP0, Result, gp, np, ss};
 use crate::cpu::segment::{ACCESSED, CS, DS, Descriptor, ES, FS, GS, PRESENT, SS, Segment};
-use crate::cpu::{Cpu, Mode};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::exec::op::Op;
 use crate::platform::Platform;
 

@@ -2,11 +2,12 @@
 
 use super::operand::{Place, R0, Source};
 use crate::alu::Width;
+use crate::cpu::Mode;
 use crate::cpu::control::CR4_VME;
-use crate::cpu::events::{EVENT_BREAK, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::cpu::exception::{GP0, Result};
 use crate::cpu::segment::SS;
-use crate::cpu::{Cpu, Mode};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::exec::op::Op;
 use crate::exec::svm::codes;
 use crate::flags::{self, AC, DF, IF, IOPL, NT, RF, STATUS, TF, VIF, VIP, VM};

@@ -1,9 +1,9 @@
 //! The instructions of SVM. AMD APM volume 3, chapter 4; volume 2, 15.5, 15.17, 15.18.
 
-use crate::cpu::Cpu;
 use crate::cpu::control::EFER_SVME;
-use crate::cpu::events::EVENT_BREAK;
 use crate::cpu::exception::{GP0, Result, UD};
+use crate::exec::Cpu;
+use crate::exec::events::EVENT_BREAK;
 use crate::exec::op::Op;
 use crate::exec::svm::codes;
 use crate::memory::target::Kind;

@@ -1,12 +1,13 @@
 //! SYSCALL, SYSRET, SYSENTER, SYSEXIT. AMD APM volume 3; Intel SDM volume 2.
 
 use crate::alu::Width;
+use crate::cpu::Mode;
 use crate::cpu::control::{DR6_SINGLE_STEP, EFER_SCE};
 use crate::cpu::cpuid::Vendor;
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
 use crate::cpu::exception::{GP0, Result, UD};
 use crate::cpu::segment::{BIG, CODE, CS, GRANULAR, LONG, SS, Segment};
-use crate::cpu::{Cpu, Mode};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
 use crate::exec::op::Op;
 use crate::flags::{self, IF, RF, TF, VM};
 use crate::platform::Platform;

@@ -11,10 +11,11 @@ use crate::cpu::control::{
     EFER_LME,
 };
 use crate::cpu::cpuid::{EDX_APIC, EDX_SYSCALL, Vendor};
-use crate::cpu::events::{EVENT_BREAK, EVENT_HALT, EVENT_POLL};
 use crate::cpu::exception::{DB, GP0, Result, UD};
 use crate::cpu::segment::{CS, FS, GS, LONG};
-use crate::cpu::{Cpu, Mode, TableRegister};
+use crate::cpu::{Mode, TableRegister};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_HALT, EVENT_POLL};
 use crate::exec::op::Op;
 use crate::exec::svm::codes;
 use crate::platform::Platform;
@@ -211,9 +212,9 @@ impl Cpu {
         self.leave_space();
         let left = self.pcid();
         self.system.cr3 = value;
-        self.tlb.change_space(left, self.pcid(), keep);
+        self.tlb.switch_pcid(left, self.pcid(), keep);
         if !keep {
-            let root = self.page_table_root();
+            let root = self.mmu().page_table_root();
             self.user.change(|changes| changes.spaces.push(root));
         }
         self.root_changed();
@@ -521,7 +522,7 @@ pub(crate) fn invpcid(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
     }
     let pcid = low as u16;
     if of_one && pcid != cpu.pcid() {
-        cpu.tlb.forget_space(pcid);
+        cpu.tlb.flush_pcid(pcid);
         cpu.user.change(|changes| changes.everything = true);
         cpu.shadow_invalidated(None);
         return Ok(());
@@ -536,7 +537,7 @@ pub(crate) fn invpcid(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
         2 => cpu.paging_changed(),
         _ => {
             if kind == 3 {
-                cpu.tlb.forget_spaces();
+                cpu.tlb.flush_all_pcids();
             }
             cpu.tlb.flush_local();
             cpu.user.change(|changes| changes.everything = true);

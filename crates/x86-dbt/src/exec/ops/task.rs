@@ -1,14 +1,14 @@
 //! Task switches. Intel SDM volume 3, chapter 7.
 
 use super::selector::{code_of, is_null, rpl, v86_segment};
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_PG, CR0_TS, DR6_TASK_SWITCH};
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
 use crate::cpu::exception::{Exception, Result, gp, np, ss, ts};
 use crate::cpu::segment::{
     CS, DS, Descriptor, ES, FS, GS, LDT, PRESENT, SS, Segment, TSS16_AVAILABLE, TSS16_BUSY,
     TSS32_AVAILABLE, TSS32_BUSY,
 };
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
 use crate::flags::{self, NT, VM};
 use crate::platform::Platform;
 

@@ -4,9 +4,10 @@
 use iced_x86::{EncodingKind, Instruction, Mnemonic, OpKind};
 
 use crate::alu::Width;
+use crate::cpu::ZERO;
 use crate::cpu::control::CR0_AM;
 use crate::cpu::exception::Result;
-use crate::cpu::{Cpu, ZERO};
+use crate::exec::Cpu;
 use crate::exec::op::{Handler, Op};
 use crate::flags::AC;
 use crate::memory::target::Kind;

@@ -4,10 +4,10 @@
 
 use smallvec::SmallVec;
 
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_TS, CR4_OSXSAVE};
 use crate::cpu::cpuid::{AREA_START, AREAS, XCR0_AVX, XCR0_PKRU, XCR0_SSE, XCR0_X87};
 use crate::cpu::exception::{GP0, NM, Result, UD};
+use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::exec::svm::codes;
 use crate::memory::target::Kind;
@@ -309,7 +309,7 @@ impl Cpu {
         if self.system.pkru != value {
             self.system.pkru = value;
             self.paging_changed();
-            self.events |= crate::cpu::events::EVENT_BREAK | crate::cpu::events::EVENT_POLL;
+            self.events |= crate::exec::events::EVENT_BREAK | crate::exec::events::EVENT_POLL;
         }
     }
 }

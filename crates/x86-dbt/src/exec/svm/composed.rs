@@ -22,13 +22,14 @@ use guest_paging::x86::{self, Access, Processor, Registers, Translation, Vendor}
 use guest_paging::{Exchange, Gpa, Gva, Observer, Place, TableMemory, Unbacked, WalkError};
 
 use super::paging::Nesting;
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_PG, CR0_WP, CR4_PAE, EFER_LMA, EFER_NXE};
-use crate::exec::two_dimensions::{AllOnes, Ended, last, of_guest, of_host};
+use crate::exec::Cpu;
+use crate::exec::nested_walk::{AllOnes, Ended, last, of_guest, of_host};
+use crate::exec::views::Nested;
 use crate::memory::ram::Ram;
 
 /// How the physical addresses of a nested guest are translated while that is
-/// [measured](Cpu::measure_nested_walks).
+/// [measured](crate::nested::Nested::measure_walks).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum NestedWalks {
@@ -115,19 +116,19 @@ impl Measured {
     }
 }
 
-impl Cpu {
+impl Nested {
     /// Makes walks for nested guests follow `policy` from now on, and counts their cost. Results
     /// are the same, except that with composed tables the host's entries are marked as accessed and
     /// dirty at other times. The counters are not saved.
-    pub fn measure_nested_walks(&mut self, policy: NestedWalks) {
-        self.svm.measured = Some(Box::new(Measured::new(policy)));
+    pub fn measure_walks(&mut self, policy: NestedWalks) {
+        self.0.svm.measured = Some(Box::new(Measured::new(policy)));
     }
 
     /// The cost of nested page walks so far; `None` unless it is
-    /// [measured](Self::measure_nested_walks).
+    /// [measured](Self::measure_walks).
     #[must_use]
-    pub fn nested_walks(&self) -> Option<NestedWalkCounters> {
-        let measured = self.svm.measured.as_ref()?;
+    pub fn walk_counters(&self) -> Option<NestedWalkCounters> {
+        let measured = self.0.svm.measured.as_ref()?;
         let composed = measured.tables.counters();
         Some(NestedWalkCounters {
             fills: composed.filled,
@@ -135,7 +136,9 @@ impl Cpu {
             ..measured.counters
         })
     }
+}
 
+impl Cpu {
     /// The guest's translation of `linear`, and the nested translation of its result, by composed
     /// tables if the policy says so.
     pub(super) fn walk_measured(

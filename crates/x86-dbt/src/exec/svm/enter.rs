@@ -3,18 +3,19 @@
 use super::controls::Controls;
 use super::vmcb::{self, Vmcb};
 use super::{Guest, codes, event, maps};
+use crate::cpu::TableRegister;
 use crate::cpu::control::{
     CR0_CD, CR0_ET, CR0_KNOWN, CR0_NW, CR0_PE, CR0_PG, CR4_PAE, DR6_FIXED, DR7_FIXED, EFER_LMA,
     EFER_LME, EFER_SVME,
 };
 use crate::cpu::cpuid::ASIDS;
-use crate::cpu::events::{
+use crate::cpu::exception::Result;
+use crate::cpu::segment::{BIG, CS, DS, ES, LONG, SS, Segment};
+use crate::exec::Cpu;
+use crate::exec::events::{
     EVENT_BREAK, EVENT_INJECTION, EVENT_POLL, EVENT_SHADOW, EVENT_SHADOW_DEBUG,
 };
-use crate::cpu::exception::Result;
-use crate::cpu::msr::is_pat;
-use crate::cpu::segment::{BIG, CS, DS, ES, LONG, SS, Segment};
-use crate::cpu::{Cpu, TableRegister};
+use crate::exec::msr::is_pat;
 use crate::flags::{self, RF, VM};
 
 /// The part of the host's state that #VMEXIT restores.
@@ -105,7 +106,7 @@ impl Cpu {
         let is_shadowed = vmcb.get::<u64>(vmcb::INTERRUPT_SHADOW) & 1 != 0;
         self.end_exit();
         if controls.intercepts(codes::PAUSE) {
-            self.expect_waits();
+            self.enable_pause_checks();
         }
         let left = self.begin_world_switch();
         self.prepare_nesting(&controls, &host);

@@ -1,8 +1,8 @@
 //! Events in the format of EVENTINJ and EXITINTINFO. AMD APM volume 2, 15.20 and 15.7.2.
 
-use crate::cpu::Cpu;
-use crate::cpu::events::{EVENT_INJECTION, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::cpu::exception::{Origin, Vector};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_INJECTION, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::exec::ops::interrupt::Event;
 use crate::platform::Platform;
 

@@ -3,14 +3,14 @@
 use super::controls::{V_GIF, V_IRQ, V_TPR};
 use super::enter::Host;
 use super::vmcb::{self, Vmcb};
-use super::{Exit, codes};
-use crate::cpu::Cpu;
+use super::{ExitReason, codes};
 use crate::cpu::control::{CR0_PE, DR6_SINGLE_STEP, DR7_FIXED};
-use crate::cpu::events::{
+use crate::cpu::segment::{CS, DS, ES, SS};
+use crate::exec::Cpu;
+use crate::exec::events::{
     EVENT_BREAK, EVENT_HALT, EVENT_INJECTION, EVENT_POLL, EVENT_SHADOW, EVENT_SHADOW_DEBUG,
     EVENT_SHUTDOWN, EVENT_TRAP,
 };
-use crate::cpu::segment::{CS, DS, ES, SS};
 use crate::flags::{TF, VM};
 use crate::platform::Platform;
 
@@ -127,9 +127,9 @@ impl Cpu {
     /// VMRUN found an invalid state or control.
     pub(super) fn refuse_guest(&mut self, vmcb: Vmcb, host_flags: u64) {
         self.open_vmcb(vmcb);
-        let exit = Exit {
+        let exit = ExitReason {
             code: codes::INVALID,
-            ..Exit::default()
+            ..ExitReason::default()
         };
         put_exit(vmcb, &exit, 0);
         self.close_vmcb(vmcb);
@@ -146,9 +146,9 @@ impl Cpu {
             return self.leave_vmx(p);
         }
         if self.is_intercepted(codes::SHUTDOWN) {
-            self.svm.exit = Exit {
+            self.svm.exit = ExitReason {
                 code: codes::SHUTDOWN.into(),
-                ..Exit::default()
+                ..ExitReason::default()
             };
             self.svm.undelivered = 0;
             return self.leave_guest(p);
@@ -157,7 +157,7 @@ impl Cpu {
     }
 }
 
-fn put_exit(vmcb: Vmcb, exit: &Exit, undelivered: u64) {
+fn put_exit(vmcb: Vmcb, exit: &ExitReason, undelivered: u64) {
     vmcb.put(vmcb::EXIT_CODE, exit.code);
     vmcb.put(vmcb::EXIT_INFO_1, exit.info[0]);
     vmcb.put(vmcb::EXIT_INFO_2, exit.info[1]);

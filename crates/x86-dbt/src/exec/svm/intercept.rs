@@ -1,9 +1,9 @@
 //! Decides whether an event or an instruction of a nested guest causes a #VMEXIT.
 
-use super::{Exit, codes};
-use crate::cpu::Cpu;
+use super::{ExitReason, codes};
 use crate::cpu::control::{CR0_MP, CR0_TS, EFER_SVME};
 use crate::cpu::exception::{Exception, Result, Vector};
+use crate::exec::Cpu;
 use crate::exec::ops::task::Switch;
 
 /// A #VMEXIT in progress: the instruction had no effect, and [`Cpu::raise`] exits from the guest.
@@ -31,7 +31,7 @@ impl Cpu {
 
     #[inline(never)]
     fn check_intercept(&mut self, code: u32, info: [u64; 2]) -> Result {
-        if !self.is_in_guest() {
+        if !self.nested().is_in_guest() {
             self.count_sensitive(code, 0);
         }
         if !self.is_intercepted(code) {
@@ -42,7 +42,7 @@ impl Cpu {
 
     /// Records an exit for the current instruction.
     pub(super) fn exit_at_instruction(&mut self, code: u32, info: [u64; 2]) -> Exception {
-        self.svm.exit = Exit {
+        self.svm.exit = ExitReason {
             code: code.into(),
             info,
             next_rip: self.instruction.next_rip,
@@ -102,7 +102,7 @@ impl Cpu {
         };
         // The host may want to skip the BOUND instruction.
         let passes = exception.vector == Vector::BoundRange;
-        self.svm.exit = Exit {
+        self.svm.exit = ExitReason {
             code: code.into(),
             info: [exception.error.unwrap_or(0).into(), address],
             next_rip: if passes { self.instruction.next_rip } else { 0 },

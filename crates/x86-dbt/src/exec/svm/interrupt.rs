@@ -2,11 +2,25 @@
 //! guest's rules. AMD APM volume 2, 15.13, 15.17 and 15.21.
 
 use super::controls::{V_GIF, V_IRQ, V_TPR};
-use super::{Exit, codes};
-use crate::cpu::Cpu;
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL};
+use super::{ExitReason, codes};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
+use crate::exec::views::Vmm;
 use crate::flags::IF;
 use crate::platform::Platform;
+
+impl Vmm {
+    /// Whether an interrupt could end HLT.
+    #[must_use]
+    pub fn is_interruptible(&self) -> bool {
+        let guest = self.0.svm.guest.as_ref();
+        let flags = match guest.filter(|guest| guest.controls.masks_interrupts()) {
+            Some(guest) => guest.host.flags,
+            None => self.0.flags,
+        };
+        self.0.svm.gif && flags & IF != 0 || self.0.leaves_vmx_for_interrupts()
+    }
+}
 
 impl Cpu {
     /// Takes an interrupt under the rules of SVM. The caller then checks for the next one.
@@ -98,21 +112,10 @@ impl Cpu {
 
     /// #VMEXIT between two instructions.
     fn leave_for(&mut self, p: &mut dyn Platform, code: u32) {
-        self.svm.exit = Exit {
+        self.svm.exit = ExitReason {
             code: code.into(),
-            ..Exit::default()
+            ..ExitReason::default()
         };
         self.leave_guest(p);
-    }
-
-    /// Whether an interrupt could end HLT.
-    #[must_use]
-    pub fn is_interruptible(&self) -> bool {
-        let guest = self.svm.guest.as_ref();
-        let flags = match guest.filter(|guest| guest.controls.masks_interrupts()) {
-            Some(guest) => guest.host.flags,
-            None => self.flags,
-        };
-        self.svm.gif && flags & IF != 0 || self.leaves_vmx_for_interrupts()
     }
 }

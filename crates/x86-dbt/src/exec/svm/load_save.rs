@@ -1,9 +1,9 @@
 //! VMLOAD and VMSAVE: the registers that VMRUN does not load or save. AMD APM volume 2, 15.5.2.
 
 use super::vmcb;
-use crate::cpu::Cpu;
 use crate::cpu::exception::Result;
 use crate::cpu::segment::{FS, GS, Segment};
+use crate::exec::Cpu;
 
 impl Cpu {
     /// VMLOAD from the VMCB at `gpa`.

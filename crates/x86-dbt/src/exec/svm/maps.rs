@@ -1,9 +1,9 @@
 //! The permission maps of ports and MSRs. AMD APM volume 2, 15.10 and 15.11.
 
 use super::codes;
-use crate::cpu::Cpu;
 use crate::cpu::control::EFER_SVME;
 use crate::cpu::exception::Result;
+use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::memory::pages::PAGE;
 

@@ -9,13 +9,13 @@ use guest_paging::{Gpa, Gva, Unbacked, WalkError};
 use super::controls::Controls;
 use super::enter::Host;
 use super::intercept::EXIT;
-use super::{Exit, codes};
+use super::{ExitReason, codes};
 use crate::alu::Width;
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_PG, CR0_WP, CR4_PKE, CR4_PKS, EFER_LMA, EFER_NXE};
 use crate::cpu::exception::{Exception, GP0, Result, Vector};
+use crate::exec::Cpu;
 use crate::exec::block::INSTRUCTION_MAX;
-use crate::exec::two_dimensions::{AllOnes, Ended, probe_both, walk_both};
+use crate::exec::nested_walk::{AllOnes, Ended, probe_both, walk_nested_tables};
 use crate::exec::walk::{self, WalkedPage};
 use crate::memory::layout::Bank;
 use crate::memory::pages::{PAGE, by_page};
@@ -66,7 +66,7 @@ impl Cpu {
     /// context to the new world, in the state in which it was left.
     pub(in crate::exec) fn end_world_switch(&mut self, left: InactiveAsid) {
         let asid = self.asid();
-        let was = self.tlb.change_world(left, asid, &mut self.derived.paging);
+        let was = self.tlb.switch_asid(left, asid, &mut self.derived.paging);
         let same = was.filter(|(was, _)| was.rights == self.rights() && !self.is_observed());
         let Some((InactiveAsid { pcid, .. }, has_context)) = same else {
             return self.paging_changed();
@@ -75,7 +75,7 @@ impl Cpu {
             self.derived.paging = self.new_context();
         }
         if pcid != self.pcid() {
-            self.tlb.change_space(pcid, self.pcid(), true);
+            self.tlb.switch_pcid(pcid, self.pcid(), true);
         }
         self.root_changed();
     }
@@ -92,12 +92,12 @@ impl Cpu {
             NOTHING => {}
             GUEST => self.tlb.flush(),
             GUEST_LOCAL => {
-                self.tlb.forget_spaces();
+                self.tlb.flush_all_pcids();
                 self.tlb.flush_local();
             }
             _ => {
                 self.tlb.flush();
-                self.tlb.forget_worlds();
+                self.tlb.flush_all_asids();
             }
         }
     }
@@ -108,7 +108,7 @@ impl Cpu {
         if asid == self.asid() {
             self.tlb.flush_page(linear);
         } else {
-            self.tlb.forget_page_of(asid, linear);
+            self.tlb.flush_asid_page(asid, linear);
         }
     }
 
@@ -160,8 +160,9 @@ impl Cpu {
         let by_policy = measured.as_mut().and_then(|measured| {
             self.walk_measured(measured, nesting, self.asid(), (linear, access))
         });
-        let walked = by_policy
-            .unwrap_or_else(|| walk_both(&self.ram, &self.derived.paging, npt, (linear, access)));
+        let walked = by_policy.unwrap_or_else(|| {
+            walk_nested_tables(&self.ram, &self.derived.paging, npt, (linear, access))
+        });
         let found = match walked {
             Ok((guest, host)) => {
                 let both = |kind| {
@@ -253,12 +254,12 @@ impl Cpu {
 
     /// The instruction whose data access failed, for a host that emulates it: the number of bytes,
     /// and the bytes. AMD APM volume 2, 15.8.4.
-    pub(super) fn instruction_for(&self, exit: &Exit) -> [u64; 2] {
+    pub(super) fn instruction_for(&self, exit: &ExitReason) -> [u64; 2] {
         const FETCH: u64 = 1 << 4;
         const PAGE_FAULT: u32 = codes::EXCEPTION + Vector::PageFault as u32;
-        let is_told = [codes::NPF, PAGE_FAULT].map(u64::from).contains(&exit.code);
+        let is_caught = [codes::NPF, PAGE_FAULT].map(u64::from).contains(&exit.code);
         let mut bytes = [0; INSTRUCTION_MAX];
-        let count = if is_told && exit.info[0] & FETCH == 0 {
+        let count = if is_caught && exit.info[0] & FETCH == 0 {
             self.peek_instruction(&mut bytes)
         } else {
             0
@@ -271,7 +272,7 @@ impl Cpu {
     }
 
     fn exit_for_nested_fault(&mut self, fault: NestedPageFault) -> Exception {
-        self.svm.exit = Exit {
+        self.svm.exit = ExitReason {
             code: codes::NPF.into(),
             info: [fault.exit_info_1.bits(), fault.exit_info_2.0],
             next_rip: 0,

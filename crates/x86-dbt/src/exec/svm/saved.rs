@@ -2,13 +2,16 @@
 
 use super::enter::Host;
 use super::{Guest, Svm, codes};
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_KNOWN, CR0_PE, CR0_PG, CR4_PAE, EFER_LMA, EFER_LME, EFER_SVME};
 use crate::cpu::cpuid::ASIDS;
-use crate::cpu::msr::is_pat;
-use crate::cpu::saved::{InvalidState, SavedCpu, SavedTlb};
 use crate::cpu::segment::{CS, LONG};
+use crate::exec::Cpu;
+use crate::exec::msr::is_pat;
+use crate::exec::saved::SavedCpu;
+use crate::exec::views::Nested;
 use crate::flags;
+use crate::invalid_state::InvalidState;
+use crate::memory::tlb::saved::SavedTlb;
 use crate::memory::tlb::{AsidContext, InactiveAsid, Rights, WORLDS_MAX};
 use crate::memory::translations::Translations;
 
@@ -69,8 +72,8 @@ impl SvmState {
     }
 }
 
-impl Cpu {
-    /// The part of the [state](Self::state) that SVM adds, `None` for a processor without it. While
+impl Nested {
+    /// The part of the [state](crate::Cpu::state) that SVM adds, `None` for a processor without it. While
     /// a guest runs, `state` is the guest's.
     #[must_use]
     pub fn svm_state(&self) -> Option<SvmState> {
@@ -87,8 +90,8 @@ impl Cpu {
             nesting: _,
             tally: _,
             measured: _,
-        } = &*self.svm;
-        self.cpuid.has_svm().then(|| SvmState {
+        } = &*self.0.svm;
+        self.0.cpuid.has_svm().then(|| SvmState {
             gif: *gif,
             vm_cr: *vm_cr,
             host_save: *host_save,
@@ -96,9 +99,11 @@ impl Cpu {
             guest: guest.as_deref().cloned(),
         })
     }
+}
 
+impl Cpu {
     pub(crate) fn save_svm(&self) -> Option<SavedSvm> {
-        self.svm_state().map(|state| SavedSvm {
+        self.nested().svm_state().map(|state| SavedSvm {
             state,
             worlds: self.tlb.worlds().map(SavedWorld::of).collect(),
         })
@@ -125,7 +130,7 @@ impl Cpu {
             if let Some(guest) = &saved.guest {
                 self.prepare_nesting(&guest.controls, &guest.host);
                 if guest.controls.intercepts(codes::PAUSE) {
-                    self.expect_waits();
+                    self.enable_pause_checks();
                 }
                 self.svm.guest = Some(Box::new(guest.clone()));
             }

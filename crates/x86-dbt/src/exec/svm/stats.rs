@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
-use crate::cpu::Cpu;
+use crate::exec::Cpu;
+use crate::exec::views::Nested;
 
 /// Exits of guests by exit code, and the work of the host for each until it entered a guest again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -116,10 +117,10 @@ impl AddAssign<&Self> for SvmCounters {
     }
 }
 
-impl Cpu {
+impl Nested {
     /// The cost of nested guests' exits so far.
     #[must_use]
-    pub fn svm_stats(&self) -> SvmCounters {
+    pub fn svm_counters(&self) -> SvmCounters {
         let cost = |(code, sum): &(u64, Sum)| {
             let cost = ExitCost {
                 count: sum.count,
@@ -131,10 +132,12 @@ impl Cpu {
             (*code, cost)
         };
         SvmCounters {
-            exits: self.svm.tally.exits.iter().map(cost).collect(),
+            exits: self.0.svm.tally.exits.iter().map(cost).collect(),
         }
     }
+}
 
+impl Cpu {
     fn mark(&self) -> Mark {
         Mark {
             instructions: self.retired(),

@@ -5,11 +5,11 @@
 use super::capabilities as bits;
 use super::controls::Controls;
 use super::event::ExitEventInfo;
-use super::exit::Exit;
+use super::exit::ExitReason;
 use super::reasons;
-use crate::cpu::Cpu;
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL};
 use crate::cpu::exception::{GP0, Result};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
 use crate::flags::IF;
 use crate::memory::pages::PAGE;
 use crate::memory::target::{Kind, Target};
@@ -111,8 +111,8 @@ impl Cpu {
                 Kind::Fetch => 2,
             };
             let qualification = at | kind << 12;
-            let exit = Exit::new(reasons::APIC_ACCESS);
-            return Err(self.exit_vmx(Exit {
+            let exit = ExitReason::new(reasons::APIC_ACCESS);
+            return Err(self.exit_vmx(ExitReason {
                 qualification,
                 ..exit
             }));
@@ -164,7 +164,7 @@ impl Cpu {
 
     /// The effect of a write to the virtual-APIC page, after its instruction; returns an exit if
     /// the host must be notified. Intel SDM volume 3, 29.1 and 29.4.3.2.
-    pub(super) fn finish_apic_write(&mut self, controls: &Controls) -> Option<Exit> {
+    pub(super) fn finish_apic_write(&mut self, controls: &Controls) -> Option<ExitReason> {
         let at = u64::from(self.vmx.apic_write.take()?);
         let delivers = controls.has_secondary(bits::VIRTUAL_INTERRUPTS);
         let command = self.apic_register(controls, at);
@@ -186,9 +186,9 @@ impl Cpu {
             }
             ICR_HIGH => self.set_apic_register(controls, ICR_HIGH, command & 0xff00_0000),
             _ => {
-                return Some(Exit {
+                return Some(ExitReason {
                     qualification: at,
-                    ..Exit::new(reasons::APIC_WRITE)
+                    ..ExitReason::new(reasons::APIC_WRITE)
                 });
             }
         }
@@ -240,16 +240,16 @@ impl Cpu {
     }
 
     /// Ends the interrupt in service.
-    fn end_virtual_interrupt(&mut self, controls: &Controls) -> Option<Exit> {
+    fn end_virtual_interrupt(&mut self, controls: &Controls) -> Option<ExitReason> {
         let vector = self.status().serviced;
         self.change_vector(controls, ISR, vector, false);
         let next = self.highest(controls, ISR);
         self.set_status(|status| status.serviced = next);
         self.update_priority(controls);
-        let is_told = controls.eoi_exits[usize::from(vector / 64)] >> (vector % 64) & 1 != 0;
-        is_told.then(|| Exit {
+        let is_caught = controls.eoi_exits[usize::from(vector / 64)] >> (vector % 64) & 1 != 0;
+        is_caught.then(|| ExitReason {
             qualification: vector.into(),
-            ..Exit::new(reasons::VIRTUAL_EOI)
+            ..ExitReason::new(reasons::VIRTUAL_EOI)
         })
     }
 

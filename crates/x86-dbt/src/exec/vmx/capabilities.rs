@@ -1,9 +1,9 @@
 //! The features of VMX, as its MSRs report them. Intel SDM volume 3, appendix A.
 
 use super::{fields, vmcs};
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_NE, CR0_PE, CR0_PG, CR4_VMXE};
 use crate::cpu::exception::{GP0, Result};
+use crate::exec::Cpu;
 
 // Pin-based controls.
 pub(super) const INTERRUPT_EXITS: u32 = 1 << 0;

@@ -6,10 +6,10 @@ use super::enter::{Host, VmEntryFailure};
 use super::exit::{BLOCKED_BY_MOV_SS, BLOCKED_BY_STI, BLOCKED_NMIS, HALTED};
 use super::vmcs::{GuestSegment, Vmcs};
 use super::{event, fields, paging, reasons};
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_PE, CR0_PG, CR4_PAE, CR4_PCIDE, EFER_LMA, EFER_LME};
-use crate::cpu::msr::is_pat;
 use crate::cpu::segment::{CS, SS};
+use crate::exec::Cpu;
+use crate::exec::msr::is_pat;
 use crate::flags::{self, IF, TF, VM};
 
 /// The error numbers of VMLAUNCH and VMRESUME for invalid controls, and for an invalid host state.

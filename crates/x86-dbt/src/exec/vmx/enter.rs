@@ -5,15 +5,16 @@ use super::controls::Controls;
 use super::exit::{BLOCKED_BY_MOV_SS, BLOCKED_BY_STI, BLOCKED_NMIS, HALTED};
 use super::vmcs::Vmcs;
 use super::{Guest, apic, fields, reasons};
+use crate::cpu::TableRegister;
 use crate::cpu::control::{
     CR0_CD, CR0_ET, CR0_KNOWN, CR0_NW, CR0_PG, DR7_FIXED, EFER_LMA, EFER_LME,
 };
-use crate::cpu::events::{
+use crate::cpu::segment::SS;
+use crate::exec::Cpu;
+use crate::exec::events::{
     EVENT_BREAK, EVENT_HALT, EVENT_INJECTION, EVENT_MONITOR_TRAP, EVENT_POLL, EVENT_SHADOW,
     EVENT_SHADOW_DEBUG, EVENT_TRAP,
 };
-use crate::cpu::segment::SS;
-use crate::cpu::{Cpu, TableRegister};
 use crate::flags;
 use crate::platform::Platform;
 
@@ -110,7 +111,7 @@ impl Cpu {
         host: Host,
     ) -> Result<(), VmEntryFailure> {
         if controls.has(bits::PAUSE_EXITS) {
-            self.expect_waits();
+            self.enable_pause_checks();
         }
         let left = self.begin_world_switch();
         self.prepare_ept(&controls);

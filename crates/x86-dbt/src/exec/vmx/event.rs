@@ -2,9 +2,9 @@
 //! delivery an exit interrupts. Intel SDM volume 3, 24.8.3 and 24.9.
 
 use super::controls::Injection;
-use crate::cpu::Cpu;
-use crate::cpu::events::{EVENT_INJECTION, EVENT_MONITOR_TRAP, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::cpu::exception::{Origin, Vector};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_INJECTION, EVENT_MONITOR_TRAP, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::exec::ops::interrupt::Event;
 use crate::platform::Platform;
 

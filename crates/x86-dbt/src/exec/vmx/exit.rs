@@ -6,23 +6,24 @@ use super::enter::Host;
 use super::event::{self, ExitEventInfo};
 use super::vmcs::Vmcs;
 use super::{Guest, fields, reasons};
+use crate::cpu::TableRegister;
 use crate::cpu::control::{CR0_CD, CR0_ET, CR0_NW, DR7_FIXED, EFER_LMA, EFER_LME};
-use crate::cpu::events::{
-    EVENT_BREAK, EVENT_HALT, EVENT_INJECTION, EVENT_MONITOR_TRAP, EVENT_POLL, EVENT_SHADOW,
-    EVENT_SHADOW_DEBUG, EVENT_SHUTDOWN, EVENT_TRAP,
-};
 use crate::cpu::exception::Result;
 use crate::cpu::segment::{
     ACCESSED, BIG, CODE, CS, GRANULAR, LONG, NORMAL, PRESENT, READ_WRITE, Segment,
 };
-use crate::cpu::{Cpu, TableRegister};
+use crate::exec::Cpu;
+use crate::exec::events::{
+    EVENT_BREAK, EVENT_HALT, EVENT_INJECTION, EVENT_MONITOR_TRAP, EVENT_POLL, EVENT_SHADOW,
+    EVENT_SHADOW_DEBUG, EVENT_SHUTDOWN, EVENT_TRAP,
+};
 use crate::flags::{self, RF};
 use crate::memory::pages::PAGE;
 use crate::platform::Platform;
 
 /// The reason of a guest's exit, and the information that its host receives.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Exit {
+pub(super) struct ExitReason {
     pub(super) reason: u32,
     pub(super) qualification: u64,
     pub(super) event: ExitEventInfo,
@@ -34,7 +35,7 @@ pub(super) struct Exit {
     pub(super) physical: u64,
 }
 
-impl Exit {
+impl ExitReason {
     pub(super) fn new(reason: u32) -> Self {
         let none = Self::default();
         Self { reason, ..none }
@@ -105,7 +106,7 @@ impl Cpu {
         }
     }
 
-    fn save_guest(&self, vmcs: Vmcs, guest: &Guest, exit: &Exit) {
+    fn save_guest(&self, vmcs: Vmcs, guest: &Guest, exit: &ExitReason) {
         let (system, controls) = (&self.system, &guest.controls);
         let segments = system.seg.iter().chain([&system.ldtr, &system.tr]);
         for (number, segment) in (0..).zip(segments) {
@@ -323,7 +324,7 @@ fn host_segment(selector: u16, is_code: bool, is_64_bit: bool) -> Segment {
     }
 }
 
-fn put_exit(vmcs: Vmcs, exit: &Exit, undelivered: ExitEventInfo) {
+fn put_exit(vmcs: Vmcs, exit: &ExitReason, undelivered: ExitEventInfo) {
     let length = exit.length.max(undelivered.length);
     for (field, value) in [
         (fields::EXIT_REASON, exit.reason.into()),

@@ -1,15 +1,16 @@
 //! The instructions of VMX. Intel SDM volume 3, chapter 30.
 
 use super::enter::VmEntryFailure;
-use super::exit::Exit;
+use super::exit::ExitReason;
 use super::fields::Field;
 use super::vmcs::{IS_SHADOW, REVISION, Vmcs};
 use super::{capabilities as bits, fields, reasons};
 use crate::cpu::control::{CR4_VMXE, EFER_LMA};
-use crate::cpu::events::{EVENT_BREAK, EVENT_SHADOW_DEBUG};
 use crate::cpu::exception::{GP0, Result, UD};
 use crate::cpu::segment::{CS, LONG};
-use crate::cpu::{Cpu, NEXT, ZERO};
+use crate::cpu::{NEXT, ZERO};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_SHADOW_DEBUG};
 use crate::exec::op::Op;
 use crate::flags::{CF, STATUS, ZF};
 use crate::platform::Platform;
@@ -87,10 +88,10 @@ impl Cpu {
         }
         if self.is_in_vmx_guest() {
             let (qualification, instruction) = self.operand_exit_info(op, registers);
-            return Err(self.exit_vmx(Exit {
+            return Err(self.exit_vmx(ExitReason {
                 qualification,
                 instruction,
-                ..Exit::new(reason)
+                ..ExitReason::new(reason)
             }));
         }
         if self.cpl != 0 {
@@ -277,7 +278,7 @@ pub(crate) fn vmxon(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
 pub(crate) fn vmxoff(cpu: &mut Cpu, _: &mut dyn Platform, op: &Op) -> Result {
     cpu.begin_vmx(reasons::VMXOFF, op, [0; 2])?;
     cpu.vmx.reset();
-    cpu.tlb.forget_worlds();
+    cpu.tlb.flush_all_asids();
     cpu.end_vmx(Ok(()));
     Ok(())
 }
@@ -382,7 +383,7 @@ pub(crate) fn enter<const RESUMES: bool>(cpu: &mut Cpu, p: &mut dyn Platform, op
 /// VMCALL: calls the host, at any privilege level, or the platform's hypervisor.
 pub(crate) fn vmcall(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
     if cpu.is_in_vmx_guest() {
-        return Err(cpu.exit_vmx(Exit::new(reasons::VMCALL)));
+        return Err(cpu.exit_vmx(ExitReason::new(reasons::VMCALL)));
     }
     if cpu.hypercall(p) {
         return Ok(());

@@ -5,11 +5,11 @@
 
 use super::capabilities as bits;
 use super::event::{self, ExitEventInfo};
-use super::exit::Exit;
+use super::exit::ExitReason;
 use super::reasons;
-use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_PE, CR0_TS};
 use crate::cpu::exception::{Exception, Result, UD, Vector};
+use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::exec::ops::task::Switch;
 use crate::exec::svm::{EXIT, PortAccess, codes};
@@ -25,7 +25,7 @@ const READ_CR8: u32 = codes::READ_CR0 + 8;
 const WRITE_CR8: u32 = codes::WRITE_CR0 + 8;
 
 /// Instructions that would unconditionally exit to an L0 hypervisor, for
-/// [`SvmCounters`](crate::SvmCounters).
+/// [`SvmCounters`](crate::nested::SvmCounters).
 const ALWAYS: [(u32, u32); 7] = [
     (codes::CPUID, reasons::CPUID),
     (codes::HLT, reasons::HLT),
@@ -87,10 +87,10 @@ impl Cpu {
         } else {
             0
         };
-        Err(self.exit_vmx(Exit {
+        Err(self.exit_vmx(ExitReason {
             qualification,
             instruction,
-            ..Exit::new(reason)
+            ..ExitReason::new(reason)
         }))
     }
 
@@ -107,16 +107,16 @@ impl Cpu {
         if !self.catches(vector as u8) {
             return Ok(());
         }
-        Err(self.exit_vmx(Exit {
+        Err(self.exit_vmx(ExitReason {
             event: ExitEventInfo::new(kind, vector as u8, None),
-            ..Exit::new(reasons::EVENT)
+            ..ExitReason::new(reasons::EVENT)
         }))
     }
 
     /// Records an exit for the current instruction.
-    pub(super) fn exit_vmx(&mut self, exit: Exit) -> Exception {
+    pub(super) fn exit_vmx(&mut self, exit: ExitReason) -> Exception {
         let length = self.instruction.next_rip.wrapping_sub(self.rip) as u32 & 15;
-        self.vmx.exit = Exit { length, ..exit };
+        self.vmx.exit = ExitReason { length, ..exit };
         EXIT
     }
 
@@ -149,10 +149,10 @@ impl Cpu {
             Vector::Debug => std::mem::take(&mut self.vmx.debug),
             _ => 0,
         };
-        self.vmx.exit = Exit {
+        self.vmx.exit = ExitReason {
             qualification,
             event: ExitEventInfo::new(event::EXCEPTION, vector, exception.error),
-            ..Exit::new(reasons::EVENT)
+            ..ExitReason::new(reasons::EVENT)
         };
         true
     }
@@ -191,9 +191,9 @@ impl Cpu {
         if !owned.refuses(value) {
             return Ok(owned.written(value, now));
         }
-        Err(self.exit_vmx(Exit {
+        Err(self.exit_vmx(ExitReason {
             qualification: number | register << 8,
-            ..Exit::new(reasons::CONTROL_REGISTER)
+            ..ExitReason::new(reasons::CONTROL_REGISTER)
         }))
     }
 
@@ -207,9 +207,9 @@ impl Cpu {
         if !controls.has(bits::CR3_LOAD_EXITS) || passed.contains(&value) {
             return Ok(());
         }
-        Err(self.exit_vmx(Exit {
+        Err(self.exit_vmx(ExitReason {
             qualification: 3 | register << 8,
-            ..Exit::new(reasons::CONTROL_REGISTER)
+            ..ExitReason::new(reasons::CONTROL_REGISTER)
         }))
     }
 
@@ -236,9 +236,9 @@ impl Cpu {
         };
         let owned = guest.controls.cr0;
         if owned.mask & owned.shadow & CR0_TS != 0 {
-            return Err(self.exit_vmx(Exit {
+            return Err(self.exit_vmx(ExitReason {
                 qualification: BY_CLTS,
-                ..Exit::new(reasons::CONTROL_REGISTER)
+                ..ExitReason::new(reasons::CONTROL_REGISTER)
             }));
         }
         Ok(owned.mask & CR0_TS == 0)
@@ -264,9 +264,9 @@ impl Cpu {
             return Ok(owned.written(value, now));
         }
         let operand = if is_register { 0 } else { 1 << 6 };
-        Err(self.exit_vmx(Exit {
+        Err(self.exit_vmx(ExitReason {
             qualification: BY_LMSW | operand | source << 16,
-            ..Exit::new(reasons::CONTROL_REGISTER)
+            ..ExitReason::new(reasons::CONTROL_REGISTER)
         }))
     }
 
@@ -281,9 +281,9 @@ impl Cpu {
             return Ok(());
         }
         let direction = if reads { 1 << 4 } else { 0 };
-        Err(self.exit_vmx(Exit {
+        Err(self.exit_vmx(ExitReason {
             qualification: u64::from(number & 7) | direction | u64::from(register & 15) << 8,
-            ..Exit::new(reasons::DEBUG_REGISTER)
+            ..ExitReason::new(reasons::DEBUG_REGISTER)
         }))
     }
 
@@ -327,7 +327,7 @@ impl Cpu {
         if !is_set {
             return Ok(());
         }
-        Err(self.exit_vmx(Exit::new(reason)))
+        Err(self.exit_vmx(ExitReason::new(reason)))
     }
 
     /// Intel SDM volume 3, 24.6.4 and table 27-5.
@@ -364,10 +364,10 @@ impl Cpu {
         } else {
             0
         };
-        Err(self.exit_vmx(Exit {
+        Err(self.exit_vmx(ExitReason {
             qualification,
             instruction,
-            ..Exit::new(reasons::PORT)
+            ..ExitReason::new(reasons::PORT)
         }))
     }
 
@@ -387,9 +387,9 @@ impl Cpu {
             Switch::Return => 1,
             Switch::Jump => 2,
         };
-        Err(self.exit_vmx(Exit {
+        Err(self.exit_vmx(ExitReason {
             qualification: u64::from(selector) | source << 30,
-            ..Exit::new(reasons::TASK_SWITCH)
+            ..ExitReason::new(reasons::TASK_SWITCH)
         }))
     }
 
@@ -402,7 +402,7 @@ impl Cpu {
 
     /// A triple fault.
     pub(crate) fn exit_vmx_for_shutdown(&mut self) {
-        self.vmx.exit = Exit::new(reasons::TRIPLE_FAULT);
+        self.vmx.exit = ExitReason::new(reasons::TRIPLE_FAULT);
         self.vmx.undelivered = ExitEventInfo::default();
     }
 }

@@ -2,10 +2,10 @@
 
 use super::capabilities::{self as bits, TIMER_SHIFT};
 use super::event::{self, ExitEventInfo};
-use super::exit::Exit;
+use super::exit::ExitReason;
 use super::reasons;
-use crate::cpu::Cpu;
-use crate::cpu::events::{EVENT_BREAK, EVENT_MONITOR_TRAP, EVENT_POLL};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_BREAK, EVENT_MONITOR_TRAP, EVENT_POLL};
 use crate::flags::IF;
 use crate::platform::Platform;
 
@@ -19,7 +19,7 @@ impl Cpu {
         };
         let (controls, timer) = (guest.controls, guest.timer_end);
         if timer.is_some_and(|end| self.timer_left(p, end) == 0) {
-            return self.leave_vmx_for(p, Exit::new(reasons::TIMER));
+            return self.leave_vmx_for(p, ExitReason::new(reasons::TIMER));
         }
         if let Some(exit) = self.finish_apic_write(&controls) {
             return self.leave_vmx_for(p, exit);
@@ -28,10 +28,10 @@ impl Cpu {
             && controls.has(bits::TPR_SHADOW)
             && u32::from(self.virtual_tpr(&controls) >> 4) < controls.tpr_threshold;
         if is_low {
-            return self.leave_vmx_for(p, Exit::new(reasons::TPR_BELOW_THRESHOLD));
+            return self.leave_vmx_for(p, ExitReason::new(reasons::TPR_BELOW_THRESHOLD));
         }
         if controls.has(bits::NMI_WINDOW) && !self.nmi_blocked {
-            return self.leave_vmx_for(p, Exit::new(reasons::NMI_WINDOW));
+            return self.leave_vmx_for(p, ExitReason::new(reasons::NMI_WINDOW));
         }
         let takes_nmis = controls.has_virtual_nmis() || !self.nmi_blocked;
         if takes_nmis && p.take_nmi() {
@@ -41,15 +41,15 @@ impl Cpu {
             let event = ExitEventInfo::new(event::NMI, 2, None);
             return self.leave_vmx_for(
                 p,
-                Exit {
+                ExitReason {
                     event,
-                    ..Exit::new(reasons::EVENT)
+                    ..ExitReason::new(reasons::EVENT)
                 },
             );
         }
         let is_open = self.flags & IF != 0;
         if is_open && controls.has(bits::INTERRUPT_WINDOW) {
-            return self.leave_vmx_for(p, Exit::new(reasons::INTERRUPT_WINDOW));
+            return self.leave_vmx_for(p, ExitReason::new(reasons::INTERRUPT_WINDOW));
         }
         if controls.pin & bits::INTERRUPT_EXITS == 0 {
             return self.take_maskable(p);
@@ -60,13 +60,13 @@ impl Cpu {
             }
             return;
         }
-        let exit = Exit::new(reasons::EXTERNAL_INTERRUPT);
+        let exit = ExitReason::new(reasons::EXTERNAL_INTERRUPT);
         if controls.exit & bits::EXIT_ACKNOWLEDGES == 0 {
             return self.leave_vmx_for(p, exit);
         }
         // The interrupt may have been withdrawn in the meantime.
         if let Some(vector) = p.acknowledge() {
-            self.expect_outside_writes();
+            self.mmu_mut().revalidate_code();
             let posts = controls.pin & bits::POSTED_INTERRUPTS != 0;
             if posts && u16::from(vector) == controls.posted_vector {
                 self.take_posted(p, &controls);
@@ -75,7 +75,7 @@ impl Cpu {
                 return;
             }
             let event = ExitEventInfo::new(event::EXTERNAL, vector, None);
-            self.leave_vmx_for(p, Exit { event, ..exit });
+            self.leave_vmx_for(p, ExitReason { event, ..exit });
         }
     }
 
@@ -105,13 +105,13 @@ impl Cpu {
     pub(crate) fn leaves_for_monitor_trap(&mut self, p: &mut dyn Platform) -> bool {
         let exits = self.events & EVENT_MONITOR_TRAP != 0 && self.is_in_vmx_guest();
         if exits {
-            self.leave_vmx_for(p, Exit::new(reasons::MONITOR_TRAP));
+            self.leave_vmx_for(p, ExitReason::new(reasons::MONITOR_TRAP));
         }
         exits
     }
 
     /// An exit between two instructions.
-    fn leave_vmx_for(&mut self, p: &mut dyn Platform, exit: Exit) {
+    fn leave_vmx_for(&mut self, p: &mut dyn Platform, exit: ExitReason) {
         self.vmx.exit = exit;
         self.vmx.undelivered = ExitEventInfo::default();
         self.leave_vmx(p);

@@ -6,13 +6,13 @@ use guest_paging::x86::{self, Access, Attributes, Context, PageFault};
 use guest_paging::{Exchange, Gpa, TableMemory, Unbacked, WalkError};
 
 use super::controls::Controls;
-use super::exit::Exit;
+use super::exit::ExitReason;
 use super::{capabilities as bits, reasons};
-use crate::cpu::Cpu;
 use crate::cpu::cpuid::ASIDS;
 use crate::cpu::exception::{Exception, GP0, Result};
+use crate::exec::Cpu;
+use crate::exec::nested_walk::{AllOnes, Ended, mark_both, probe_both, walk_nested_tables};
 use crate::exec::svm::EXIT;
-use crate::exec::two_dimensions::{AllOnes, Ended, mark_both, probe_both, walk_both};
 use crate::exec::walk::{self, WalkedPage};
 use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE;
@@ -100,7 +100,7 @@ impl Cpu {
         let tag = controls.tag();
         let (number, is_new) = self.vmx.spaces.number((tag.unwrap_or(0), root));
         if is_new || tag.is_none() {
-            self.tlb.forget_world(number);
+            self.tlb.flush_asid(number);
         }
         number
     }
@@ -136,7 +136,7 @@ impl Cpu {
     pub(super) fn flush_page_of_vpid(&mut self, vpid: u16, linear: u64) {
         for (at, space) in self.vmx.spaces.known.iter().enumerate() {
             if space.0 == vpid {
-                self.tlb.forget_page_of(at as u32 + 1, linear);
+                self.tlb.flush_asid_page(at as u32 + 1, linear);
             }
         }
     }
@@ -144,7 +144,7 @@ impl Cpu {
     fn flush_spaces(&mut self, is_meant: impl Fn((u16, u64)) -> bool) {
         for (at, space) in self.vmx.spaces.known.iter().enumerate() {
             if is_meant(*space) {
-                self.tlb.forget_world(at as u32 + 1);
+                self.tlb.flush_asid(at as u32 + 1);
             }
         }
     }
@@ -160,7 +160,7 @@ impl Cpu {
             return Ok(Err(WalkError::Contended));
         };
         let ept = &nesting.context;
-        let walked = walk_both(&self.ram, &self.derived.paging, ept, (linear, access));
+        let walked = walk_nested_tables(&self.ram, &self.derived.paging, ept, (linear, access));
         if matches!(walked, Err(Ended::Host(_))) && ept.flags() {
             // The tables on the way to the failure are marked as accessed.
             mark_both(&self.ram, &self.derived.paging, ept, (linear, access));
@@ -234,15 +234,15 @@ impl Cpu {
 
     fn exit_for_ept(&mut self, linear: u64, fault: Fault) -> Exception {
         self.vmx.exit = match fault {
-            Fault::Violation { gpa, qualification } => Exit {
+            Fault::Violation { gpa, qualification } => ExitReason {
                 qualification: qualification.bits(),
                 linear,
                 physical: gpa.0,
-                ..Exit::new(reasons::EPT_VIOLATION)
+                ..ExitReason::new(reasons::EPT_VIOLATION)
             },
-            Fault::Misconfiguration { gpa } => Exit {
+            Fault::Misconfiguration { gpa } => ExitReason {
                 physical: gpa.0,
-                ..Exit::new(reasons::EPT_MISCONFIGURATION)
+                ..ExitReason::new(reasons::EPT_MISCONFIGURATION)
             },
         };
         EXIT

@@ -1,9 +1,11 @@
 //! The part of a saved processor that VMX adds. The VMCSs are saved with the machine's memory.
 
 use super::{Guest, Spaces, Vmx};
-use crate::cpu::Cpu;
-use crate::cpu::saved::{InvalidState, SavedCpu};
+use crate::exec::Cpu;
+use crate::exec::saved::SavedCpu;
 use crate::exec::svm::SavedWorld;
+use crate::exec::views::Nested;
+use crate::invalid_state::InvalidState;
 
 /// Whether the processor is in VMX operation, its current VMCS, and the current guest, if there is
 /// one: the part of a processor's [`State`](crate::State) that VMX adds.
@@ -44,8 +46,8 @@ impl VmxState {
 /// Bits of DR6 that hold the reason of a #DB: B0 to B3, BD, BS and BT.
 const DEBUG_REASONS: u64 = 0xe00f;
 
-impl Cpu {
-    /// The part of the [state](Self::state) that VMX adds, `None` for a processor without it. While
+impl Nested {
+    /// The part of the [state](crate::Cpu::state) that VMX adds, `None` for a processor without it. While
     /// a guest runs, `state` is the guest's.
     #[must_use]
     pub fn vmx_state(&self) -> Option<VmxState> {
@@ -61,8 +63,8 @@ impl Cpu {
             undelivered: _,
             // Derived from the guest's controls.
             nesting: _,
-        } = &*self.vmx;
-        self.cpuid.has_vmx().then(|| VmxState {
+        } = &*self.0.vmx;
+        self.0.cpuid.has_vmx().then(|| VmxState {
             on: *on,
             current: *current,
             guest: guest.as_deref().cloned(),
@@ -71,9 +73,11 @@ impl Cpu {
             spaces: spaces.clone(),
         })
     }
+}
 
+impl Cpu {
     pub(crate) fn save_vmx(&self) -> Option<SavedVmx> {
-        self.vmx_state().map(|state| SavedVmx {
+        self.nested().vmx_state().map(|state| SavedVmx {
             state,
             worlds: self.tlb.worlds().map(SavedWorld::of).collect(),
         })
@@ -92,7 +96,7 @@ impl Cpu {
         if let Some(guest) = &saved.guest {
             self.prepare_ept(&guest.controls);
             if guest.controls.has(super::capabilities::PAUSE_EXITS) {
-                self.expect_waits();
+                self.enable_pause_checks();
             }
             self.vmx.guest = Some(Box::new(guest.clone()));
         }

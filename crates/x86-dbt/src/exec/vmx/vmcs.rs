@@ -5,8 +5,8 @@
 //! memory saves it, too.
 
 use super::fields::{self, Field};
-use crate::cpu::Cpu;
 use crate::cpu::segment::{PRESENT, Segment};
+use crate::exec::Cpu;
 use crate::memory::pages::PAGE;
 use crate::memory::ram::HostPage;
 

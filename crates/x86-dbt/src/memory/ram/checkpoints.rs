@@ -12,14 +12,14 @@ use crate::memory::undo::{Checkpoint, Undo};
 pub struct WriteNotice(Arc<Undo>);
 
 impl Ram {
-    /// Creates a checkpoint of memory, to [restore](Self::go_back) later.
+    /// Creates a checkpoint of memory, to [restore](Self::restore) later.
     ///
     /// This copies nothing at first: from now on each page is copied when it is first written.
     /// Writes of the guest, of [`Cpu::write_linear`](crate::Cpu::write_linear) and of page walks do
     /// so automatically; all other code must call [`before_write`](Self::before_write) before it
     /// writes to memory. No processor may be in the middle of a run.
     ///
-    /// There may be any number of checkpoints; [`forget`](Self::forget) those that you no longer
+    /// There may be any number of checkpoints; [remove](Self::remove_checkpoint) those that you no longer
     /// need.
     #[must_use]
     pub fn checkpoint(&self) -> Checkpoint {
@@ -33,8 +33,8 @@ impl Ram {
     /// Processors keep decoded and translated code, except where the code itself changes. The
     /// caller must [restore](crate::Cpu::restore) their registers. No processor may be in the
     /// middle of a run.
-    pub fn go_back(&self, to: Checkpoint) -> Option<usize> {
-        let restored = self.undo.go_back(to, |gpa| self.code.is_held(gpa))?;
+    pub fn restore(&self, to: Checkpoint) -> Option<usize> {
+        let restored = self.undo.restore(to, |gpa| self.code.is_held(gpa))?;
         if restored.is_pruned {
             self.code.protect_all();
         }
@@ -49,8 +49,8 @@ impl Ram {
 
     /// Removes a checkpoint, and frees the memory that only it needs; returns whether it existed.
     /// Others are unchanged.
-    pub fn forget(&self, checkpoint: Checkpoint) -> bool {
-        self.undo.forget(checkpoint)
+    pub fn remove_checkpoint(&self, checkpoint: Checkpoint) -> bool {
+        self.undo.remove(checkpoint)
     }
 
     /// The guest-physical addresses of the pages that differ from a checkpoint, in order: the pages

@@ -84,7 +84,7 @@ impl Regions {
                 .as_volatile_slice()
                 .map_err(|_| RamError::Unmapped { gpa })?;
             let host = slice.ptr_guard_mut().as_ptr();
-            ask_for_huge_pages(host, len);
+            advise_huge_pages(host, len);
             regions.push(Pinned {
                 gpa,
                 len,
@@ -155,7 +155,7 @@ impl Regions {
 
 /// Requests huge pages for `len` bytes at `host`, which must be a region of guest memory, if it is
 /// large.
-pub(super) fn ask_for_huge_pages(host: *mut u8, len: u64) {
+pub(super) fn advise_huge_pages(host: *mut u8, len: u64) {
     if len >= HUGE_FROM {
         // SAFETY: a region is mapped there, and the advice does not change its contents.
         unsafe { libc::madvise(host.cast(), len as usize, libc::MADV_HUGEPAGE) };

@@ -67,7 +67,7 @@ impl AsidContext {
     /// Drops all cached data of this ASID.
     fn forget(&mut self) {
         self.translations.clear();
-        self.tables().for_each(Table::miss_flush);
+        self.tables().for_each(Table::defer_flush);
         self.presence.clear();
     }
 }
@@ -81,14 +81,14 @@ impl Tlb {
 
     /// Changes from one ASID to another; returns the state in which that was left, and whether
     /// `context` is still the same. `None` if nothing is cached for it.
-    pub(crate) fn change_world(
+    pub(crate) fn switch_asid(
         &mut self,
         left: InactiveAsid,
         entered: u32,
         context: &mut Context,
     ) -> Option<(InactiveAsid, bool)> {
         let known = self.position(entered);
-        let place = known.or_else(|| self.room_for_world());
+        let place = known.or_else(|| self.evict_asid());
         let Some(place) = place else {
             // The host refuses the memory for another table, so the current one is flushed and
             // reused.
@@ -127,7 +127,7 @@ impl Tlb {
     }
 
     /// The index of an ASID context that can be evicted.
-    fn room_for_world(&mut self) -> Option<usize> {
+    fn evict_asid(&mut self) -> Option<usize> {
         let count = self.worlds.len();
         if let Some(spare) = self.spare_worlds.pop() {
             self.worlds.push(spare);
@@ -150,37 +150,37 @@ impl Tlb {
     }
 
     /// Makes other ASIDs look up all pages with code again.
-    pub(super) fn forget_presence(&mut self) {
+    pub(super) fn clear_presence(&mut self) {
         for world in &mut self.worlds {
             world.presence.clear();
         }
     }
 
     /// Makes other ASIDs look up `fetch_page` again.
-    pub(super) fn revoke_elsewhere(&mut self, fetch_page: FetchPageId) {
+    pub(super) fn revoke_in_inactive_asids(&mut self, fetch_page: FetchPageId) {
         for world in &mut self.worlds {
             world.presence.revoke(fetch_page);
         }
     }
 
     /// Drops all data of all other ASIDs.
-    pub(crate) fn forget_worlds(&mut self) {
+    pub(crate) fn flush_all_asids(&mut self) {
         self.worlds.iter_mut().for_each(|world| world.forget());
     }
 
     /// Drops all data of another ASID.
-    pub(crate) fn forget_world(&mut self, asid: u32) {
+    pub(crate) fn flush_asid(&mut self, asid: u32) {
         if let Some(at) = self.position(asid) {
             self.worlds[at].forget();
         }
     }
 
     /// Restores saved ASID contexts, least recently used first.
-    pub(crate) fn replace_worlds(&mut self, worlds: Vec<(InactiveAsid, Translations)>) {
-        self.forget_worlds();
+    pub(crate) fn replace_asids(&mut self, worlds: Vec<(InactiveAsid, Translations)>) {
+        self.flush_all_asids();
         self.spare_worlds.append(&mut self.worlds);
         for (left, translations) in worlds {
-            if let Some(place) = self.room_for_world() {
+            if let Some(place) = self.evict_asid() {
                 let world = &mut self.worlds[place];
                 (world.left, world.translations) = (left, translations);
                 world.context = None;
@@ -190,7 +190,7 @@ impl Tlb {
 
     /// Removes a page of another ASID: from the address space in which that was left, and from all
     /// if it is global.
-    pub(crate) fn forget_page_of(&mut self, asid: u32, linear: u64) {
+    pub(crate) fn flush_asid_page(&mut self, asid: u32, linear: u64) {
         let Some(at) = self.position(asid) else {
             return;
         };
@@ -201,7 +201,7 @@ impl Tlb {
             world.translations.remove(page);
             world.table.flush_page(&mut self.frame, page, false);
             for table in &mut world.away {
-                table.miss_page(page);
+                table.defer_page_flush(page);
             }
             self.fetch_pages.revoke_page_in(&mut world.presence, page);
         }

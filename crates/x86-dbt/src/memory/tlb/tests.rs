@@ -54,13 +54,13 @@ fn watched_page_is_evicted_from_all_address_spaces() {
     let mut tlb = Tlb::new().unwrap();
     for (left, entered) in [(0, 1), (1, 2), (2, 1)] {
         tlb.fill(Bank::User, fill(0x1000, false), HostPage::NONE);
-        tlb.change_space(left, entered, true);
+        tlb.switch_pcid(left, entered, true);
     }
     let is_known = |tlb: &Tlb| tlb.entry(Bank::User, 0x1000).write == 0x1000;
     assert!(is_known(&tlb));
-    tlb.forget_page(0x1000);
+    tlb.invalidate_page(0x1000);
     for (left, entered) in [(1, 2), (2, 0), (0, 1)] {
-        tlb.change_space(left, entered, true);
+        tlb.switch_pcid(left, entered, true);
         assert!(!is_known(&tlb), "in space {entered}");
     }
 }
@@ -151,7 +151,7 @@ proptest! {
                 Step::EnterWorld(entered) => {
                     let left = InactiveAsid { asid, pcid: here, ..InactiveAsid::nowhere() };
                     others.insert(asid, std::mem::take(&mut valid));
-                    let was = tlb.change_world(left, entered, &mut context);
+                    let was = tlb.switch_asid(left, entered, &mut context);
                     if let Some((was, _)) = was {
                         prop_assert_eq!(was.asid, entered);
                         here = was.pcid;
@@ -165,7 +165,7 @@ proptest! {
                 Step::FlushPageOf { asid: of, page } if of != asid => {
                     let space = tlb.worlds().find(|world| world.left.asid == of);
                     let space = space.map(|world| world.left.pcid);
-                    tlb.forget_page_of(of, page);
+                    tlb.flush_asid_page(of, page);
                     if let Some(known) = others.get_mut(&of) {
                         known.retain(|(in_space, fill)| {
                             fill.linear != page || Some(*in_space) != space && !fill.global
@@ -174,11 +174,11 @@ proptest! {
                 }
                 Step::FlushPageOf { .. } => {}
                 Step::ForgetWorlds => {
-                    tlb.forget_worlds();
+                    tlb.flush_all_asids();
                     others.values_mut().for_each(Vec::clear);
                 }
                 Step::Enter { pcid, keep } => {
-                    tlb.change_space(here, pcid, keep);
+                    tlb.switch_pcid(here, pcid, keep);
                     here = pcid;
                     valid.retain(|(of, fill)| keep || *of != pcid || fill.global);
                 }
@@ -191,12 +191,12 @@ proptest! {
                     valid.retain(|(of, fill)| *of != here || fill.global);
                 }
                 Step::ForgetSpace(pcid) if pcid != here => {
-                    tlb.forget_space(pcid);
+                    tlb.flush_pcid(pcid);
                     valid.retain(|(of, fill)| *of != pcid || fill.global);
                 }
                 Step::ForgetSpace(_) => {}
                 Step::ForgetSpaces => {
-                    tlb.forget_spaces();
+                    tlb.flush_all_pcids();
                     valid.retain(|(of, fill)| *of == here || fill.global);
                 }
                 Step::Protect(gpa) => {
@@ -234,7 +234,7 @@ fn alternating_address_spaces_stay_cached() {
     let mut refills = 0;
     for round in 0..10 {
         for (left, entered) in (0..6).map(turn) {
-            tlb.change_space(left, entered, round > 0);
+            tlb.switch_pcid(left, entered, round > 0);
             if !readable(&tlb, 0x1000) {
                 tlb.fill(Bank::Supervisor, fill(0x1000, false), HostPage::NONE);
                 refills += usize::from(round > 3);
@@ -247,10 +247,10 @@ fn alternating_address_spaces_stay_cached() {
 #[test]
 fn returning_space_takes_a_flushed_table() {
     let mut tlb = Tlb::new().unwrap();
-    tlb.change_space(1, 2, true);
-    tlb.forget_space(1);
-    tlb.change_space(2, 3, true);
+    tlb.switch_pcid(1, 2, true);
+    tlb.flush_pcid(1);
+    tlb.switch_pcid(2, 3, true);
     assert_eq!(tlb.away.len(), 1);
-    tlb.change_space(3, 1, true);
+    tlb.switch_pcid(3, 1, true);
     assert_eq!(tlb.away.len(), 2, "the tables of 2 and 3 are in use");
 }

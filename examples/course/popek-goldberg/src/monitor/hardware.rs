@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use iced_x86::IcedError;
 use iced_x86::code_asm::*;
-use x86_dbt::{Exit, Segment, State, TableRegister};
+use x86_dbt::{ExitReason, Segment, State, TableRegister};
 
 use super::Outcome;
 use super::kernel::{self, Kernel};
@@ -29,7 +29,7 @@ const LIMIT: u64 = 100_000_000;
 pub(super) fn alone() -> Result<Outcome> {
     let kernel = Kernel::new(false)?;
     let mut machine = Machine::new(&kernel, 0)?;
-    let exit = machine.cpu.run(&mut TimerDevice::new(), LIMIT);
+    let exit = machine.cpu.resume(&mut TimerDevice::new(), LIMIT);
     ensure_halted(&mut machine, exit)?;
     Outcome::of(&machine, &kernel, 0, Vec::new())
 }
@@ -55,23 +55,26 @@ pub(super) fn guest() -> Result<Outcome> {
     host.registers.rip = HOST_CODE.into();
     host.registers.gpr[4] = HOST_STACK.into();
     machine.cpu.set_state(&host);
-    let mut exit = Exit::Deadline;
+    let mut exit = ExitReason::Deadline;
     let mut clock = TimerDevice::new();
-    while exit == Exit::Deadline && machine.cpu.ticks() < LIMIT {
-        exit = machine.cpu.run(&mut clock, LIMIT);
+    while exit == ExitReason::Deadline && machine.cpu.ticks() < LIMIT {
+        exit = machine.cpu.resume(&mut clock, LIMIT);
     }
     ensure_halted(&mut machine, exit)?;
-    let exits = machine.cpu.svm_stats();
+    let exits = machine.cpu.nested().svm_counters();
     let exits = exits.exits().map(|(_, cost)| cost.count).sum();
     Outcome::of(&machine, &kernel, exits, Vec::new())
 }
 
-fn ensure_halted(machine: &mut Machine, mut exit: Exit) -> Result<()> {
+fn ensure_halted(machine: &mut Machine, mut exit: ExitReason) -> Result<()> {
     let mut clock = TimerDevice::new();
-    while exit == Exit::Deadline && machine.cpu.ticks() < LIMIT {
-        exit = machine.cpu.run(&mut clock, LIMIT);
+    while exit == ExitReason::Deadline && machine.cpu.ticks() < LIMIT {
+        exit = machine.cpu.resume(&mut clock, LIMIT);
     }
-    ensure!(exit == Exit::Halt, "the kernel has not ended: {exit:?}");
+    ensure!(
+        exit == ExitReason::Halt,
+        "the kernel has not ended: {exit:?}"
+    );
     Ok(())
 }
 

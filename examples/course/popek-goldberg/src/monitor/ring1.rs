@@ -3,7 +3,8 @@
 use anyhow::{Context, Result, bail};
 use popek_goldberg::iced_x86::{Decoder, DecoderOptions, Mnemonic};
 use popek_goldberg::{Environment, scan};
-use x86_dbt::{Exit, Isolated, StopReason, Vector};
+use x86_dbt::debug::StopReason;
+use x86_dbt::{ExitReason, Isolated, Vector};
 
 use super::kernel::{self, CODE, Kernel};
 use super::machine::{Machine, PERIOD};
@@ -50,8 +51,9 @@ pub(super) fn run(way: Technique) -> Result<Outcome> {
 impl Monitor<'_> {
     fn run(&mut self) -> Result<Outcome> {
         let cpu = &mut self.machine.cpu;
-        cpu.set_exception_stops(1 << Vector::GeneralProtection as u32);
-        cpu.set_system_call_stops(true);
+        cpu.debug_mut()
+            .catch_exceptions(1 << Vector::GeneralProtection as u32);
+        cpu.debug_mut().catch_system_calls(true);
         // The processor's own interrupts stay enabled regardless of the kernel, because the
         // hypervisor needs the clock.
         let mut registers = cpu.registers();
@@ -60,7 +62,7 @@ impl Monitor<'_> {
         let silent = scan(&self.kernel.code, CODE.into(), 32)
             .filter(|found| found.entry.violates_in(Environment::DEPRIVILEGED));
         let silent: Vec<_> = silent.map(|found| found.address).collect();
-        self.machine.cpu.set_stops(&silent);
+        self.machine.cpu.debug_mut().set_breakpoints(&silent);
 
         let (mut ticks, mut unheard) = (0, 0);
         loop {
@@ -86,16 +88,14 @@ impl Monitor<'_> {
                 unheard = 0;
             }
             let budget = ((ticks + 1) * PERIOD).saturating_sub(self.machine.cpu.ticks());
-            let exit = self.machine.cpu.run(&mut Isolated, budget);
-            if exit == Exit::Shutdown {
-                bail!("the kernel has ended in a triple fault");
-            }
-            let has_ended = match self.machine.cpu.take_stop() {
-                None => false,
-                Some(StopReason::Exception { .. }) => self.emulate()?,
-                Some(StopReason::Address(_)) => self.meet_silent().map(|()| false)?,
-                Some(StopReason::SystemCall { .. }) => self.answer()?,
-                Some(other) => bail!("the processor stopped for {other:?}"),
+            let exit = self.machine.cpu.resume(&mut Isolated, budget);
+            let has_ended = match exit {
+                ExitReason::Shutdown => bail!("the kernel has ended in a triple fault"),
+                ExitReason::Deadline | ExitReason::Halt => false,
+                ExitReason::Debug(StopReason::Exception { .. }) => self.emulate()?,
+                ExitReason::Debug(StopReason::Address(_)) => self.meet_silent().map(|()| false)?,
+                ExitReason::Debug(StopReason::SystemCall { .. }) => self.answer()?,
+                other => bail!("the processor stopped for {other:?}"),
             };
             if has_ended {
                 return self.outcome();
@@ -215,7 +215,7 @@ impl Monitor<'_> {
             let what = format!("{name} at {place:#x} {what}");
             self.broken.push((mnemonic, what));
         }
-        self.machine.cpu.step(&mut Isolated);
+        self.machine.cpu.debug_mut().step(&mut Isolated);
         Ok(())
     }
 

@@ -151,11 +151,11 @@ impl Sample {
         state.cr4 |= CR4_VMXE;
         state.registers.rip = SETUP;
         cpu.set_state(&state);
-        cpu.set_exception_stops(u32::MAX);
+        cpu.debug_mut().catch_exceptions(u32::MAX);
         let mut outside = ::machine::x86_dbt::Isolated;
         while cpu.registers().rip != SETUP + u64::try_from(code.len())? {
-            cpu.step(&mut outside);
-            ensure!(!cpu.has_stop(), "no VMCS: {:?}", cpu.take_stop());
+            let exit = cpu.debug_mut().step(&mut outside);
+            ensure!(exit.is_none(), "no VMCS: {exit:?}");
         }
         Ok(engine)
     }

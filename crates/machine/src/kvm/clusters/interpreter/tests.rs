@@ -235,7 +235,7 @@ fn run(code: &[u8], with_clusters: bool) -> (Traces, ClusterCounters) {
             clock,
             accesses: 0,
         };
-        assert_eq!(cpu.step(&mut devices), None, "{cpu:?}");
+        assert_eq!(cpu.debug_mut().step(&mut devices), None, "{cpu:?}");
         if devices.accesses == 0 {
             continue;
         }
@@ -256,7 +256,7 @@ fn run(code: &[u8], with_clusters: bool) -> (Traces, ClusterCounters) {
         };
         if let Some(regs) = clusters.interpret_after_exit(left, is_mmio, &mut board, clock) {
             cpu.memory_written(0, RAM as u64);
-            cpu.flush_tlb();
+            cpu.mmu_mut().flush_tlb();
             cpu.set_registers(&processor::registers(&regs));
         }
     }

@@ -3,8 +3,8 @@
 
 use super::{DI, SI};
 use crate::alu::Width;
-use crate::cpu::Cpu;
 use crate::cpu::segment::ES;
+use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE;

@@ -2,9 +2,9 @@
 
 use super::{DI, SI, Step};
 use crate::alu::Width;
-use crate::cpu::Cpu;
 use crate::cpu::exception::Result;
 use crate::cpu::segment::ES;
+use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::exec::svm::PortAccess;
 use crate::flags::DF;

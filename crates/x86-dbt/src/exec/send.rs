@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::Cpu;
+use crate::exec::Cpu;
 
 /// A processor that can be sent to another thread; it can be used again after it is [taken
 /// out](Self::into_inner).
@@ -26,7 +26,7 @@ impl Cpu {
     ///
     /// # Errors
     ///
-    /// Returns the processor itself if it has an [observer](Self::observe_paging), or if there is
+    /// Returns the processor itself if it has an [observer](crate::mmu::Mmu::set_observer), or if there is
     /// another clone of its [`Ram`](crate::Ram) and that is not for processors [in
     /// parallel](crate::Ram::in_parallel): use [`Cpu::ram`] instead of a clone.
     pub fn into_send(self) -> Result<SendCpu, Box<Self>> {

@@ -72,7 +72,7 @@ pub(super) fn last(kind: AccessKind, guest: &Translation) -> StageAccess {
 
 /// Walks the guest's tables by `guest`, and the hypervisor's by `host`. A walk that fails sets no
 /// accessed or dirty bits.
-pub(super) fn walk_both<C>(
+pub(super) fn walk_nested_tables<C>(
     ram: &Ram,
     guest: &Context,
     host: &C,

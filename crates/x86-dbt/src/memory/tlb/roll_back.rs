@@ -4,7 +4,7 @@
 use rustc_hash::FxHashSet;
 
 use super::Tlb;
-use crate::cpu::saved::{SavedSpace, SavedTlb, put_back};
+use super::saved::{SavedSpace, SavedTlb, roll_back};
 use crate::memory::layout::FetchPageId;
 use crate::memory::pages::PAGE_MASK;
 use crate::memory::translations::Pages;
@@ -13,11 +13,11 @@ impl Tlb {
     /// Restores translations to `saved`, the state at which their
     /// [changes](super::Translations::begin_changes) began, and changes from one PCID to another.
     /// The changes of global ones must [be
-    /// known](crate::memory::translations::Pages::knows_changes).
-    pub(crate) fn put_back(&mut self, saved: &SavedTlb, (left, pcid): (u16, u16)) {
-        self.change_space(left, pcid, true);
-        let global = put_back(&mut self.translations.global, &saved.global).unwrap_or_default();
-        let here = put_back(&mut self.translations.here, &saved.present);
+    /// known](crate::memory::translations::Pages::has_change_log).
+    pub(crate) fn roll_back(&mut self, saved: &SavedTlb, (left, pcid): (u16, u16)) {
+        self.switch_pcid(left, pcid, true);
+        let global = roll_back(&mut self.translations.global, &saved.global).unwrap_or_default();
+        let here = roll_back(&mut self.translations.here, &saved.present);
         let is_changed = !global.is_empty() || here.as_ref().is_none_or(|keys| !keys.is_empty());
         if here.is_none() {
             self.empty_local();
@@ -26,21 +26,21 @@ impl Tlb {
             self.table.flush_page(&mut self.frame, page, false);
             self.fetch_pages.revoke_page(&mut self.frame, page);
         }
-        self.put_back_others(saved, &global);
+        self.roll_back_inactive(saved, &global);
         if is_changed {
             self.changed();
         }
     }
 
-    /// Like `put_back`, for inactive address spaces; their tables apply the changes later. `global`
+    /// Like `roll_back`, for inactive address spaces; their tables apply the changes later. `global`
     /// are the changed global pages.
-    fn put_back_others(&mut self, saved: &SavedTlb, global: &[u64]) {
+    fn roll_back_inactive(&mut self, saved: &SavedTlb, global: &[u64]) {
         let mut away = std::mem::take(&mut self.translations.away);
         let mut changes = Vec::with_capacity(saved.others.len());
         for SavedSpace { pcid, translations } in &saved.others {
             let place = away.iter().position(|(known, _)| known == pcid);
             let mut pages = place.map_or_else(Pages::default, |at| away.swap_remove(at).1);
-            changes.push((*pcid, put_back(&mut pages, translations)));
+            changes.push((*pcid, roll_back(&mut pages, translations)));
             self.translations.away.push((*pcid, pages));
         }
         for table in &mut self.away {
@@ -48,12 +48,12 @@ impl Tlb {
             // A table may have no address space, and a restored address space may have had no
             // table.
             let Some((_, Some(local))) = changes.iter().find(of) else {
-                table.forget_space();
-                pages(global).for_each(|page| table.miss_page(page));
+                table.flush_pcid();
+                pages(global).for_each(|page| table.defer_page_flush(page));
                 continue;
             };
             let both = || pages(global).chain(pages(local));
-            both().for_each(|page| table.miss_watch(page));
+            both().for_each(|page| table.defer_watch(page));
             let numbers = both().flat_map(|page| self.fetch_pages.numbers(page));
             let gone: FxHashSet<FetchPageId> = numbers.collect();
             if !gone.is_empty() {

@@ -1,26 +1,22 @@
 //! Saves and restores a vCPU as plain data: everything that its further execution depends on,
 //! including state that no program can read.
 
-use super::Cpu;
-use super::control::CR4_PCIDE;
-use super::events::{
+use crate::cpu::control::{CR0_PG, CR4_PAE, CR4_PCIDE, EFER_LMA};
+use crate::cpu::state::State;
+use crate::exec::Cpu;
+use crate::exec::events::{
     EVENT_HALT, EVENT_INJECTION, EVENT_MONITOR_TRAP, EVENT_POLL, EVENT_SHADOW, EVENT_SHADOW_DEBUG,
     EVENT_SHUTDOWN, EVENT_TRAP,
 };
-use super::groups::{RunState, SystemRegisters};
-use super::msr::{MTRRS, Msrs};
-use super::state::State;
-use super::vector_state::VectorState;
+use crate::exec::msr::{MTRRS, Msrs};
 use crate::exec::ops::interrupt::FAULTS_MAX;
 use crate::exec::svm::SavedSvm;
+use crate::exec::vcpu::fields::{RunState, SystemRegisters};
+use crate::exec::vector_state::VectorState;
 use crate::exec::vmx::SavedVmx;
+use crate::invalid_state::InvalidState;
+use crate::memory::tlb::saved::SavedTlb;
 use crate::memory::translations::Translations;
-
-mod invalid;
-mod tlb;
-pub use invalid::InvalidState;
-pub(crate) use tlb::put_back;
-pub use tlb::{SavedSpace, SavedTlb, SavedTranslation};
 
 /// The complete vCPU state, without memory, as [`Cpu::save`] returns and [`Cpu::restore`] takes it.
 ///
@@ -107,8 +103,8 @@ impl SavedCpu {
 impl Cpu {
     /// Everything that this processor's further execution depends on, as plain data.
     ///
-    /// Saving does not change the vCPU, and is possible between any two [runs](Self::run) or
-    /// [steps](Self::step). The same place in a program can be saved in two ways: `run` may have
+    /// Saving does not change the vCPU, and is possible between any two [runs](Self::resume) or
+    /// [steps](crate::debug::Debugger::step). The same place in a program can be saved in two ways: `run` may have
     /// delivered an interrupt that its last instruction brought, which `step` leaves to the next.
     /// To compare saved processors, first call `run` with a budget of 0 on each: it executes no
     /// instruction, and the next run would deliver that interrupt anyway. Exceptions take no tick:
@@ -185,6 +181,7 @@ impl Cpu {
             pause_ends_run,
             // Describes the previous run and does not affect the next.
             paused: _,
+            exits: _,
             // The platform is asked again when a run begins.
             deadline: _,
             limit: _,
@@ -251,7 +248,7 @@ impl Cpu {
     /// This vCPU must have been [made](Self::new) with an equal [`Cpuid`](crate::Cpuid), and over
     /// RAM with the same contents as when the other was saved; if RAM changes after a processor has
     /// run, call [`memory_written`](Self::memory_written). Counters, an observer and
-    /// [`set_translation`](Self::set_translation) are not changed.
+    /// [`set_threshold`](crate::jit::Jit::set_threshold) are not changed.
     ///
     /// # Errors
     ///
@@ -259,10 +256,11 @@ impl Cpu {
     /// unchanged.
     pub fn restore(&mut self, saved: &SavedCpu) -> Result<(), InvalidState> {
         self.check_saved(saved)?;
+
         if self.is_near(saved) {
             let left = self.pcid();
             self.replace_state(&self.accepted(&saved.state, false), saved.pdptes, false);
-            self.tlb.put_back(&saved.tlb, (left, self.pcid()));
+            self.tlb.roll_back(&saved.tlb, (left, self.pcid()));
             debug_assert!(SavedTlb::of(&self.tlb.translations) == saved.tlb);
         } else {
             let translations =
@@ -272,18 +270,19 @@ impl Cpu {
             let worlds = self.check_worlds(saved)?;
             self.restore_svm(saved.svm.as_ref());
             self.restore_vmx(saved.vmx.as_ref());
-            let state = self.accepted(&saved.state, self.is_in_guest());
+            let state = self.accepted(&saved.state, self.nested().is_in_guest());
             self.replace_state(&state, saved.pdptes, true);
-            self.set_a20(saved.a20);
+            self.mmu_mut().set_a20(saved.a20);
             self.tlb.translations = translations;
             self.tlb.translations.begin_changes();
-            self.tlb.replace_worlds(worlds);
+            self.tlb.replace_asids(worlds);
             self.origin = Some(Box::new(saved.tlb.clone()));
             self.reset_shadow();
         }
         self.restore_vectors(saved.vectors.as_ref());
-        self.set_pause_exit(saved.pause_exit);
+        self.vmm_mut().set_pause_exit(saved.pause_exit);
         (self.ticks, self.run.partial_reps) = (saved.ticks, saved.partial_reps);
+        self.run.exits.clear();
         self.faulted = (saved.fault_tick, saved.faults);
         self.nmi_blocked = saved.nmi_blocked;
         (self.system.msr.mtrr_default, self.system.msr.mtrr) = (saved.mtrr_default, saved.mtrrs);
@@ -317,7 +316,7 @@ impl Cpu {
             && !has_guests
             && !self.is_observed()
             && self.shadow_paging.is_none()
-            && self.tlb.translations.global.knows_changes()
+            && self.tlb.translations.global.has_change_log()
             && self.origin.as_deref() == Some(&saved.tlb)
     }
 
@@ -353,9 +352,9 @@ impl Cpu {
                 .is_some_and(|vmx| vmx.state.is_in_guest());
         let (is, would_be) = (&saved.state, self.accepted(&saved.state, in_guest));
         let mtrrs = || MTRRS.iter().zip(saved.mtrrs);
-        let is_pae = would_be.cr0 & super::control::CR0_PG != 0
-            && would_be.cr4 & super::control::CR4_PAE != 0
-            && would_be.efer & super::control::EFER_LMA == 0;
+        let is_pae = would_be.cr0 & CR0_PG != 0
+            && would_be.cr4 & CR4_PAE != 0
+            && would_be.efer & EFER_LMA == 0;
         let refused = [
             ("CR0", is.cr0 != would_be.cr0),
             ("CR4", is.cr4 != would_be.cr4),

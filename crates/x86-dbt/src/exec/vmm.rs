@@ -1,8 +1,11 @@
 //! Single parts of the state that a VMM reads and sets between two runs. Unlike
 //! [`Cpu::restore`], each method leaves all other parts alone.
 
-use super::Cpu;
-use super::events::{EVENT_HALT, EVENT_SHADOW, EVENT_SHADOW_DEBUG, EVENT_SHUTDOWN, EVENT_TRAP};
+use crate::exec::Cpu;
+use crate::exec::events::{
+    EVENT_HALT, EVENT_SHADOW, EVENT_SHADOW_DEBUG, EVENT_SHUTDOWN, EVENT_TRAP,
+};
+use crate::exec::views::Vmm;
 use crate::platform::Platform;
 
 /// The state that delays interrupts and debug exceptions. Intel SDM volume 3, 25.4.2.
@@ -19,15 +22,15 @@ pub struct Interruptibility {
     pub nmi_blocked: bool,
 }
 
-impl Cpu {
+impl Vmm {
     /// The state that delays interrupts and debug exceptions.
     #[must_use]
     pub fn interruptibility(&self) -> Interruptibility {
         Interruptibility {
-            interrupt_shadow: self.events & EVENT_SHADOW != 0,
-            debug_shadow: self.events & EVENT_SHADOW_DEBUG != 0,
-            trap_pending: self.events & EVENT_TRAP != 0,
-            nmi_blocked: self.nmi_blocked,
+            interrupt_shadow: self.0.events & EVENT_SHADOW != 0,
+            debug_shadow: self.0.events & EVENT_SHADOW_DEBUG != 0,
+            trap_pending: self.0.events & EVENT_TRAP != 0,
+            nmi_blocked: self.0.nmi_blocked,
         }
     }
 
@@ -38,58 +41,60 @@ impl Cpu {
             (EVENT_SHADOW_DEBUG, state.debug_shadow),
             (EVENT_TRAP, state.trap_pending),
         ] {
-            self.events = self.events & !event | if is_set { event } else { 0 };
+            self.0.events = self.0.events & !event | if is_set { event } else { 0 };
         }
-        self.nmi_blocked = state.nmi_blocked;
-    }
-
-    /// Whether the processor waits in HLT.
-    #[must_use]
-    pub fn is_halted(&self) -> bool {
-        self.halted
+        self.0.nmi_blocked = state.nmi_blocked;
     }
 
     /// Makes the processor wait for an interrupt, as after HLT.
     pub fn halt(&mut self) {
-        self.halted = true;
-        self.events |= EVENT_HALT;
+        self.0.halted = true;
+        self.0.events |= EVENT_HALT;
     }
 
     /// Lets the processor run again after a triple fault, with the registers that it has.
     pub fn clear_shutdown(&mut self) {
-        self.events &= !EVENT_SHUTDOWN;
-        self.faulted = (0, 0);
+        self.0.events &= !EVENT_SHUTDOWN;
+        self.0.faulted = (0, 0);
     }
 
     /// Replaces the x87 and SSE state by an image in the format of FXSAVE64.
     pub fn set_fx(&mut self, image: &[u8; 512]) {
-        self.fx.set_image(image);
+        self.0.fx.set_image(image);
     }
 
     /// Reads an MSR as RDMSR does, without the platform's MSR filter. `None` for #GP.
-    pub fn msr(&mut self, p: &mut dyn Platform, index: u32) -> Option<u64> {
-        self.read_msr(p, index).ok()
+    pub fn read_msr(&mut self, p: &mut dyn Platform, index: u32) -> Option<u64> {
+        self.0.read_msr(p, index).ok()
     }
 
     /// Writes an MSR as WRMSR does, without the platform's MSR filter. `false` for #GP.
     #[must_use]
-    pub fn set_msr(&mut self, p: &mut dyn Platform, index: u32, value: u64) -> bool {
-        self.write_msr(p, index, value).is_ok()
+    pub fn write_msr(&mut self, p: &mut dyn Platform, index: u32, value: u64) -> bool {
+        self.0.write_msr(p, index, value).is_ok()
     }
 
     /// The guest's time-stamp counter minus the platform's.
     #[must_use]
     pub fn tsc_offset(&self) -> u64 {
-        self.system.msr.tsc_offset
+        self.0.system.msr.tsc_offset
     }
 
     /// Sets the offset of the time-stamp counter. `IA32_TSC_ADJUST` does not follow.
     pub fn set_tsc_offset(&mut self, offset: u64) {
-        self.system.msr.tsc_offset = offset;
+        self.0.system.msr.tsc_offset = offset;
     }
 
     /// Sets `IA32_TSC_ADJUST`. The time-stamp counter does not follow.
     pub fn set_tsc_adjust(&mut self, value: u64) {
-        self.system.msr.tsc_adjust = value;
+        self.0.system.msr.tsc_adjust = value;
+    }
+}
+
+impl Cpu {
+    /// Whether the processor waits in HLT.
+    #[must_use]
+    pub fn is_halted(&self) -> bool {
+        self.halted
     }
 }

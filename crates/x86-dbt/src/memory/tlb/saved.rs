@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::invalid::InvalidState;
+use crate::invalid_state::InvalidState;
 use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE_MASK;
 use crate::memory::ram::Ram;
@@ -153,8 +153,8 @@ fn pages(
 /// Restores translations to `saved`, the state at which their changes [began](Pages::begin).
 /// Returns the changed keys, each once; `None` if not all changes were recorded and all
 /// translations were replaced.
-pub(crate) fn put_back(pages: &mut Pages, saved: &[SavedTranslation]) -> Option<Vec<u64>> {
-    let changes = pages.put_back(|key| {
+pub(crate) fn roll_back(pages: &mut Pages, saved: &[SavedTranslation]) -> Option<Vec<u64>> {
+    let changes = pages.roll_back(|key| {
         let at = saved.binary_search_by_key(&key, |saved| saved.0).ok()?;
         Some(Translation::from_bits(saved[at].1))
     });

@@ -1,17 +1,20 @@
 //! The processor's fields, grouped by the code that may write them.
 
+use std::collections::VecDeque;
+
 use guest_paging::x86::{Context, Registers};
 
-use super::control::{CR0_CD, CR0_ET, CR0_NW, DR6_FIXED, DR7_FIXED};
-use super::cpuid::Cpuid;
-use super::msr::Msrs;
-use super::segment::{CS, Segment};
-use super::{Mode, TableRegister};
 use crate::codegen::unit::Shape;
+use crate::cpu::control::{CR0_CD, CR0_ET, CR0_NW, DR6_FIXED, DR7_FIXED};
+use crate::cpu::cpuid::Cpuid;
+use crate::cpu::segment::{CS, Segment};
+use crate::cpu::{Mode, TableRegister};
 use crate::exec::counting::Counting;
 use crate::exec::coverage::Coverage;
+use crate::exec::exit::ExitReason;
 use crate::exec::first_writes::FirstWrites;
 use crate::exec::linear_access::LinearAccess;
+use crate::exec::msr::Msrs;
 use crate::exec::observe::Watch;
 use crate::exec::stops::Stops;
 use crate::memory::layout::Bank;
@@ -77,6 +80,8 @@ pub(crate) struct RunState {
     pub(crate) pause_ends_run: bool,
     /// PAUSE was the last instruction of the latest run.
     pub(crate) paused: bool,
+    /// Exits of the latest run that the caller has not seen.
+    pub(crate) exits: VecDeque<ExitReason>,
     /// The interpreter's latest transfer, if it was a call and no translated code has run since.
     pub(crate) call: Call,
     /// Set if all memory accesses go to the platform, by linear address.

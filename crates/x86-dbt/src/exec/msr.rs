@@ -1,11 +1,11 @@
 //! Model-specific registers of the processor itself; all others are forwarded to the platform.
 
-use super::Cpu;
-use super::control::{EFER_LMA, EFER_LME, EFER_NXE, EFER_SCE, EFER_SVME};
-use super::cpuid::Vendor;
-use super::events::EVENT_BREAK;
-use super::exception::{GP0, Result};
-use super::segment::{FS, GS};
+use crate::cpu::control::{CR0_PG, EFER_LMA, EFER_LME, EFER_NXE, EFER_SCE, EFER_SVME};
+use crate::cpu::cpuid::Vendor;
+use crate::cpu::exception::{GP0, Result};
+use crate::cpu::segment::{FS, GS};
+use crate::exec::Cpu;
+use crate::exec::events::EVENT_BREAK;
 use crate::memory::pages::PAGE;
 use crate::platform::Platform;
 
@@ -280,7 +280,7 @@ impl Cpu {
             value & EFER_SVME != 0 && self.svm.is_disabled()
         };
         if value & !self.known_efer() != 0
-            || toggles_lme && self.system.cr0 & super::control::CR0_PG != 0
+            || toggles_lme && self.system.cr0 & CR0_PG != 0
             || is_svm_refused
         {
             return Err(GP0);

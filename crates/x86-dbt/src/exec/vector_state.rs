@@ -1,9 +1,10 @@
 //! The architectural state that x86-64-v3 adds: XCR0, and the upper halves of the YMM registers.
 
-use super::Cpu;
-use super::control::CR4_OSXSAVE;
-use super::cpuid::XCR0_X87;
-use super::saved::{InvalidState, SavedCpu};
+use crate::cpu::control::CR4_OSXSAVE;
+use crate::cpu::cpuid::XCR0_X87;
+use crate::exec::Cpu;
+use crate::exec::saved::SavedCpu;
+use crate::invalid_state::InvalidState;
 
 /// The part of a processor's [`State`](crate::State) that x86-64-v3 (`Cpuid::with_x86_64_v3`) adds.
 /// The default is the state after a reset.

@@ -1,0 +1,165 @@
+//! Reads and replaces the architectural state.
+
+use crate::cpu::control::{
+    CR0_ET, CR0_KNOWN, CR0_PE, CR0_PG, CR4_PAE, DR6_FIXED, DR7_FIXED, EFER_LMA, EFER_LME,
+};
+use crate::cpu::segment::{CS, LONG};
+use crate::cpu::state::{Registers, State};
+use crate::exec::Cpu;
+use crate::exec::events::{EVENT_HALT, EVENT_POLL, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
+use crate::flags;
+use crate::native::FxState;
+
+impl Cpu {
+    /// The general registers, RIP and RFLAGS.
+    #[must_use]
+    pub fn registers(&self) -> Registers {
+        let mut gpr = [0; 16];
+        gpr.copy_from_slice(&self.regs[..16]);
+        Registers {
+            gpr,
+            rip: self.rip,
+            rflags: self.flags,
+        }
+    }
+
+    /// Replaces the general registers, RIP and RFLAGS.
+    pub fn set_registers(&mut self, registers: &Registers) {
+        self.regs[..16].copy_from_slice(&registers.gpr);
+        self.rip = registers.rip;
+        self.flags = registers.rflags & flags::DEFINED | flags::FIXED;
+        self.events = self.events & !(EVENT_SHADOW | EVENT_SHADOW_DEBUG) | EVENT_POLL;
+        self.observers.stops.clear_reported();
+        self.mode_changed();
+    }
+
+    /// The whole architectural state.
+    #[must_use]
+    pub fn state(&self) -> State {
+        let msr = &self.system.msr;
+        State {
+            registers: self.registers(),
+            segments: self.system.seg,
+            ldtr: self.system.ldtr,
+            tr: self.system.tr,
+            gdtr: self.system.gdtr,
+            idtr: self.system.idtr,
+            cr0: self.system.cr0,
+            cr2: self.system.cr2,
+            cr3: self.system.cr3,
+            cr4: self.system.cr4,
+            efer: self.system.efer,
+            cpl: self.cpl,
+            pkru: self.system.pkru,
+            pkrs: self.system.pkrs,
+            debug: self.system.dr,
+            msrs: [
+                msr.star,
+                msr.lstar,
+                msr.cstar,
+                msr.fmask,
+                msr.kernel_gs_base,
+                msr.sysenter_cs,
+                msr.sysenter_esp,
+                msr.sysenter_eip,
+                msr.pat,
+                msr.tsc_aux,
+                msr.tsc_offset,
+            ],
+            fx: *self.fx.image(),
+            halted: self.halted,
+        }
+    }
+
+    /// Replaces the whole architectural state, for a boot protocol or a restored snapshot.
+    ///
+    /// Control bits that the processor does not support, or that contradict others, are dropped, so
+    /// that no state can bring the processor into an undefined mode. The state of x86-64-v3 is [set
+    /// separately](Self::set_vector_state), and is unchanged.
+    pub fn set_state(&mut self, state: &State) {
+        let state = &self.accepted(state, false);
+        self.reset_svm();
+        let is_pae =
+            state.cr0 & CR0_PG != 0 && state.cr4 & CR4_PAE != 0 && state.efer & EFER_LMA == 0;
+        // A reserved bit cannot fault here; such an entry faults when it is used.
+        let pdptes = is_pae.then(|| self.latch_pdptes(state.cr3).unwrap_or_default());
+        self.replace_state(state, pdptes.flatten(), true);
+    }
+
+    /// Replaces the state by an [accepted](Self::accepted) one, in the host or the guest that the
+    /// processor executes. Without a flush, CR3 must be the only changed register that translations
+    /// depend on.
+    pub(crate) fn replace_state(&mut self, state: &State, pdptes: Option<[u64; 4]>, flushes: bool) {
+        (self.system.cr0, self.system.cr4, self.system.efer) = (state.cr0, state.cr4, state.efer);
+        (self.system.cr2, self.system.cr3) = (state.cr2, state.cr3);
+        self.system.seg = state.segments;
+        (self.system.ldtr, self.system.tr) = (state.ldtr, state.tr);
+        (self.system.gdtr, self.system.idtr) = (state.gdtr, state.idtr);
+        self.cpl = state.cpl;
+        self.system.pkru = state.pkru;
+        self.system.pkrs = state.pkrs;
+        self.system.dr = state.debug;
+        self.set_msrs(&state.msrs);
+        self.fx.set_image(&state.fx);
+        self.halted = state.halted;
+        self.events = EVENT_POLL | if state.halted { EVENT_HALT } else { 0 };
+        self.system.pdptes = pdptes;
+        match flushes {
+            true => self.paging_changed(),
+            false => {
+                self.root_changed();
+                self.user.change(|changes| changes.everything = true);
+            }
+        }
+        self.set_registers(&state.registers);
+    }
+
+    /// `state` with the values that this processor supports. A nested guest can have paging in real
+    /// mode. AMD APM volume 2, 15.19.
+    pub(crate) fn accepted(&self, state: &State, in_guest: bool) -> State {
+        let mut state = state.clone();
+        state.cr0 = state.cr0 & CR0_KNOWN | CR0_ET;
+        if state.cr0 & CR0_PE == 0 {
+            state.cpl = 0;
+            if !in_guest || state.efer & EFER_LME != 0 {
+                state.cr0 &= !CR0_PG;
+            }
+        }
+        state.cpl &= 3;
+        state.cr4 &= self.cpuid.cr4_mask();
+        // LMA follows from LME and CR0.PG.
+        let long = state.efer & EFER_LME != 0 && state.cr0 & CR0_PG != 0;
+        state.efer &= self.known_efer() & !EFER_LMA;
+        if long {
+            state.cr4 |= CR4_PAE;
+            state.efer |= EFER_LMA;
+        }
+        if !long || !state.segments[usize::from(CS)].has(LONG) {
+            state.registers.rip &= 0xffff_ffff;
+        }
+        state.registers.rflags = state.registers.rflags & flags::DEFINED | flags::FIXED;
+        state.debug[6] = state.debug[6] & 0xe00f | DR6_FIXED;
+        state.debug[7] = state.debug[7] & 0xffff_2fff | DR7_FIXED;
+        let mut fx = FxState::power_on();
+        fx.set_image(&state.fx);
+        state.fx = *fx.image();
+        state
+    }
+
+    fn set_msrs(&mut self, msrs: &[u64; 11]) {
+        let msr = &mut self.system.msr;
+        [
+            msr.star,
+            msr.lstar,
+            msr.cstar,
+            msr.fmask,
+            msr.kernel_gs_base,
+            msr.sysenter_cs,
+            msr.sysenter_esp,
+            msr.sysenter_eip,
+            msr.pat,
+            msr.tsc_aux,
+            msr.tsc_offset,
+        ] = *msrs;
+    }
+}

@@ -1,0 +1,416 @@
+//! The processor: architectural state, the state derived from it, and its construction.
+
+pub(crate) mod fields;
+
+use std::fmt;
+use std::ops::AddAssign;
+
+use crate::cpu::Mode;
+use crate::cpu::control::{CR0_AM, CR0_PE, CR4_SMAP, EFER_LMA};
+use crate::cpu::cpuid::Cpuid;
+use crate::cpu::segment::{BIG, CS, LONG, PRESENT, SS};
+use crate::exec::block::BlockCache;
+use crate::exec::events::EVENT_POLL;
+use crate::exec::shadow_paging::ShadowPaging;
+use crate::exec::svm::Svm;
+use crate::exec::user_changes::UserCode;
+use crate::exec::vcpu::fields::{Derived, InstructionState, Observers, RunState, SystemRegisters};
+use crate::exec::views::{Mmu, Profiler, Vmm};
+use crate::exec::vmx::Vmx;
+use crate::flags;
+use crate::jit::{Translator, second_ways, stack_pins};
+use crate::memory::device_pages::DevicePages;
+use crate::memory::kick::Kicker;
+use crate::memory::layout::Bank;
+use crate::memory::ram::Ram;
+use crate::memory::recent_spaces::RecentSpaces;
+use crate::memory::tlb::Tlb;
+use crate::memory::tlb::saved::SavedTlb;
+use crate::native::{FxState, NativeUnit};
+
+/// One virtual processor with its RAM. [`Cpu::save`] documents which of its state is saved.
+///
+/// The methods here run the guest and access its state. Views offer the rest:
+/// [`debug_mut`](Self::debug_mut), [`profile`](Self::profile), [`vmm`](Self::vmm),
+/// [`mmu`](Self::mmu), [`jit`](Self::jit), [`native`](Self::native) and [`nested`](Self::nested).
+///
+/// ```
+/// use x86_dbt::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
+/// use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Isolated, Ram, Vendor};
+///
+/// let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0xffff_f000), 4096)])?;
+/// // At the reset vector: mov al, 42; hlt
+/// memory.write_slice(b"\xb0\x2a\xf4", GuestAddress(0xffff_fff0))?;
+/// let mut cpu = Cpu::new(Cpuid::new(Vendor::Amd, Features::ALL, 0), Ram::new(memory)?)?;
+/// assert_eq!(cpu.resume(&mut Isolated, 100), ExitReason::Halt);
+/// assert_eq!(cpu.registers().gpr[0], 42);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct Cpu {
+    /// 0-15 are the general registers, [`ZERO`] stays zero, and [`NEXT`] is set for each
+    /// instruction.
+    pub(crate) regs: [u64; 32],
+    pub(crate) rip: u64,
+    pub(crate) flags: u64,
+    pub(crate) cpl: u8,
+    pub(crate) events: u32,
+    pub(crate) ticks: u64,
+    pub(crate) halted: bool,
+    pub(crate) nmi_blocked: bool,
+    /// See [`set_legacy_invlpg`](Mmu::set_legacy_invlpg).
+    pub(crate) has_legacy_invlpg: bool,
+    /// See [`set_speculative_walks`](Mmu::set_speculative_walks).
+    pub(crate) has_speculative_walks: bool,
+    /// The tick of the last fault, and the number of faults at that tick.
+    pub(crate) faulted: (u64, u32),
+    pub(crate) fx: FxState,
+    pub(crate) system: SystemRegisters,
+    pub(crate) derived: Derived,
+    pub(crate) run: RunState,
+    pub(crate) instruction: InstructionState,
+    pub(crate) observers: Observers,
+
+    pub(crate) cpuid: Cpuid,
+    pub(crate) ram: Ram,
+    /// Guest-physical pages that may have been written since the run began, if the memory has a
+    /// dirty bitmap.
+    pub(crate) written: Vec<u64>,
+    pub(crate) tlb: Tlb,
+    pub(crate) devices: DevicePages,
+    pub(crate) recent_spaces: RecentSpaces,
+    pub(crate) blocks: BlockCache,
+    pub(crate) native: NativeUnit,
+    pub(crate) translator: Translator,
+    pub(crate) svm: Box<Svm>,
+    pub(crate) vmx: Box<Vmx>,
+    pub(crate) user: UserCode,
+    pub(crate) stats: Counters,
+    /// The saved TLB from which this vCPU was restored; speeds up the next restore.
+    pub(super) origin: Option<Box<SavedTlb>>,
+    pub(crate) shadow_paging: Option<Box<ShadowPaging>>,
+}
+
+/// Work counters of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    /// Interrupts taken from the platform.
+    pub interrupts: u64,
+    /// Exceptions delivered, by vector.
+    pub exceptions: [u64; 32],
+    /// Accesses that went to [`crate::Mmio`].
+    pub mmio: u64,
+    /// Accesses that went to [`crate::PortIo`].
+    pub ports: u64,
+    /// Blocks decoded.
+    pub blocks_decoded: u64,
+    /// Writes to pages with decoded code, which are checked one by one.
+    pub traced_writes: u64,
+    /// Blocks dropped because their bytes were written.
+    pub blocks_invalidated: u64,
+}
+
+impl AddAssign for Counters {
+    /// Adds the counters of another processor.
+    fn add_assign(&mut self, other: Self) {
+        self.interrupts += other.interrupts;
+        for (sum, count) in self.exceptions.iter_mut().zip(other.exceptions) {
+            *sum += count;
+        }
+        self.mmio += other.mmio;
+        self.ports += other.ports;
+        self.blocks_decoded += other.blocks_decoded;
+        self.traced_writes += other.traced_writes;
+        self.blocks_invalidated += other.blocks_invalidated;
+    }
+}
+
+impl Vmm {
+    /// Sets whether PAUSE ends a [run](crate::Cpu::resume), which returns
+    /// [`Pause`](crate::ExitReason::Pause) after it: for time-sliced vCPUs, of which one may
+    /// spin on another. The default is `false`. The first call makes translated code check at each
+    /// PAUSE; later calls are cheap.
+    pub fn set_pause_exit(&mut self, ends_run: bool) {
+        self.0.run.pause_ends_run = ends_run;
+        if ends_run {
+            self.0.enable_pause_checks();
+        }
+    }
+}
+
+impl Profiler {
+    /// SYSCALL, SYSENTER and INT n executed so far.
+    #[must_use]
+    pub fn system_calls(&self) -> u64 {
+        self.0.run.system_calls
+    }
+}
+
+impl Mmu {
+    /// Counters of the software TLB.
+    #[must_use]
+    pub fn tlb_counters(&self) -> crate::memory::tlb::TlbCounters {
+        self.0.tlb.stats
+    }
+
+    /// Opens or closes the A20 gate: closed, bit 20 of every physical address reads as zero.
+    pub fn set_a20(&mut self, open: bool) {
+        self.0.system.a20_mask = if open { u64::MAX } else { !(1 << 20) };
+        self.0.tlb.flush();
+        self.0.tlb.flush_all_asids();
+    }
+
+    /// Drops all translations of addresses, as a guest does by a change of CR4.PGE: the next access
+    /// to each page walks the tables again.
+    pub fn flush_tlb(&mut self) {
+        self.0.invalidate_composed();
+        self.0.tlb.flush();
+        self.0.reset_shadow();
+    }
+}
+
+impl Cpu {
+    /// Makes a processor in its reset state (Intel SDM volume 3, table 10-1).
+    ///
+    /// # Errors
+    ///
+    /// When the host refuses the memory for native stubs or for the TLB.
+    ///
+    /// # Panics
+    ///
+    /// When 64 processors already use this RAM.
+    pub fn new(cpuid: Cpuid, ram: Ram) -> std::io::Result<Self> {
+        let tlb = Tlb::new()?;
+        let mut cpu = Self {
+            regs: [0; 32],
+            rip: 0xfff0,
+            flags: flags::FIXED,
+            cpl: 0,
+            events: EVENT_POLL,
+            ticks: 0,
+            halted: false,
+            nmi_blocked: false,
+            has_legacy_invlpg: false,
+            shadow_paging: None,
+            has_speculative_walks: false,
+            faulted: (0, 0),
+            fx: FxState::power_on(),
+            system: SystemRegisters::reset(),
+            derived: Derived::new(&cpuid),
+            run: RunState::default(),
+            instruction: InstructionState::default(),
+            observers: Observers::default(),
+            blocks: BlockCache::new(ram.holder(tlb.frame.kicker())),
+            translator: Translator::new(&ram)?,
+            cpuid,
+            ram,
+            written: Vec::new(),
+            tlb,
+            devices: DevicePages::default(),
+            recent_spaces: RecentSpaces::default(),
+            native: NativeUnit::new()?,
+            svm: Box::default(),
+            vmx: Box::default(),
+            user: UserCode::default(),
+            stats: Counters::default(),
+            origin: None,
+        };
+        cpu.tlb.frame.header().second_ways = second_ways();
+        cpu.tlb.frame.header().stack_pins = stack_pins();
+        cpu.regs[2] = u64::from(cpu.cpuid.signature());
+        if cpu.cpuid.has_v3() {
+            cpu.native.offer_vex();
+        }
+        cpu.mode_changed();
+        Ok(cpu)
+    }
+
+    /// Recomputes all state that depends on CR0, CR4, EFER, CS, SS, CPL and EFLAGS.VM/AC.
+    pub(crate) fn mode_changed(&mut self) {
+        let (cs, ss) = (
+            self.system.seg[usize::from(CS)],
+            self.system.seg[usize::from(SS)],
+        );
+        self.derived.mode = if self.system.cr0 & CR0_PE == 0 {
+            Mode::Real
+        } else if self.system.efer & EFER_LMA != 0 {
+            if cs.has(LONG) {
+                Mode::Long64
+            } else {
+                Mode::Compatibility
+            }
+        } else if self.flags & flags::VM != 0 {
+            Mode::V86
+        } else {
+            Mode::Protected
+        };
+        self.derived.code_bits = match self.derived.mode {
+            Mode::Long64 => 64,
+            _ if cs.has(BIG) => 32,
+            _ => 16,
+        };
+        let long = self.derived.mode == Mode::Long64;
+        self.derived.ip_mask = if long { u64::MAX } else { 0xffff_ffff };
+        self.derived.linear_mask = self.derived.ip_mask;
+        self.derived.stack_mask = match () {
+            () if long => u64::MAX,
+            () if ss.has(BIG) => 0xffff_ffff,
+            () => 0xffff,
+        };
+        self.segments_changed();
+        self.access_changed();
+    }
+
+    /// Recomputes the bases and the set of segments that need no check.
+    pub(crate) fn segments_changed(&mut self) {
+        let long = self.derived.mode == Mode::Long64;
+        self.derived.unchecked = 0;
+        for (index, segment) in self.system.seg.iter().enumerate() {
+            let based = !long || index >= 4;
+            self.derived.base[index] = if based { segment.base } else { 0 };
+            let flat = segment.limit == u32::MAX
+                && (self.derived.mode == Mode::Real
+                    || segment.is_writable() && !segment.is_expand_down() && segment.has(PRESENT));
+            self.derived.unchecked |= u8::from(long || flat) << index;
+        }
+        self.derived.shape = self.find_shape();
+        self.sync_header_segments();
+    }
+
+    /// Recomputes which translations and checks data accesses use.
+    pub(crate) fn access_changed(&mut self) {
+        let aligned = self.cpl == 3 && self.system.cr0 & CR0_AM != 0 && self.flags & flags::AC != 0;
+        self.derived.bank = if aligned || self.data_breakpoints() {
+            Bank::Slow
+        } else {
+            self.data_bank()
+        };
+    }
+
+    /// The bank of explicit data accesses, even where the fast path may not use it.
+    pub(crate) fn data_bank(&self) -> Bank {
+        if self.cpl == 3 {
+            Bank::User
+        } else if self.flags & flags::AC != 0 && self.system.cr4 & CR4_SMAP != 0 {
+            Bank::SupervisorAc
+        } else {
+            Bank::Supervisor
+        }
+    }
+
+    pub(crate) fn is_long(&self) -> bool {
+        self.system.efer & EFER_LMA != 0
+    }
+
+    /// Protected-mode segmentation: not real mode, not virtual-8086 mode.
+    pub(crate) fn is_protected(&self) -> bool {
+        !matches!(self.derived.mode, Mode::Real | Mode::V86)
+    }
+
+    pub(crate) fn iopl(&self) -> u8 {
+        ((self.flags & flags::IOPL) >> flags::IOPL_SHIFT) as u8
+    }
+
+    /// Instructions retired since construction.
+    #[must_use]
+    pub fn retired(&self) -> u64 {
+        self.ticks - self.run.partial_reps
+    }
+
+    /// The unit of budgets: instructions retired, and slices of REP instructions that did not
+    /// finish one.
+    #[must_use]
+    pub fn ticks(&self) -> u64 {
+        self.ticks
+    }
+
+    /// Makes translated code check for events at each PAUSE from now on.
+    pub(crate) fn enable_pause_checks(&mut self) {
+        if !self.translator.has_waits {
+            self.translator.has_waits = true;
+            self.flush_code();
+        }
+    }
+
+    /// Ends runs of this processor from other threads.
+    #[must_use]
+    pub fn kicker(&self) -> Kicker {
+        self.tlb.frame.kicker().clone()
+    }
+
+    /// The memory of this processor.
+    #[must_use]
+    pub fn ram(&self) -> &Ram {
+        &self.ram
+    }
+
+    /// Work counters since construction.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        self.stats
+    }
+
+    /// Replaces the processor's memory between two runs. Memory made by [`Ram::replacing`] keeps
+    /// the translated code; with any other the processor starts without.
+    ///
+    /// # Panics
+    ///
+    /// With [shadow paging](crate::mmu::Mmu::set_shadow_paging), if that would refuse `ram`.
+    pub fn set_ram(&mut self, ram: Ram) {
+        self.assert_can_shadow(&ram);
+        self.mark_written();
+        if !ram.shares_code(&self.ram) || ram.is_parallel() != self.ram.is_parallel() {
+            self.translator.is_parallel = ram.is_parallel();
+            self.flush_code();
+            self.blocks = BlockCache::new(ram.holder(self.tlb.frame.kicker()));
+        }
+        self.ram = ram;
+        self.observers.first_writes = None;
+        self.mmu_mut().flush_tlb();
+        self.tlb.flush_all_asids();
+        self.user.change(|changes| changes.everything = true);
+        self.events |= EVENT_POLL;
+    }
+
+    /// Notifies the processor that something other than this processor wrote `len` bytes at
+    /// guest-physical `gpa`, so that code decoded from there is decoded again.
+    pub fn memory_written(&mut self, gpa: u64, len: u64) {
+        let regions = self.ram.regions().clone();
+        for (start, len) in regions.parts(gpa, len) {
+            self.shadow_written_outside(start, len);
+            self.ram_written(start, len);
+        }
+    }
+}
+
+impl fmt::Debug for Cpu {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const NAMES: [&str; 16] = [
+            "rax", "rcx", "rdx", "rbx", "rsp", "rbp", "rsi", "rdi", "r8", "r9", "r10", "r11",
+            "r12", "r13", "r14", "r15",
+        ];
+        writeln!(
+            f,
+            "{:?} cpl={} rip={:#x} rflags={:#x} ticks={}",
+            self.derived.mode, self.cpl, self.rip, self.flags, self.ticks
+        )?;
+        for (name, value) in NAMES.iter().zip(self.regs) {
+            write!(f, "{name}={value:#x} ")?;
+        }
+        writeln!(
+            f,
+            "\ncr0={:#x} cr2={:#x} cr3={:#x} cr4={:#x} efer={:#x}",
+            self.system.cr0, self.system.cr2, self.system.cr3, self.system.cr4, self.system.efer
+        )?;
+        for (name, segment) in ["es", "cs", "ss", "ds", "fs", "gs"]
+            .iter()
+            .zip(self.system.seg)
+        {
+            write!(
+                f,
+                "{name}={:#x}:{:#x}/{:#x}/{:#x} ",
+                segment.selector, segment.base, segment.limit, segment.attributes
+            )?;
+        }
+        Ok(())
+    }
+}

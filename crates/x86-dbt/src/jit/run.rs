@@ -1,0 +1,86 @@
+//! The run loop: chooses between translated code and the interpreter for each block.
+
+use crate::cpu::exception::Origin;
+use crate::exec::Cpu;
+use crate::exec::events::EVENT_POLL;
+use crate::exec::exit::ExitReason;
+use crate::platform::Platform;
+
+impl Cpu {
+    /// Runs the guest for at most `budget` instructions, and returns why it stopped.
+    ///
+    /// If several exits coincide, the following calls return the others before they execute
+    /// anything; [`pending_exits`](Self::pending_exits) takes them at once.
+    ///
+    /// A REP instruction counts once for each of its slices of 4,096 iterations. The guest cannot
+    /// observe where a run ends.
+    pub fn resume(&mut self, platform: &mut dyn Platform, budget: u64) -> ExitReason {
+        if let Some(exit) = self.next_exit() {
+            return exit;
+        }
+        let end = self.run_slice(platform, budget);
+        self.queue_exits(end);
+        self.next_exit().unwrap_or(ExitReason::Deadline)
+    }
+
+    /// One run. Debug events and PAUSE are only recorded, and show as `Deadline` here.
+    pub(crate) fn run_slice(&mut self, p: &mut dyn Platform, budget: u64) -> ExitReason {
+        self.begin_run();
+        self.begin_stops();
+        self.user.begin(self.ticks);
+        self.events |= EVENT_POLL;
+        self.run.paused = false;
+        self.run.limit = self.ticks.saturating_add(budget);
+        let exit = self.run_loop(p);
+        self.end_stops();
+        // Idle time, or the next run, begins here.
+        p.set_retired(self.ticks);
+        self.mark_written();
+        self.end_run();
+        exit
+    }
+
+    fn run_loop(&mut self, p: &mut dyn Platform) -> ExitReason {
+        loop {
+            if self.events != 0
+                && let Some(exit) = self.handle_events(p)
+            {
+                return exit;
+            }
+            if self.ticks >= self.run.deadline || self.is_at_breakpoint() {
+                return ExitReason::Deadline;
+            }
+            if self.takes_kick() {
+                return ExitReason::Kicked;
+            }
+            if self.user.is_native() && self.exits_to_user() {
+                return ExitReason::UserMode;
+            }
+            if self.events != 0 || self.must_single_step() {
+                self.run_one(p);
+            } else {
+                self.run_block(p);
+            }
+        }
+    }
+
+    fn run_block(&mut self, p: &mut dyn Platform) {
+        if let Some(rest) = self.take_rest() {
+            return self.run_part(p, rest.block, rest.at);
+        }
+        if self.translator.is_on() && self.run_known(p) {
+            return;
+        }
+        let block = match self.block(p) {
+            Ok(block) => block,
+            Err(exception) => return self.raise(p, exception, Origin::Fault),
+        };
+        if !self.block_within_code_segment(&block) {
+            return self.run_one(p);
+        }
+        if self.translator.is_on() && self.run_translated(p, &block) {
+            return;
+        }
+        self.run_part(p, block, 0);
+    }
+}
