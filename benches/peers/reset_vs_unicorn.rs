@@ -115,7 +115,7 @@ impl Target for Ours {
     }
 
     fn go_back(&mut self) {
-        let pages = self.cpu.ram().go_back(self.memory);
+        let pages = self.cpu.ram().restore(self.memory);
         assert!(pages >= Some(PAGES as usize));
         self.cpu.restore(&self.start).expect("its own state");
     }

@@ -101,7 +101,7 @@ impl Target {
         for _ in 0..10 {
             machine.run_awake(LIMIT);
         }
-        machine.processor().set_coverage(true);
+        machine.processor().profile_mut().set_coverage(true);
         let detectors = Detectors::new(Arc::clone(&kernel), &mut machine);
         let ready = machine.checkpoint()?;
         Ok(Self {
@@ -131,7 +131,7 @@ impl Target {
     pub fn receive(&mut self, frame: &[u8]) -> Result<Option<Box<Finding>>> {
         self.wire.0.replace(Some(frame.to_vec()));
         self.machine.go_back(&self.ready)?;
-        self.machine.processor().clear_edges();
+        self.machine.processor().profile_mut().clear_edges();
         self.detectors.begin(&mut self.machine);
         match self.detectors.run_awake(&mut self.machine, LIMIT) {
             Ran::Found(finding) => Ok(Some(finding)),
@@ -143,7 +143,7 @@ impl Target {
     /// How often the guest has gone from one basic block to another since the latest frame: a
     /// counter for each pair of blocks, as in AFL.
     pub fn edges(&mut self) -> &[u8; 1 << 16] {
-        self.machine.processor().edges()
+        self.machine.processor().profile().edges()
     }
 
     /// The first bytes of the blocks that ran for the first time.

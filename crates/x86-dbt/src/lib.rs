@@ -81,7 +81,6 @@ pub mod native {
         NativeClass, NativeIo, NativeMemory, NativeOp, NativeOutcome, NativeUnit, NotNative,
         X87_EXCEPTIONS, host_supports, x87_opcode,
     };
-    pub(crate) use x86_native::{FxFormat, Vex, rflags, undefined_flags};
 
     pub use crate::exec::user::{UserContext, UserUnfit};
     pub use crate::exec::user_changes::{UserChanges, UserStops};

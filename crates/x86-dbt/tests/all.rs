@@ -10,6 +10,7 @@ mod cold_code;
 mod common;
 mod compat;
 mod exits;
+mod layers;
 
 mod control_flow;
 mod coverage;

@@ -66,7 +66,10 @@ fn restore_discards_pending_exits() {
     let saved = guest.cpu.save();
     guest.run();
     guest.cpu.restore(&saved).unwrap();
-    assert_eq!(guest.run(), ExitReason::Debug(events[0]));
+    assert_eq!(
+        guest.cpu.resume(&mut x86_dbt::Isolated, 100),
+        ExitReason::Debug(events[0])
+    );
 }
 
 #[test]

@@ -123,7 +123,7 @@ fn hypervisor_handles_msrs_now_or_deferred() {
         ],
         ..Host::default()
     };
-    assert_eq!(guest.cpu.resume(&mut host, 100), ExitReason::Deadline);
+    assert_eq!(guest.cpu.resume(&mut host, 100), ExitReason::IoPending);
     assert_eq!(
         (guest.cpu.ticks(), guest.cpu.counters().exceptions[13]),
         (1, 0)

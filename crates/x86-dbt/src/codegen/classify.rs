@@ -3,6 +3,7 @@
 use iced_x86::{
     Code, CodeSize, EncodingKind, FlowControl, Instruction, Mnemonic, OpKind, Register, RflagsBits,
 };
+use x86_native::{NativeClass, NativeMemory, NativeOp};
 
 use super::forms::is_moved;
 use super::guest_code::Detail;
@@ -12,7 +13,6 @@ use super::system::{System, system};
 use super::unit::Mode;
 use super::vex::vex_class;
 use crate::alu::has_counts;
-use crate::native::{NativeClass, NativeMemory, NativeOp};
 
 /// How an instruction is translated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! A block of the guest's code as input of code generation: plain data, independent of a processor.
 
 use iced_x86::Instruction;
+use x86_native::NativeOp;
 
 use super::exchange::Exchanges;
 use super::forms::is_moved;
-use crate::native::NativeOp;
 
 /// Consecutive instructions, of which only the last may jump out of the block.
 #[derive(Debug)]

@@ -7,6 +7,7 @@
 use core::mem::offset_of;
 
 use iced_x86::{Code as Opcode, Instruction, Mnemonic, OpKind, Register};
+use x86_native::undefined_flags;
 
 use super::classify::{is_constant_shift, is_high_byte};
 use super::emit::*;
@@ -16,7 +17,6 @@ use super::ident::At;
 use super::lower::Lowering;
 use super::undefined::Undefined;
 use crate::memory::layout::Header;
-use crate::native::undefined_flags;
 
 /// The operand that is saved to recompute flags.
 const KEPT_OPERAND: At = At {

@@ -1,12 +1,12 @@
 //! Classifies VEX-encoded instructions for the translator.
 
 use iced_x86::Instruction;
+use x86_native::{NativeMemory, NativeOp, Vex};
 
 use super::classify::{Class, Ident, Registers, is_gpr};
 use super::emit::is_spilled;
 use super::forms::gpr_number;
 use super::unit::Mode;
-use crate::native::{NativeMemory, NativeOp, Vex};
 
 /// The class of a VEX-encoded instruction. They do not exist in real-address and virtual-8086 mode,
 /// so that only 64-bit code is certain to support them.

@@ -52,12 +52,12 @@ use std::rc::Rc;
 use iced_x86::{
     Code, Decoder, DecoderError, DecoderOptions, EncodingKind, FlowControl, Instruction, Register,
 };
+use x86_native::{NativeUnit, x87_opcode};
 
 use super::block::INSTRUCTION_MAX;
 use super::op::{Handler, Op, falls_through};
 use super::ops::operand::R0;
 use super::ops::{data, interrupt, simd, vector};
-use crate::native::{NativeUnit, x87_opcode};
 
 use operands::{number, operands};
 use table::integer;

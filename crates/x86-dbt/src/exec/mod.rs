@@ -2,6 +2,7 @@
 
 mod access;
 pub(crate) mod block;
+pub(crate) mod code_cache;
 pub(crate) mod counting;
 pub(crate) mod coverage;
 mod debug;

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use iced_x86::{FlowControl, Instruction};
+use x86_native::NativeOp;
 
 use crate::cpu::exception::Result;
 use crate::exec::Cpu;
-use crate::native::NativeOp;
 use crate::platform::Platform;
 
 /// Executes one instruction.

@@ -104,7 +104,7 @@ impl InstructionUnit {
         let memory = GuestMemoryMmap::<()>::from_ranges(&ranges).map_err(io::Error::other)?;
         let ram = Ram::new(memory).map_err(io::Error::other)?;
         // The supported instructions behave alike on Intel and AMD.
-        let mut cpu = Cpu::new(Cpuid::new(Vendor::Amd, Features::ALL, 0), ram)?;
+        let mut cpu = Cpu::interpreter(Cpuid::new(Vendor::Amd, Features::ALL, 0), ram)?;
         cpu.run.linear = Some(LinearAccess::default());
         Ok(Self {
             cpu,

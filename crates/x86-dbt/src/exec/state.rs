@@ -1,5 +1,7 @@
 //! Reads and replaces the architectural state.
 
+use x86_native::FxState;
+
 use crate::cpu::control::{
     CR0_ET, CR0_KNOWN, CR0_PE, CR0_PG, CR4_PAE, DR6_FIXED, DR7_FIXED, EFER_LMA, EFER_LME,
 };
@@ -8,7 +10,6 @@ use crate::cpu::state::{Registers, State};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_HALT, EVENT_POLL, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::flags;
-use crate::native::FxState;
 
 impl Cpu {
     /// The general registers, RIP and RFLAGS.

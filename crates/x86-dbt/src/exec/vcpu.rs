@@ -5,11 +5,14 @@ pub(crate) mod fields;
 use std::fmt;
 use std::ops::AddAssign;
 
+use x86_native::{FxState, NativeUnit};
+
 use crate::cpu::Mode;
 use crate::cpu::control::{CR0_AM, CR0_PE, CR4_SMAP, EFER_LMA};
 use crate::cpu::cpuid::Cpuid;
 use crate::cpu::segment::{BIG, CS, LONG, PRESENT, SS};
 use crate::exec::block::BlockCache;
+use crate::exec::code_cache::Translator;
 use crate::exec::events::EVENT_POLL;
 use crate::exec::shadow_paging::ShadowPaging;
 use crate::exec::svm::Svm;
@@ -18,7 +21,6 @@ use crate::exec::vcpu::fields::{Derived, InstructionState, Observers, RunState, 
 use crate::exec::views::{Mmu, Profiler, Vmm};
 use crate::exec::vmx::Vmx;
 use crate::flags;
-use crate::jit::{Translator, second_ways, stack_pins};
 use crate::memory::device_pages::DevicePages;
 use crate::memory::kick::Kicker;
 use crate::memory::layout::Bank;
@@ -26,7 +28,6 @@ use crate::memory::ram::Ram;
 use crate::memory::recent_spaces::RecentSpaces;
 use crate::memory::tlb::Tlb;
 use crate::memory::tlb::saved::SavedTlb;
-use crate::native::{FxState, NativeUnit};
 
 /// One virtual processor with its RAM. [`Cpu::save`] documents which of its state is saved.
 ///
@@ -169,16 +170,8 @@ impl Mmu {
 }
 
 impl Cpu {
-    /// Makes a processor in its reset state (Intel SDM volume 3, table 10-1).
-    ///
-    /// # Errors
-    ///
-    /// When the host refuses the memory for native stubs or for the TLB.
-    ///
-    /// # Panics
-    ///
-    /// When 64 processors already use this RAM.
-    pub fn new(cpuid: Cpuid, ram: Ram) -> std::io::Result<Self> {
+    /// A processor in its reset state, without the callbacks that translated code needs.
+    pub(crate) fn interpreter(cpuid: Cpuid, ram: Ram) -> std::io::Result<Self> {
         let tlb = Tlb::new()?;
         let mut cpu = Self {
             regs: [0; 32],
@@ -214,8 +207,7 @@ impl Cpu {
             stats: Counters::default(),
             origin: None,
         };
-        cpu.tlb.frame.header().second_ways = second_ways();
-        cpu.tlb.frame.header().stack_pins = stack_pins();
+
         cpu.regs[2] = u64::from(cpu.cpuid.signature());
         if cpu.cpuid.has_v3() {
             cpu.native.offer_vex();

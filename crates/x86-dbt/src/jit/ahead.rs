@@ -1,10 +1,10 @@
 //! Translations that are made before the guest reaches their code, since another processor has
 //! found it worth translating.
 
-use super::unit::Unit;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::exec::Cpu;
 use crate::exec::block::{Block, HotBlock};
+use crate::exec::code_cache::unit::Unit;
 use crate::exec::views::Jit;
 use crate::memory::layout::{Bank, call_cache};
 

@@ -9,12 +9,13 @@ use core::mem::offset_of;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use x86_native::FxState;
+
 use super::second_way::{KEEPS_PAGE, WRITES};
 use super::vectors::load_ymm;
 use crate::exec::Cpu;
 use crate::memory::layout::Header;
 use crate::memory::target::Kind;
-use crate::native::FxState;
 use crate::platform::Platform;
 
 /// Result of a simulated instruction: leave translated code.

@@ -1,7 +1,7 @@
 //! Host resources that are allocated before a guest starts.
 
-use super::Translator;
 use crate::codegen::unit::{Mode, Shape};
+use crate::exec::code_cache::Translator;
 use crate::exec::views::Jit;
 use crate::memory::layout::Bank;
 

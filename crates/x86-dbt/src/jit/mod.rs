@@ -9,29 +9,18 @@
 // check, which is closed while its page is not mapped at its old place.
 
 mod ahead;
-mod cache;
 #[expect(unsafe_code, reason = "enters translated code, which calls back")]
 mod enter;
 mod expected;
-mod input;
-mod lend;
-mod links;
 mod listing;
-#[cfg(debug_assertions)]
-mod moved_check;
-mod moving;
 mod onward;
-mod profiling;
 mod recent;
 mod run;
 #[expect(unsafe_code, reason = "called by translated code")]
 mod second_way;
-mod settled;
 mod simulate;
-mod unit;
 mod vectors;
 
-use std::ops::AddAssign;
 use std::rc::Rc;
 
 use crate::codegen::lowered::LinkKind;
@@ -40,73 +29,15 @@ use crate::codegen::unit::{Mode, UnitId};
 use crate::cpu::control::{CR0_EM, CR0_TS, CR4_OSFXSR};
 use crate::cpu::segment::CS;
 use crate::exec::block::{Block, MappedPage, OPS_MAX, entry};
+pub use crate::exec::code_cache::TranslatorCounters;
+pub use crate::exec::code_cache::profiling::{GeneratedCode, set_code_listener};
 pub use crate::exec::views::Jit;
 use crate::exec::{Call, Cpu};
 use crate::memory::fetch_pages::FetchPage;
 use crate::memory::layout::{Bank, NO_LINK, UnitPages, call_cache};
 use crate::platform::Platform;
 pub use ahead::HotCode;
-pub(crate) use cache::Translator;
 pub use listing::{GuestInstruction, HostCode, Translation};
-pub use profiling::{GeneratedCode, set_code_listener};
-pub(crate) use second_way::{second_ways, stack_pins};
-
-/// Number of times that a block is interpreted before it is translated.
-const THRESHOLD: u32 = 16;
-/// Minimum number of interpreted runs before a block is translated at another linear address: much
-/// of a library runs once in each program.
-const THRESHOLD_ELSEWHERE: u32 = 4;
-
-/// Work counters of the translator.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TranslatorCounters {
-    /// Blocks translated.
-    pub units: u64,
-    /// Guest instructions in translated blocks.
-    pub instructions: u64,
-    /// Instructions in translated blocks that are left to the interpreter.
-    pub left_to_interpreter: u64,
-    /// Bytes of host code made.
-    pub code_bytes: u64,
-    /// Times translated code was entered from outside.
-    pub entries: u64,
-    /// Instructions that translated code left to the interpreter.
-    pub simulated: u64,
-    /// Interpreter fallbacks for instructions without a template.
-    pub simulated_untranslated: u64,
-    /// Interpreter fallbacks for instructions that accessed a device or wrote to a page with code;
-    /// the rest had a TLB miss or a fault.
-    pub simulated_trapped: u64,
-    /// Calls of the interpreter that executed several instructions.
-    pub clusters: u64,
-    /// Instructions that trapped so often that they were left to the interpreter.
-    pub adapted: u64,
-    /// Instructions that were translated again because they no longer trapped.
-    pub cooled: u64,
-    /// Links chained.
-    pub chained: u64,
-    /// Number of code cache flushes: the cache was full, or the guest had reached a steady state.
-    pub resets: u64,
-}
-
-impl AddAssign for TranslatorCounters {
-    /// Adds the counters of another translator.
-    fn add_assign(&mut self, other: Self) {
-        self.units += other.units;
-        self.instructions += other.instructions;
-        self.left_to_interpreter += other.left_to_interpreter;
-        self.code_bytes += other.code_bytes;
-        self.entries += other.entries;
-        self.simulated += other.simulated;
-        self.simulated_untranslated += other.simulated_untranslated;
-        self.simulated_trapped += other.simulated_trapped;
-        self.clusters += other.clusters;
-        self.adapted += other.adapted;
-        self.cooled += other.cooled;
-        self.chained += other.chained;
-        self.resets += other.resets;
-    }
-}
 
 impl Jit {
     /// Sets how often a block is interpreted before it is translated: 16 times by default, and with
@@ -290,11 +221,6 @@ impl Cpu {
             self.tlb.frame.begin_mode(mode.index());
         }
         self.translator.place(block, kind, pages)
-    }
-
-    pub(crate) fn forget_translations(&mut self) {
-        self.translator.reset(&mut self.tlb.frame);
-        self.tlb.forget_fetch_pages();
     }
 
     /// Runs host code until it exits, and copies the state back.

@@ -3,11 +3,11 @@
 
 use std::rc::Rc;
 
-use super::cache::Translator;
 use crate::codegen::emit::WHOLE_LINK;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::exec::Cpu;
 use crate::exec::block::Block;
+use crate::exec::code_cache::Translator;
 
 /// Maximum number of units that are translated together: the guest waits for them.
 const UNITS_MAX: usize = 16;

@@ -3,9 +3,9 @@
 //! Translated code goes from unit to unit and counts nothing. So all links and caches between units
 //! are cleared once, and each unit is looked up again when it is next reached.
 
-use super::Translator;
 use super::ahead::HotCode;
 use crate::codegen::unit::UnitId;
+use crate::exec::code_cache::Translator;
 use crate::exec::views::Jit;
 use crate::memory::frame::Frame;
 

@@ -1,12 +1,31 @@
 //! The run loop: chooses between translated code and the interpreter for each block.
 
+use super::second_way::{second_ways, stack_pins};
+use crate::cpu::cpuid::Cpuid;
 use crate::cpu::exception::Origin;
 use crate::exec::Cpu;
 use crate::exec::events::EVENT_POLL;
 use crate::exec::exit::ExitReason;
+use crate::memory::ram::Ram;
 use crate::platform::Platform;
 
 impl Cpu {
+    /// Makes a processor in its reset state (Intel SDM volume 3, table 10-1).
+    ///
+    /// # Errors
+    ///
+    /// When the host refuses the memory for native stubs or for the TLB.
+    ///
+    /// # Panics
+    ///
+    /// When 64 processors already use this RAM.
+    pub fn new(cpuid: Cpuid, ram: Ram) -> std::io::Result<Self> {
+        let mut cpu = Self::interpreter(cpuid, ram)?;
+        cpu.tlb.frame.header().second_ways = second_ways();
+        cpu.tlb.frame.header().stack_pins = stack_pins();
+        Ok(cpu)
+    }
+
     /// Runs the guest for at most `budget` instructions, and returns why it stopped.
     ///
     /// If several exits coincide, the following calls return the others before they execute

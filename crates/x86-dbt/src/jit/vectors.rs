@@ -8,9 +8,10 @@
 use core::arch::naked_asm;
 use core::mem::offset_of;
 
+use x86_native::FxState;
+
 use super::enter::{exit, refill_entry, simulate_entry};
 use crate::memory::layout::Header;
-use crate::native::FxState;
 
 macro_rules! save_upper {
     () => {

@@ -196,9 +196,9 @@ pub(crate) struct Header {
     pub(crate) load_x87: usize,
     pub(crate) load_ymm: usize,
     pub(crate) refill: usize,
-    /// See [`crate::jit::second_ways`]: constant.
+    /// See `jit::second_way::second_ways`: constant.
     pub(crate) second_ways: [usize; 16],
-    /// See [`crate::jit::stack_pins`]: constant.
+    /// See `jit::second_way::stack_pins`: constant.
     pub(crate) stack_pins: [usize; 4],
     /// The page of the latest access that was permitted next to watched memory; other accesses do
     /// not use it.

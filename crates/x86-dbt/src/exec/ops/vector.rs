@@ -2,6 +2,7 @@
 //! gathers.
 
 use iced_x86::{EncodingKind, Instruction, Mnemonic, OpKind};
+use x86_native::Vex;
 
 use crate::alu::Width;
 use crate::cpu::ZERO;
@@ -11,7 +12,6 @@ use crate::exec::Cpu;
 use crate::exec::op::{Handler, Op};
 use crate::flags::AC;
 use crate::memory::target::Kind;
-use crate::native::Vex;
 use crate::platform::Platform;
 
 /// The handler of a masked move or a gather, with `op` adjusted to it; `None` for other

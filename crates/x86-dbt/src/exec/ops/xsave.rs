@@ -3,6 +3,7 @@
 //! A component counts as in use if it differs from its initial state, as with AMD's processors.
 
 use smallvec::SmallVec;
+use x86_native::{FCW_DEFAULT, FxFormat, FxState, MXCSR_DEFAULT, MXCSR_MASK};
 
 use crate::cpu::control::{CR0_TS, CR4_OSXSAVE};
 use crate::cpu::cpuid::{AREA_START, AREAS, XCR0_AVX, XCR0_PKRU, XCR0_SSE, XCR0_X87};
@@ -11,7 +12,6 @@ use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::exec::svm::codes;
 use crate::memory::target::Kind;
-use crate::native::{FCW_DEFAULT, FxFormat, FxState, MXCSR_DEFAULT, MXCSR_MASK};
 use crate::platform::Platform;
 
 /// XSAVE: all requested components.

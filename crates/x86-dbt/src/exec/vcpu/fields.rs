@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use guest_paging::x86::{Context, Registers};
+use x86_native::NativeIo;
 
 use crate::codegen::unit::Shape;
 use crate::cpu::control::{CR0_CD, CR0_ET, CR0_NW, DR6_FIXED, DR7_FIXED};
@@ -18,7 +19,6 @@ use crate::exec::msr::Msrs;
 use crate::exec::observe::Watch;
 use crate::exec::stops::Stops;
 use crate::memory::layout::Bank;
-use crate::native::NativeIo;
 use crate::platform::SteadyTsc;
 
 /// Registers that system software loads. Code that writes one must recompute the state

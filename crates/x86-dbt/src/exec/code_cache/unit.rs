@@ -13,46 +13,46 @@ use crate::exec::block::Block;
 use crate::memory::frame::Frame;
 use crate::memory::layout::UnitPages;
 
-pub(super) struct Unit {
-    pub(super) block: Rc<Block>,
-    pub(super) mode: Mode,
+pub(crate) struct Unit {
+    pub(crate) block: Rc<Block>,
+    pub(crate) mode: Mode,
     /// Every access has its own TLB check. Only reached through links from failed shared checks.
-    pub(super) is_alone: bool,
-    pub(super) pages: UnitPages,
+    pub(crate) is_alone: bool,
+    pub(crate) pages: UnitPages,
     /// The distance by which the unit's block has moved since the translation was made.
-    pub(super) moved_by: u64,
+    pub(crate) moved_by: u64,
     /// The entry point for jumps from other pages, an offset in the arena.
-    pub(super) checked_entry: u32,
+    pub(crate) checked_entry: u32,
     /// The entry point for calls, if the unit has one.
-    pub(super) call_entry: Option<u32>,
+    pub(crate) call_entry: Option<u32>,
     /// The start of the unit's code, after the entry check.
-    pub(super) code: u32,
+    pub(crate) code: u32,
     /// The end of the unit's hot code.
-    pub(super) end: u32,
+    pub(crate) end: u32,
     /// Links that are chained to this unit.
-    pub(super) incoming: SmallVec<[u32; 4]>,
+    pub(crate) incoming: SmallVec<[u32; 4]>,
     /// Whether the unit has run since the [watch](crate::jit::Jit::record_recent_code) began.
-    pub(super) is_recent: bool,
+    pub(crate) is_recent: bool,
     /// How often this unit's entry check was reached while another unit was at its address.
-    pub(super) strays: u8,
+    pub(crate) strays: u8,
     /// For each instruction the number of recent traps, or of recent runs without a trap if it is
     /// left to the interpreter.
-    pub(super) heat: Vec<u8>,
+    pub(crate) heat: Vec<u8>,
     /// The entries of [`words`](super::Translator::words) that belong to this unit, if it is
     /// relocatable.
-    pub(super) words: Option<Range<u32>>,
+    pub(crate) words: Option<Range<u32>>,
     #[cfg(debug_assertions)]
-    pub(super) origin: Origin,
+    pub(crate) origin: Origin,
 }
 
 impl Unit {
     /// Whether this unit is the current translation of its block.
-    pub(super) fn is_current(&self, id: UnitId) -> bool {
+    pub(crate) fn is_current(&self, id: UnitId) -> bool {
         self.block.unit_of_kind(self.mode, self.is_alone) == Some(id)
     }
 
     /// Removes the unit from all lookups.
-    pub(super) fn forget(&self, frame: &mut Frame) {
+    pub(crate) fn forget(&self, frame: &mut Frame) {
         if self.is_alone {
             self.block.set_unit_alone(None);
         } else {
@@ -62,7 +62,7 @@ impl Unit {
     }
 
     /// The jump cache's key for the target of `link`, which leaves this unit.
-    pub(super) fn target(&self, link: &Link) -> u64 {
+    pub(crate) fn target(&self, link: &Link) -> u64 {
         self.block
             .entry_at(self.block.rip().wrapping_add(link.distance))
     }

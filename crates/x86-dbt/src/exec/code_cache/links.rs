@@ -16,24 +16,24 @@ const STRAYS_MAX: u8 = 32;
 
 /// A direct jump out of a unit.
 #[derive(Clone, Copy)]
-pub(super) struct Link {
+pub(crate) struct Link {
     /// The unit that contains the jump.
-    pub(super) from: UnitId,
+    pub(crate) from: UnitId,
     /// Offset in the arena of the code that leaves.
-    pub(super) at: u32,
+    pub(crate) at: u32,
     /// The original code bytes, for unchaining.
     unchained: [u8; LINK_BYTES],
     /// The link's target follows immediately in the code cache.
     is_followed: bool,
     /// Distance of the target from the unit's start.
-    pub(super) distance: u64,
+    pub(crate) distance: u64,
     kind: LinkKind,
     is_chained: bool,
 }
 
 impl Link {
     /// An unchained link at `at` in the code of `from`.
-    pub(super) fn new(from: UnitId, at: u32, distance: u64, kind: LinkKind) -> Self {
+    pub(crate) fn new(from: UnitId, at: u32, distance: u64, kind: LinkKind) -> Self {
         Self {
             from,
             at,
@@ -54,7 +54,7 @@ impl Link {
 
 impl Translator {
     /// Unchains the links to `unit`, so that they look up their target again.
-    pub(super) fn unchain(&mut self, unit: UnitId) {
+    pub(crate) fn unchain(&mut self, unit: UnitId) {
         for link in std::mem::take(&mut self.units[unit.0 as usize].incoming) {
             let link = &mut self.links[link as usize];
             link.is_chained = false;
@@ -63,7 +63,7 @@ impl Translator {
     }
 
     /// Whether translated code exited through a link of this kind to `block`.
-    pub(super) fn has_pending_link(&self, block: &Block, kind: LinkKind) -> bool {
+    pub(crate) fn has_pending_link(&self, block: &Block, kind: LinkKind) -> bool {
         let link = self.pending.and_then(|link| self.links.get(link as usize));
         link.is_some_and(|link| {
             let from = &self.units[link.from.0 as usize];
@@ -73,7 +73,7 @@ impl Translator {
 
     /// Records the link through which translated code exited, from the header. `rip` is relative to
     /// the place where the unit was translated; returns the current one.
-    pub(super) fn leave(&mut self, link: u64, rip: u64) -> u64 {
+    pub(crate) fn leave(&mut self, link: u64, rip: u64) -> u64 {
         self.pending = u32::try_from(link).ok();
         // The test avoids access to a unit: there are many, and few of them are in the host's
         // caches.
@@ -89,7 +89,7 @@ impl Translator {
     }
 
     /// Chains the link through which translated code exited to `unit`, if that is its target.
-    pub(super) fn chain(&mut self, unit: UnitId) {
+    pub(crate) fn chain(&mut self, unit: UnitId) {
         let Some(number) = self.pending.take() else {
             return;
         };
@@ -100,7 +100,7 @@ impl Translator {
     }
 
     /// Chains this link to `unit`, if that is its target.
-    pub(super) fn lead(&mut self, number: u32, unit: UnitId) {
+    pub(crate) fn lead(&mut self, number: u32, unit: UnitId) {
         let link = self.links[number as usize];
         let (from, to) = (
             &self.units[link.from.0 as usize],
@@ -160,7 +160,7 @@ impl Translator {
     }
 
     /// Chains all links whose targets are known.
-    pub(super) fn chain_all(&mut self) {
+    pub(crate) fn chain_all(&mut self) {
         if std::mem::replace(&mut self.all_chained, self.units.len()) == self.units.len() {
             return;
         }

@@ -8,13 +8,13 @@ use crate::exec::Cpu;
 use crate::exec::block::MappedPage;
 
 /// The parameters of a unit's translation, in addition to its block.
-pub(super) struct Origin {
+pub(crate) struct Origin {
     /// Branches that were expected to be taken, a bit each.
-    pub(super) taken: u64,
+    pub(crate) taken: u64,
     /// Instructions that were expected to trap, a bit each.
-    pub(super) trapping: u64,
-    pub(super) at: Parts,
-    pub(super) first_link: usize,
+    pub(crate) trapping: u64,
+    pub(crate) at: Parts,
+    pub(crate) first_link: usize,
 }
 
 impl Cpu {

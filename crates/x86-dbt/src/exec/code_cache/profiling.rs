@@ -26,11 +26,11 @@ pub fn set_code_listener(listener: impl Fn(&GeneratedCode) + Send + Sync + 'stat
     LISTENER.set(Box::new(listener)).is_ok()
 }
 
-pub(super) fn has_listener() -> bool {
+pub(crate) fn has_listener() -> bool {
     LISTENER.get().is_some()
 }
 
-pub(super) fn report(start: *const u8, length: usize, guest: u64) {
+pub(crate) fn report(start: *const u8, length: usize, guest: u64) {
     if let Some(listener) = LISTENER.get().filter(|_| length > 0) {
         let host = start.addr()..start.addr() + length;
         listener(&GeneratedCode { host, guest });

@@ -25,7 +25,7 @@ const REST: u32 = 64;
 const UNITS_MIN: usize = 4096;
 
 /// Tracks whether a guest has reached a steady state.
-pub(super) struct Settling {
+pub(crate) struct Settling {
     /// The number of instructions at the latest check.
     looked: u64,
     /// The number of units at the latest steady-state check.
@@ -59,17 +59,17 @@ impl Default for Settling {
 
 impl Settling {
     /// Whether a check is due after `ticks` instructions.
-    pub(super) fn is_due(&self, ticks: u64) -> bool {
+    pub(crate) fn is_due(&self, ticks: u64) -> bool {
         ticks.wrapping_sub(self.looked) >= LOOK_AFTER
     }
 
     /// Call when the code cache holds only units that the guest currently needs.
-    pub(super) fn begin(&mut self) {
+    pub(crate) fn begin(&mut self) {
         self.enough = None;
     }
 
     /// Keeps all units for a while: a caller is about to read their list.
-    pub(super) fn postpone(&mut self) {
+    pub(crate) fn postpone(&mut self) {
         (self.looks, self.serving, self.rest) = (0, 0, REST);
     }
 
@@ -107,7 +107,7 @@ impl Settling {
 impl Cpu {
     /// Drops all translations if the guest has reached a steady state and they are to be made
     /// again.
-    pub(super) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         let Translator {
             settling, units, ..
         } = &mut self.translator;

@@ -11,7 +11,7 @@ use crate::exec::op::falls_through;
 
 impl Translator {
     /// `taken` has a bit for each branch that may be taken.
-    pub(super) fn guest_code<'a>(&self, block: &'a Block, mode: Mode, taken: u64) -> GuestCode<'a> {
+    pub(crate) fn guest_code<'a>(&self, block: &'a Block, mode: Mode, taken: u64) -> GuestCode<'a> {
         let mut instructions = decode(block, mode);
         // A unit that is left in the middle would count an edge that the interpreter does not.
         let exchanges = match mode.is_narrow() || self.counts_edges {

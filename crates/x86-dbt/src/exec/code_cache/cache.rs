@@ -39,33 +39,33 @@ const ADAPT_AFTER: u8 = 32;
 
 pub(crate) struct Translator {
     /// Number of times that a block is interpreted before it is translated.
-    pub(super) threshold: Option<u32>,
+    pub(crate) threshold: Option<u32>,
     /// PAUSE may end a run, or be intercepted.
     pub(crate) has_waits: bool,
     /// Units count coverage edges.
     pub(crate) counts_edges: bool,
     /// Other processors run at the same time.
     pub(crate) is_parallel: bool,
-    pub(super) arena: Arena,
-    pub(super) units: Vec<Unit>,
-    pub(super) links: Vec<Link>,
+    pub(crate) arena: Arena,
+    pub(crate) units: Vec<Unit>,
+    pub(crate) links: Vec<Link>,
     /// At least one unit has been relocated.
-    pub(super) has_moved: bool,
+    pub(crate) has_moved: bool,
     /// Relocations: code cache offsets of embedded guest RIP-relative addresses.
-    pub(super) words: Vec<u32>,
+    pub(crate) words: Vec<u32>,
     /// Number of units at the latest [`chain_all`](Self::chain_all).
-    pub(super) all_chained: usize,
+    pub(crate) all_chained: usize,
     /// The link through which translated code last exited, or [`AWAY`] plus the unit whose entry
     /// check was closed.
-    pub(super) pending: Option<u32>,
+    pub(crate) pending: Option<u32>,
     /// The tick at which the budget ends.
-    pub(super) end: u64,
+    pub(crate) end: u64,
     /// Translated code was left by a simulated instruction: the whole state is in the `Cpu`.
-    pub(super) simulated: bool,
-    pub(super) settling: Settling,
+    pub(crate) simulated: bool,
+    pub(crate) settling: Settling,
     pub(crate) stats: TranslatorCounters,
     /// Units of 16-, 32- and 64-bit code.
-    pub(super) by_width: [u64; 3],
+    pub(crate) by_width: [u64; 3],
 }
 
 impl Translator {
@@ -123,7 +123,7 @@ impl Translator {
     /// Records whether instruction `op` has trapped (accessed a device or a traced page) when the
     /// interpreter ran it. An instruction that often traps is left to the interpreter from the next
     /// translation on, until it often does not.
-    pub(super) fn adapt(&mut self, frame: &mut Frame, unit: UnitId, op: usize, trapped: bool) {
+    pub(crate) fn adapt(&mut self, frame: &mut Frame, unit: UnitId, op: usize, trapped: bool) {
         // The interpreter may have dropped the unit.
         let Some(here) = self.units.get_mut(unit.0 as usize) else {
             return;
@@ -171,7 +171,7 @@ impl Translator {
     }
 
     /// Call before code runs, if links were chained or unchained since the last call.
-    pub(super) fn publish(&mut self) {
+    pub(crate) fn publish(&mut self) {
         self.arena.publish();
     }
 
@@ -185,35 +185,35 @@ impl Translator {
     }
 
     /// The entry of `unit` for calls, if it has one.
-    pub(super) fn call_entry(&self, unit: UnitId) -> Option<*const u8> {
+    pub(crate) fn call_entry(&self, unit: UnitId) -> Option<*const u8> {
         let entry = self.units[unit.0 as usize].call_entry?;
         Some(self.arena.address(entry))
     }
 
     /// `block`'s translation for `mode`, if it has one.
-    pub(super) fn find(&self, block: &Block, mode: Mode, is_alone: bool) -> Option<UnitId> {
+    pub(crate) fn find(&self, block: &Block, mode: Mode, is_alone: bool) -> Option<UnitId> {
         let unit = block.unit_of_kind(mode, is_alone);
         unit.filter(|unit| !is_alone || self.units[unit.0 as usize].mode == mode)
     }
 
-    pub(super) fn pages(&self, unit: UnitId) -> UnitPages {
+    pub(crate) fn pages(&self, unit: UnitId) -> UnitPages {
         self.units[unit.0 as usize].pages
     }
 
     /// The entry of a unit whose pages are known to be mapped.
-    pub(super) fn address(&self, unit: UnitId) -> *const u8 {
+    pub(crate) fn address(&self, unit: UnitId) -> *const u8 {
         self.arena.address(self.units[unit.0 as usize].code)
     }
 
     /// The entry for jumps from anywhere.
-    pub(super) fn checked_entry(&self, unit: UnitId) -> *const u8 {
+    pub(crate) fn checked_entry(&self, unit: UnitId) -> *const u8 {
         self.arena
             .address(self.units[unit.0 as usize].checked_entry)
     }
 
     /// Host code for `block`; `taken` has a bit for each branch that may be
     /// taken.
-    pub(super) fn lower_uncached(
+    pub(crate) fn lower_uncached(
         &self,
         block: &Block,
         (mode, is_alone): (Mode, bool),
@@ -252,7 +252,7 @@ impl Translator {
     }
 
     /// How the block of a unit is translated, with the purpose of each piece of host code.
-    pub(super) fn list(&self, unit: usize) -> (Lowered, Vec<Mark>, Vec<Treatment>) {
+    pub(crate) fn list(&self, unit: usize) -> (Lowered, Vec<Mark>, Vec<Treatment>) {
         let Unit {
             block,
             mode,
@@ -265,7 +265,7 @@ impl Translator {
     }
 
     /// Places host code for `block`; `None` if the code cache is full.
-    pub(super) fn place(
+    pub(crate) fn place(
         &mut self,
         block: &Rc<Block>,
         (mode, is_alone): (Mode, bool),
@@ -357,7 +357,7 @@ impl Translator {
 
 /// `lowered` with the numbers of its links, which begin with the given one, after an entry check;
 /// also returns the start of the code after the check.
-pub(super) fn with_numbers(
+pub(crate) fn with_numbers(
     lowered: &mut Lowered,
     (id, called): (UnitId, Option<Mode>),
     first_link: usize,

@@ -73,7 +73,7 @@ impl Cpu {
     }
 
     /// Copies the state that translated code reads into the header.
-    pub(super) fn lend(&mut self, budget: u64) {
+    pub(crate) fn lend(&mut self, budget: u64) {
         let (fs, gs) = (self.derived.base[4], self.derived.base[5]);
         self.sync_header_tsc(self.translator.end);
         let x87 = (u64::from(self.fx.fop()), self.fx.fip(), self.fx.fdp());
@@ -113,7 +113,7 @@ impl Cpu {
     /// Applies the changes of ring that translated code has only recorded. Must come before any use
     /// of the privilege.
     #[inline(always)]
-    pub(super) fn take_ring(&mut self) {
+    pub(crate) fn take_ring(&mut self) {
         let header = self.tlb.frame.header();
         if header.ring != SAME_RING {
             self.follow_ring();
@@ -149,7 +149,7 @@ impl Cpu {
     }
 
     /// Copies back the flags, and the bases that SWAPGS and WRFSBASE change.
-    pub(super) fn take_system(&mut self) {
+    pub(crate) fn take_system(&mut self) {
         let header = self.tlb.frame.header();
         self.flags = header.system | status(header.flags);
         self.system.msr.kernel_gs_base = header.kernel_gs_base;
@@ -160,7 +160,7 @@ impl Cpu {
     }
 
     /// Copies the x87 pointers to the registers, if translated code has saved those.
-    pub(super) fn take_x87(&mut self) {
+    pub(crate) fn take_x87(&mut self) {
         let header = self.tlb.frame.header();
         if header.x87_saved != 0 {
             header.x87_saved = 0;
