@@ -151,7 +151,7 @@ impl Target {
     pub fn new_code(&mut self) -> Vec<u8> {
         let processor = self.machine.processor();
         let mut all = Vec::new();
-        for address in processor.take_new_code() {
+        for address in processor.profile_mut().take_new_code() {
             let mut code = [0; 16];
             let length = processor.read_linear(address, &mut code);
             all.extend_from_slice(&code[..length]);

@@ -71,11 +71,13 @@ fn the_interpreter_calls_no_method_of_the_translator() {
         .collect();
     assert!(methods.contains(&"resume"));
     for (path, code) in &exec {
-        for name in ["self.", "self.0.", "cpu."]
-            .iter()
-            .flat_map(|receiver| names_after(code, receiver))
-        {
-            assert!(!methods.contains(&name), "{} calls {name}", path.display());
+        for name in &methods {
+            let calls = |receiver| code.contains(&format!("{receiver}.{name}("));
+            assert!(
+                !["self", "self.0", "cpu"].into_iter().any(calls),
+                "{} calls {name}",
+                path.display()
+            );
         }
     }
 }

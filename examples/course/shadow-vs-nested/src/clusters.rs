@@ -9,7 +9,8 @@ mod samples;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-use ::machine::x86_dbt::{Cluster, ClusterPolicy, ClusterRole, Cpu};
+use ::machine::x86_dbt::Cpu;
+use ::machine::x86_dbt::vmm::{Cluster, ClusterPolicy, ClusterRole};
 use anyhow::{Context as _, Result, ensure};
 use comfy_table::{CellAlignment, Table, presets};
 
@@ -82,9 +83,9 @@ pub(crate) fn run(sample: &Sample, together: bool, rounds: u32) -> Result<Cost> 
         clusters: HashMap::new(),
     };
     let hardware = hardware.processor();
-    hardware.set_translation(None);
+    hardware.jit_mut().set_threshold(None);
     // VMREAD is invalid outside VMX operation, so it causes an exit.
-    hardware.set_exception_stops(u32::MAX);
+    hardware.debug_mut().catch_exceptions(u32::MAX);
     let mut cost = Cost::default();
     let mut times = Vec::new();
     for round in 0..rounds {

@@ -27,7 +27,7 @@ impl SharedCode {
     /// Tells the other process which code the last run found or wrote. Returns whether its answers
     /// must arrive before the next run.
     pub(crate) fn tell(&mut self, link: &mut Link) -> Result<bool> {
-        let news = self.remote.take_news();
+        let news = self.remote.take_changes();
         let all = news.everything.then_some(Message::Written(None));
         let written = news.written.into_iter().map(Some).map(Message::Written);
         let found = news.found.into_iter().map(Message::Found);

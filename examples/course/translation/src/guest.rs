@@ -92,14 +92,14 @@ pub(crate) fn sample(machine: &mut Machine) -> Result<Samples> {
         ensure!(looks < LOOKS, "the commands take too long");
         let processor = machine.processor();
         let rip = processor.registers().rip;
-        let Some(linear) = processor.translated_block(rip) else {
+        let Some(linear) = processor.jit().translated_block(rip) else {
             interpreted += 1;
             continue;
         };
         let place = processor.physical_address(linear).unwrap_or(linear);
         if let Some((_, times)) = met.get_mut(&place) {
             *times += 1;
-        } else if let Some(block) = processor.translation_at(rip) {
+        } else if let Some(block) = processor.jit().translation_at(rip) {
             met.insert(place, (block, 1));
         }
     }
