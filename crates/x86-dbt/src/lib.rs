@@ -14,6 +14,7 @@ mod budget;
 mod codegen;
 mod compat;
 mod cpu;
+pub mod emulator;
 mod exec;
 mod invalid_state;
 mod isolated;

@@ -16,6 +16,7 @@ mod control_flow;
 mod coverage;
 mod deferred_io;
 mod delivery_traps;
+mod emulator;
 mod hot_code;
 mod hypervisor;
 mod indirect_targets;

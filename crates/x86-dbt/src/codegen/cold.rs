@@ -211,7 +211,8 @@ impl Lowering<'_> {
     pub(super) fn turn_flags(&self) -> Option<Flags> {
         let here = Flags::left_to(self.flags.source?);
         let fits = self.turn.as_ref().is_none_or(|turn| turn.flags == here);
-        (fits && self.registers != Registers::X87).then_some(here)
+        // A hook reads the flags from the header.
+        (fits && self.registers != Registers::X87 && !self.guest.is_hooked).then_some(here)
     }
 
     /// Jumps back to the start of the unit, with the flags to be recomputed on demand, or exits if

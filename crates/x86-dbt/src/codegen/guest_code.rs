@@ -20,6 +20,10 @@ pub(crate) struct GuestCode<'a> {
     pub(crate) details: Vec<Detail<'a>>,
     /// Whether execution may continue after the last instruction.
     pub(crate) falls_through: bool,
+    /// The block hook is called before each execution.
+    pub(crate) is_hooked: bool,
+    /// Coverage is on only so that hooks see each block once: nobody reads its counters.
+    pub(crate) omits_edge_counter: bool,
 }
 
 impl GuestCode<'_> {

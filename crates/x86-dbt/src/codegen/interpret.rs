@@ -5,6 +5,7 @@ use core::mem::offset_of;
 use super::PerOp;
 use super::classify::Class;
 use super::cluster::{ClusterPolicy, clusters};
+use super::emit::{S0, S1};
 use super::flags::Flags;
 use super::guest_code::Detail;
 use super::lower::Lowering;
@@ -17,6 +18,18 @@ impl Lowering<'_> {
         self.settle_x87(self.x87);
         self.call_simulate(op);
         self.flags = Flags::ENTRY;
+    }
+
+    /// Call at the unit's top, where the flags and the x87 pointers are in the header. Hooked units
+    /// have no exchanged registers, and are never moved.
+    pub(super) fn call_block_hook(&mut self) {
+        if self.guest.is_hooked {
+            self.code.mov_imm(S0, self.guest.rip);
+            self.code.mov_imm(S1, self.guest.bytes.len() as u64);
+            self.code.store_site(Site::block_hook(self.unit));
+            self.code.call_frame(offset_of!(Header, block_hook));
+            self.load_registers();
+        }
     }
 
     pub(super) fn call_simulate(&mut self, op: usize) {

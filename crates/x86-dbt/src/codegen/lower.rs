@@ -201,6 +201,7 @@ impl<'a> Lowering<'a> {
         self.exchange();
         self.top = self.code.here();
         self.count_edge();
+        self.call_block_hook();
         self.body();
         self.out_of_line();
         if let Some(turn) = &mut self.turn {
@@ -241,7 +242,7 @@ impl<'a> Lowering<'a> {
     /// Counts the edge from the latest block to this one, as the interpreter does. Clobbers S0 and
     /// the flags, which are not in use yet.
     fn count_edge(&mut self) {
-        if self.counts_edges {
+        if self.counts_edges && !self.guest.omits_edge_counter {
             let here = location(self.guest.linear);
             self.code.load(S0, offset_of!(Header, edge));
             self.code.alu_imm(Alu::Xor, false, S0, here.cast_signed());

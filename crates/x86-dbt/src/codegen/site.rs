@@ -19,6 +19,15 @@ impl Site {
         Self(unit.0 << UNIT | u32::from(untranslated) << UNTRANSLATED | numbers)
     }
 
+    /// The call of the block hook at the top of `unit`: a site without instructions.
+    pub(super) fn block_hook(unit: UnitId) -> Self {
+        Self(unit.0 << UNIT)
+    }
+
+    pub(crate) fn is_block_hook(self) -> bool {
+        self.end() == 0
+    }
+
     /// This site with its unit ID replaced by `unit`.
     pub(super) fn of(self, unit: UnitId) -> Self {
         Self(self.0 & ((1 << UNIT) - 1) | unit.0 << UNIT)

@@ -41,6 +41,8 @@ fn lower(bytes: &[u8]) -> Lowered {
         exchanges: Exchanges::default(),
         bytes,
         details: details.collect(),
+        omits_edge_counter: false,
+        is_hooked: false,
         falls_through: false,
     };
     let mode = Mode::new(Bank::User, false, Shape::Long);

@@ -123,8 +123,18 @@ impl Cpu {
         self.observers.coverage.inside.0 == self.moment()
     }
 
+    /// The number of instructions that are left of a block that is already counted.
+    pub(crate) fn rest_of_block(&self) -> Option<usize> {
+        self.is_inside_block()
+            .then_some(self.observers.coverage.inside.1)
+    }
+
+    pub(crate) fn set_rest_of_block(&mut self, rest: Option<usize>) {
+        self.observers.coverage.inside = rest.map_or((NOWHERE, 0), |rest| (self.moment(), rest));
+    }
+
     /// Counts that the guest enters `block`, unless it is the rest of one that is already counted;
-    /// returns how many of its instructions may run.
+    /// returns how many of its instructions may run: none if a hook has ended the run.
     #[inline(always)]
     pub(crate) fn arrive(&mut self, block: &Block) -> usize {
         if !self.observers.coverage.is_on {
@@ -134,6 +144,9 @@ impl Cpu {
             return self.observers.coverage.inside.1.min(block.ops.len());
         }
         self.tlb.frame.count_edge(block.linear());
+        if self.observers.hooks.is_active() && self.report_block(block.ops.len(), block.len()) {
+            return 0;
+        }
         block.ops.len()
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod events;
 mod exempt_code;
 pub(crate) mod exit;
 pub(crate) mod first_writes;
+pub(crate) mod hooks;
 mod inspect;
 pub(crate) mod linear_access;
 pub(crate) mod msr;

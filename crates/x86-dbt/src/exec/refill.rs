@@ -52,6 +52,9 @@ impl Cpu {
         if kind == Kind::Write && (self.ram.is_tracked(gpa) || self.ram.is_clean(gpa)) {
             return Refilled::No;
         }
+        if self.observers.hooks.has_page(linear, kind) {
+            return Refilled::No;
+        }
         if self.traps_page(linear, gpa, kind) {
             return match !keeps_page && self.passes(linear, kind, known) {
                 true => Refilled::Passes,

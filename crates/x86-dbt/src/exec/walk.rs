@@ -195,6 +195,8 @@ impl Cpu {
         }
         let found = if self.has_nested_paging() {
             self.walk_nested(linear, access, bank)?
+        } else if self.observers.hooks.is_active() {
+            Ok(self.walk_address_space(linear, kind, bank)?)
         } else {
             self.walk_once(linear, access, bank)
         };
@@ -341,7 +343,7 @@ impl Cpu {
                 self.written.push(translation.gpa());
             }
         }
-        let fill = Fill {
+        let mut fill = Fill {
             linear,
             gpa,
             read: translation.has(Translation::READ) && !reads_seen,
@@ -357,6 +359,11 @@ impl Cpu {
             fetch: translation.has(Translation::FETCH),
             global: translation.has(Translation::GLOBAL),
         };
+        if fill.read && bank == Bank::User && self.observers.hooks.has_page(linear, Kind::Write) {
+            self.cache_hooked_page(linear, gpa, host, fill.write);
+            fill.read = !self.observers.hooks.has_page(linear, Kind::Read);
+            fill.write = false;
+        }
         if fill.read || fill.write || fill.fetch {
             self.tlb.fill(bank, fill, host);
         }

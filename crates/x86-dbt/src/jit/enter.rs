@@ -11,6 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use x86_native::FxState;
 
+use super::hooks;
 use super::second_way::{KEEPS_PAGE, WRITES};
 use super::vectors::load_ymm;
 use crate::exec::Cpu;
@@ -295,6 +296,7 @@ pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: *const u8) {
     // SAFETY: `cpu` was made from a live reference, which is not used again before `enter` has
     // returned.
     let cpu = unsafe { &mut *call.cpu };
+    let block_thunk = cpu.block_thunk();
     let regs = cpu.regs.as_mut_ptr();
     let fx = cpu.fx.as_mut_ptr();
     let header = cpu.tlb.frame.header();
@@ -306,6 +308,7 @@ pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: *const u8) {
     header.load_xmm = load_xmm as *const () as usize;
     header.load_x87 = load_x87 as *const () as usize;
     header.load_ymm = load_ymm as *const () as usize;
+    hooks::install(header, block_thunk, call.cpu);
     header.refill = refill_entry as *const () as usize;
     let header = cpu.tlb.frame.base().cast::<Header>();
     // SAFETY: the caller took `code` from the arena's present generation, and code of it is not

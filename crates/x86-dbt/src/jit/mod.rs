@@ -12,6 +12,7 @@ mod ahead;
 #[expect(unsafe_code, reason = "enters translated code, which calls back")]
 mod enter;
 mod expected;
+mod hooks;
 mod listing;
 mod onward;
 mod recent;

@@ -18,6 +18,9 @@ impl Cpu {
         self.take_system();
         let budget = self.tlb.frame.kicker().take_budget();
         let site = Site(self.tlb.frame.header().site as u32);
+        if site.is_block_hook() {
+            return self.report_unit(site);
+        }
         let (first, end) = (site.first(), site.end());
         let unit = &self.translator.units[site.unit().0 as usize];
         let (block, mode) = (Rc::clone(&unit.block), unit.mode);
@@ -54,6 +57,15 @@ impl Cpu {
             && self.tlb.protections == protections
             && self.translation_mode() == Some(mode)
             && self.run.deadline.saturating_sub(self.ticks) >= ahead - 1;
+        // Without devices and a kernel, the deadline and the rest of the header cannot change.
+        if goes_on
+            && self.observers.hooks.is_active()
+            && !site.is_untranslated()
+            && self.translator.units[site.unit().0 as usize].is_current(site.unit())
+        {
+            self.lend_user_state();
+            return false;
+        }
         if !goes_on {
             let done = self.ticks.wrapping_sub(start) as usize;
             self.depart(&block, block.ops.len(), done);
@@ -108,7 +120,13 @@ impl Cpu {
         true
     }
 
+    /// The number of accesses so far that translated code can never make itself.
+    fn trapped_accesses(&self) -> u64 {
+        self.stats.mmio + self.stats.traced_writes + self.observers.hooks.accesses
+    }
+
     /// Interprets instruction `at` of `block`, at RIP, and records whether it traps.
+    #[inline(always)]
     fn simulate_one(
         &mut self,
         p: &mut dyn Platform,
@@ -119,7 +137,7 @@ impl Cpu {
         let op = &block.ops[at];
         self.run.call = Call::None;
         let next = self.rip.wrapping_add(u64::from(op.len)) & self.derived.ip_mask;
-        let traps = self.stats.mmio + self.stats.traced_writes;
+        let traps = self.trapped_accesses();
         self.translator.stats.simulated += 1;
         self.begin_instruction(next);
         let faulted = match (op.handler)(self, p, op) {
@@ -133,7 +151,7 @@ impl Cpu {
                 true
             }
         };
-        let trapped = self.stats.mmio + self.stats.traced_writes != traps;
+        let trapped = self.trapped_accesses() != traps;
         let stats = &mut self.translator.stats;
         stats.simulated_untranslated += u64::from(site.is_untranslated());
         if !site.is_untranslated() && (trapped || block.is_trapping(at)) {

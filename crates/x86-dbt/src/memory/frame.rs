@@ -125,6 +125,13 @@ impl Frame {
         unsafe { &mut *at }
     }
 
+    /// The header, for hooks that translated code has called.
+    #[inline(always)]
+    pub(crate) fn shared_header(&self) -> &Header {
+        // SAFETY: as for `header`; translated code does not run while `self` is borrowed.
+        unsafe { &*self.base.cast() }
+    }
+
     #[inline(always)]
     pub(crate) fn entries(&self) -> &[Entry; WAYS * ENTRIES] {
         let at = self

@@ -219,6 +219,12 @@ pub(crate) struct Header {
     pub(crate) segments: [Reach; 6],
     /// Not 0 if the run must end: see [`super::kick`].
     pub(crate) kicked: u64,
+    /// The entry point that calls block hooks, and guest RAX to R12 during such a call.
+    pub(crate) block_hook: usize,
+    pub(crate) hook_registers: [u64; 13],
+    /// The function that it calls, and the first two arguments.
+    pub(crate) block_thunk: usize,
+    pub(crate) thunk_arguments: [*mut u8; 2],
 }
 
 const _: () = assert!(size_of::<Header>() <= FETCH_PAGES);

@@ -4,6 +4,7 @@
 //! This module does not depend on the processor. [`layout`] is the interface between translated
 //! code and all other code.
 
+pub(crate) mod address_space;
 pub(crate) mod code_pages;
 mod copies;
 pub(crate) mod device_pages;

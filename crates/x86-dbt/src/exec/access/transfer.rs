@@ -32,6 +32,7 @@ impl Cpu {
                 None => {}
             }
         }
+        self.report_slow_access(targets, linear, Kind::Read, bytes);
         Ok(())
     }
 
@@ -58,6 +59,7 @@ impl Cpu {
                 None => {}
             }
         }
+        self.report_slow_access(targets, linear, Kind::Write, bytes);
     }
 
     pub(super) fn mmio_read(&mut self, p: &mut dyn Platform, gpa: u64, bytes: &mut [u8]) -> Result {

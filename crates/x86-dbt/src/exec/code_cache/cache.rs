@@ -23,6 +23,7 @@ use crate::codegen::split::Split;
 use crate::codegen::treatment::Treatment;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::exec::block::Block;
+use crate::exec::hooks::HookedRanges;
 use crate::memory::frame::Frame;
 use crate::memory::layout::UnitPages;
 use crate::memory::ram::Ram;
@@ -44,6 +45,10 @@ pub(crate) struct Translator {
     pub(crate) has_waits: bool,
     /// Units count coverage edges.
     pub(crate) counts_edges: bool,
+    /// Units that start here call the block hook. Needs `counts_edges`.
+    pub(crate) hooked_blocks: HookedRanges,
+    /// `counts_edges` is set only for the block hooks.
+    pub(crate) omits_edge_counters: bool,
     /// Other processors run at the same time.
     pub(crate) is_parallel: bool,
     pub(crate) arena: Arena,
@@ -81,6 +86,8 @@ impl Translator {
             threshold: Some(THRESHOLD),
             has_waits: false,
             counts_edges: false,
+            omits_edge_counters: false,
+            hooked_blocks: HookedRanges::default(),
             is_parallel: ram.is_parallel(),
             arena: new_arena((ram.size() / 4).clamp(least, most) as usize)?,
             units: Vec::new(),

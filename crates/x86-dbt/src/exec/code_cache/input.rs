@@ -40,6 +40,8 @@ impl Translator {
             rip: block.rip(),
             details: details.collect(),
             falls_through: instructions.last().is_some_and(falls_through),
+            omits_edge_counter: self.omits_edge_counters,
+            is_hooked: self.hooked_blocks.overlap(block.linear(), block.linear()),
             instructions,
             exchanges,
             bytes: block.bytes(),

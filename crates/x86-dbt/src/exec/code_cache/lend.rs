@@ -74,25 +74,27 @@ impl Cpu {
 
     /// Copies the state that translated code reads into the header.
     pub(crate) fn lend(&mut self, budget: u64) {
-        let (fs, gs) = (self.derived.base[4], self.derived.base[5]);
+        self.lend_user_state();
         self.sync_header_tsc(self.translator.end);
-        let x87 = (u64::from(self.fx.fop()), self.fx.fip(), self.fx.fdp());
-        let flags = self.flags;
         let reads_bases = self.system.cr4 & CR4_FSGSBASE != 0;
         let passes_pauses = !self.run.pause_ends_run && !self.nested().is_in_guest();
         let (quiet, kernel_gs_base) = (self.run.quiet.into(), self.system.msr.kernel_gs_base);
         let has_fast_calls = self.has_fast_calls();
         let header: &mut Header = self.tlb.frame.header();
         (header.fast_calls, header.ring) = (has_fast_calls.into(), SAME_RING);
-        header.system = flags & !STATUS;
         (header.quiet, header.kernel_gs_base) = (quiet, kernel_gs_base);
         header.passes_pauses = passes_pauses.into();
         header.reads_bases = reads_bases.into();
-        header.fs_base = fs;
-        header.gs_base = gs;
-        (header.fop, header.fip, header.fdp) = x87;
-        header.flags = image(flags);
         header.budget = budget.cast_signed();
+    }
+
+    /// Copies the part of that state which unprivileged instructions change.
+    #[inline(always)]
+    pub(crate) fn lend_user_state(&mut self) {
+        let header = self.tlb.frame.header();
+        (header.flags, header.system) = (image(self.flags), self.flags & !STATUS);
+        (header.fs_base, header.gs_base) = (self.derived.base[4], self.derived.base[5]);
+        (header.fop, header.fip, header.fdp) = (self.fx.fop().into(), self.fx.fip(), self.fx.fdp());
     }
 
     /// Whether SYSCALL and SYSRET change nothing except CS, SS and the TLB's bank.

@@ -456,6 +456,10 @@ pub(crate) fn into(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
 pub(crate) fn int1(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
     cpu.intercept(codes::ICEBP)?;
     cpu.intercept(codes::EXCEPTION + Vector::Debug as u32)?;
+    if cpu.observers.hooks.is_active() {
+        // There is no IDT to deliver it through.
+        cpu.report_trap(Vector::Debug)?;
+    }
     cpu.events &= !EVENT_TRAP;
     cpu.system.dr[7] = cpu.system.dr[7] & !(1 << 13) | DR7_FIXED;
     cpu.software_interrupt(p, Vector::Debug as u8, Origin::Trap)

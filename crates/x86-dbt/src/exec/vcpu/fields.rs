@@ -14,6 +14,7 @@ use crate::exec::counting::Counting;
 use crate::exec::coverage::Coverage;
 use crate::exec::exit::ExitReason;
 use crate::exec::first_writes::FirstWrites;
+use crate::exec::hooks::Hooks;
 use crate::exec::linear_access::LinearAccess;
 use crate::exec::msr::Msrs;
 use crate::exec::observe::Watch;
@@ -119,6 +120,7 @@ pub(crate) struct InstructionState {
 pub(crate) struct Observers {
     pub(crate) watch: Watch,
     pub(crate) stops: Stops,
+    pub(crate) hooks: Hooks,
     pub(crate) coverage: Coverage,
     pub(crate) counting: Counting,
     pub(crate) first_writes: Option<FirstWrites>,

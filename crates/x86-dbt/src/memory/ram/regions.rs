@@ -105,6 +105,15 @@ impl Regions {
         })
     }
 
+    /// For sparse memory, where each used page would cost the host a huge one.
+    pub(crate) fn avoid_huge_pages(&self) {
+        for region in self.pinned.iter() {
+            let (host, len) = (region.host.cast(), region.len as usize);
+            // SAFETY: a region is mapped there, and the advice does not change its contents.
+            unsafe { libc::madvise(host, len, libc::MADV_NOHUGEPAGE) };
+        }
+    }
+
     /// Marks the page that starts at `gpa` in the dirty bitmap.
     pub(super) fn mark_dirty(&self, gpa: u64) {
         let memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,0 +1,47 @@
+//! All that user code can notice outside the processor: the time.
+
+use pc_platform::{Clock, InterruptSource, Mmio, PortIo, SteadyTsc};
+
+/// A platform without devices, whose time-stamp counter counts instructions.
+#[derive(Default)]
+pub(super) struct UserPlatform {
+    ticks: u64,
+}
+
+impl PortIo for UserPlatform {
+    fn port_read(&mut self, _: u16, _: &mut [u8]) {}
+    fn port_write(&mut self, _: u16, _: &[u8]) {}
+}
+
+impl Mmio for UserPlatform {
+    fn mmio_read(&mut self, _: u64, _: &mut [u8]) {}
+    fn mmio_write(&mut self, _: u64, _: &[u8]) {}
+}
+
+impl InterruptSource for UserPlatform {
+    fn interrupt_pending(&mut self) -> bool {
+        false
+    }
+
+    fn acknowledge(&mut self) -> Option<u8> {
+        None
+    }
+}
+
+impl Clock for UserPlatform {
+    fn set_retired(&mut self, ticks: u64) {
+        self.ticks = ticks;
+    }
+
+    fn tsc(&mut self) -> u64 {
+        self.ticks
+    }
+
+    fn steady_tsc(&mut self) -> Option<SteadyTsc> {
+        Some(SteadyTsc { start: 0, rate: 1 })
+    }
+
+    fn deadline(&mut self) -> u64 {
+        u64::MAX
+    }
+}

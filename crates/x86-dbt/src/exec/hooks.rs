@@ -1,0 +1,330 @@
+//! User code without an operating system: its address space, and the callbacks that observe its
+//! blocks and memory accesses.
+//!
+//! Callbacks get a shared reference to the processor, so nothing that translated code has checked
+//! can change under it. Like a watched page, a page with hooked accesses has no TLB tag for them.
+
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::ptr::NonNull;
+use std::rc::Rc;
+
+use guest_paging::x86::PageSize;
+
+use super::walk::WalkedPage;
+use crate::cpu::exception::{Exception, Result, Vector};
+use crate::exec::Cpu;
+use crate::exec::events::EVENT_STOP;
+use crate::memory::address_space::{AddressSpace, Protection};
+use crate::memory::layout::Bank;
+use crate::memory::pages::{PAGE, PAGE_MASK};
+use crate::memory::ram::HostPage;
+use crate::memory::target::{Kind, Target};
+
+/// The physical page of the descriptor tables. All implicit supervisor accesses go there, so the
+/// tables take none of the program's addresses.
+pub(crate) const SYSTEM_PAGE: u64 = PAGE;
+/// Entries of the direct-mapped cache of hooked pages.
+const HOOKED_PAGES: usize = 256;
+
+/// Where a callback finds the guest's integer registers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RegistersIn {
+    Cpu,
+    /// At the top of a unit. Copying them back would take longer than most blocks.
+    Frame,
+}
+
+/// Gets the address and size of a block that is about to run; returns whether the run must end.
+pub(crate) trait BlockFn: FnMut(&Cpu, RegistersIn, u64, usize) -> bool {
+    /// A function that translated code can call with a pointer to this value.
+    fn thunk(&self) -> BlockThunk;
+}
+
+pub(crate) type BlockCallback<'a> = dyn BlockFn + 'a;
+pub(crate) type BlockThunk = unsafe extern "sysv64" fn(*mut u8, *mut Cpu, u64, usize) -> bool;
+
+impl<F: FnMut(&Cpu, RegistersIn, u64, usize) -> bool> BlockFn for F {
+    fn thunk(&self) -> BlockThunk {
+        block_thunk::<F>
+    }
+}
+
+/// Has the callback inlined: following pointers to it takes longer than a short block. A panic must
+/// not unwind through translated code, so it ends the run first.
+///
+/// # Safety
+///
+/// `callback` must point to an `F`, and nothing else may use it or `cpu` during the call.
+unsafe extern "sysv64" fn block_thunk<F: BlockFn>(
+    callback: *mut u8,
+    cpu: *mut Cpu,
+    rip: u64,
+    size: usize,
+) -> bool {
+    // SAFETY: the caller's promise.
+    let callback = unsafe { &mut *callback.cast::<F>() };
+    // SAFETY: the caller's promise.
+    let cpu = unsafe { &mut *cpu };
+    match catch_unwind(AssertUnwindSafe(|| {
+        callback(cpu, RegistersIn::Frame, rip, size)
+    })) {
+        Ok(false) => false,
+        result => {
+            cpu.stop_for_callback(result.err());
+            true
+        }
+    }
+}
+
+/// Gets the address and bytes of an access of the instruction at RIP; returns whether the run
+/// must end.
+pub(crate) type AccessCallback<'a> = dyn FnMut(&Cpu, u64, &[u8]) -> bool + 'a;
+
+/// Callbacks are also called for some addresses outside their [`HookedRanges`].
+pub(crate) struct Callbacks<'a> {
+    pub(crate) block: &'a mut BlockCallback<'a>,
+    pub(crate) read: &'a mut AccessCallback<'a>,
+    pub(crate) write: &'a mut AccessCallback<'a>,
+}
+
+/// Linear addresses for which a callback must be called.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct HookedRanges(pub(crate) Vec<RangeInclusive<u64>>);
+
+impl HookedRanges {
+    /// Whether any address from `first` to `last` is hooked.
+    #[inline]
+    pub(crate) fn overlap(&self, first: u64, last: u64) -> bool {
+        (self.0.iter()).any(|range| *range.start() <= last && first <= *range.end())
+    }
+}
+
+/// The TLB entry that a page would have without hooks.
+#[derive(Clone, Copy)]
+struct HookedPage {
+    linear: u64,
+    gpa: u64,
+    host: HostPage,
+    is_writable: bool,
+    /// See [`Cpu::tlb_generation`].
+    generation: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Hooks {
+    /// Set only inside [`Cpu::with_callbacks`], which holds the exclusive borrow.
+    callbacks: Option<NonNull<Callbacks<'static>>>,
+    /// Replaces the page tables while there are callbacks. Snapshots share it until it changes.
+    pub(crate) space: Rc<AddressSpace>,
+    /// The page frames that were ever writable in the TLB or written by the host. All others
+    /// contain zeros, also in every snapshot.
+    pub(crate) used_frames: BTreeSet<u64>,
+    /// The latest access that `space` has refused.
+    pub(crate) fault: Option<(u64, Kind)>,
+    pub(crate) reads: HookedRanges,
+    pub(crate) writes: HookedRanges,
+    /// Empty until a hooked page is accessed.
+    pages: Vec<Option<HookedPage>>,
+    /// Number of accesses that missed the TLB because their page is hooked.
+    pub(crate) accesses: u64,
+    /// A callback has ended the run.
+    pub(crate) has_stopped: bool,
+    /// The panic with which it has done so.
+    panic: Option<Box<dyn Any + Send>>,
+}
+
+impl Hooks {
+    #[inline(always)]
+    pub(crate) fn is_active(&self) -> bool {
+        self.callbacks.is_some()
+    }
+
+    /// Whether such accesses to the page of `linear` must miss the TLB. Instructions that modify
+    /// memory check only the write tag, so hooked reads remove that too.
+    #[inline]
+    pub(crate) fn has_page(&self, linear: u64, kind: Kind) -> bool {
+        let (first, last) = (linear & PAGE_MASK, linear | !PAGE_MASK);
+        self.reads.overlap(first, last) || kind == Kind::Write && self.writes.overlap(first, last)
+    }
+}
+
+impl Cpu {
+    /// Calls `run` with `callbacks` installed.
+    pub(crate) fn with_callbacks<T>(
+        &mut self,
+        mut callbacks: Callbacks<'_>,
+        run: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        self.observers.hooks.callbacks = Some(NonNull::from(&mut callbacks).cast());
+        self.observers.hooks.has_stopped = false;
+        let result = catch_unwind(AssertUnwindSafe(|| run(self)));
+        self.observers.hooks.callbacks = None;
+        let result = self.observers.hooks.panic.take().map_or(result, Err);
+        result.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    /// Returns whether the callback has ended the run.
+    #[inline(always)]
+    fn call_back(&mut self, call: impl FnOnce(&mut Callbacks<'_>, &Self) -> bool) -> bool {
+        let Some(mut callbacks) = self.observers.hooks.callbacks else {
+            return false;
+        };
+        // SAFETY: `with_callbacks` removes the pointer before the value goes, also after a panic. A
+        // callback cannot come here again, because it has no exclusive reference to the processor.
+        let stops = call(unsafe { callbacks.as_mut() }, self);
+        if stops {
+            self.stop_for_callback(None);
+        }
+        stops
+    }
+
+    #[cold]
+    fn stop_for_callback(&mut self, panic: Option<Box<dyn Any + Send>>) {
+        self.observers.hooks.has_stopped = true;
+        self.observers.hooks.panic = panic;
+        self.events |= EVENT_STOP;
+    }
+
+    /// The block callback in the form that translated code calls. It is valid for this run.
+    #[inline]
+    pub(crate) fn block_thunk(&mut self) -> Option<(BlockThunk, *mut u8)> {
+        // SAFETY: as in `call_back`.
+        let callback = &mut *unsafe { self.observers.hooks.callbacks?.as_mut() }.block;
+        Some((
+            BlockFn::thunk(&*callback),
+            std::ptr::from_mut(callback).cast(),
+        ))
+    }
+
+    /// Replaces the page walk.
+    #[cold]
+    pub(super) fn walk_address_space(
+        &mut self,
+        linear: u64,
+        kind: Kind,
+        bank: Bank,
+    ) -> Result<WalkedPage> {
+        let hooks = &mut self.observers.hooks;
+        let page = match bank {
+            Bank::User => hooks.space.translate(linear),
+            _ => Some((SYSTEM_PAGE, Protection::READ)),
+        };
+        let Some((gpa, protection)) = page.filter(|(_, page)| page.permits(kind)) else {
+            hooks.fault = Some((linear, kind));
+            return Err(Exception::coded(Vector::PageFault, 0));
+        };
+        let [reads, writes, fetches] =
+            [Kind::Read, Kind::Write, Kind::Fetch].map(|kind| protection.permits(kind));
+        if writes {
+            hooks.used_frames.insert(gpa / PAGE);
+        }
+        Ok(WalkedPage {
+            gpa,
+            size: PageSize::Size4K,
+            reads,
+            writes,
+            fetches,
+            is_global: false,
+        })
+    }
+
+    /// Reports the block of `ops` instructions at RIP, unless translated code has just done so and
+    /// was told to stop; returns whether the run ends before the block.
+    pub(crate) fn report_block(&mut self, ops: usize, size: usize) -> bool {
+        let stops = self.observers.hooks.has_stopped
+            || self.call_back(|callbacks, cpu| {
+                (callbacks.block)(cpu, RegistersIn::Cpu, cpu.rip, size)
+            });
+        if stops {
+            // The next run completes the block without reporting it again.
+            self.set_rest_of_block(Some(ops));
+            self.defer_for_device();
+        }
+        stops
+    }
+
+    /// Changes whenever the TLB loses an entry's translation or its permission to write.
+    #[inline(always)]
+    fn tlb_generation(&self) -> u64 {
+        self.tlb.epoch + self.tlb.protections
+    }
+
+    /// Caches a readable page from which hooks withhold a TLB tag.
+    pub(super) fn cache_hooked_page(
+        &mut self,
+        linear: u64,
+        gpa: u64,
+        host: HostPage,
+        is_writable: bool,
+    ) {
+        let generation = self.tlb_generation();
+        let (linear, gpa) = (linear & PAGE_MASK, gpa & PAGE_MASK);
+        let pages = &mut self.observers.hooks.pages;
+        pages.resize(HOOKED_PAGES, None);
+        pages[(linear / PAGE) as usize % HOOKED_PAGES] = Some(HookedPage {
+            linear,
+            gpa,
+            host,
+            is_writable,
+            generation,
+        });
+    }
+
+    /// The cached page and physical address of `len` bytes, whose access must then be reported.
+    #[inline(always)]
+    pub(super) fn hooked_page(
+        &self,
+        bank: Bank,
+        linear: u64,
+        len: usize,
+        kind: Kind,
+    ) -> Option<(HostPage, u64)> {
+        let pages = &self.observers.hooks.pages;
+        let page = pages
+            .get((linear / PAGE) as usize % HOOKED_PAGES)?
+            .as_ref()?;
+        let offset = linear ^ page.linear;
+        let hits = offset <= PAGE - len as u64
+            && page.generation == self.tlb_generation()
+            && bank == Bank::User
+            && (kind == Kind::Read || kind == Kind::Write && page.is_writable);
+        hits.then_some((page.host, page.gpa | offset))
+    }
+
+    /// Reports a completed access of the slow path, if it may be hooked.
+    #[inline(always)]
+    pub(super) fn report_slow_access(
+        &mut self,
+        targets: [Option<Target>; 2],
+        linear: u64,
+        kind: Kind,
+        bytes: &[u8],
+    ) {
+        let hooks = &self.observers.hooks;
+        if hooks.is_active()
+            && matches!(targets[0], Some(Target::Ram { gpa, .. }) if gpa & PAGE_MASK != SYSTEM_PAGE)
+            && (hooks.has_page(linear, kind) || targets[1].is_some())
+        {
+            self.report_access(linear, kind, bytes);
+        }
+    }
+
+    /// Reports a completed access to a hooked page.
+    #[inline(always)]
+    pub(super) fn report_access(&mut self, linear: u64, kind: Kind, bytes: &[u8]) {
+        self.observers.hooks.accesses += 1;
+        self.call_back(|callbacks, cpu| match kind {
+            Kind::Write => (callbacks.write)(cpu, linear, bytes),
+            _ => (callbacks.read)(cpu, linear, bytes),
+        });
+    }
+
+    /// Makes the time-stamp counter of user code count instructions instead of ticks, which depend
+    /// on where callbacks interrupt REP.
+    pub(crate) fn exclude_partial_reps_from_tsc(&mut self) {
+        self.system.msr.tsc_offset = self.run.partial_reps.wrapping_neg();
+    }
+}

@@ -1,0 +1,78 @@
+//! The emulator of user-mode functions.
+
+mod calls;
+#[path = "../examples/fuzz_function/elf.rs"]
+mod elf;
+#[path = "../examples/fuzz_function/fuzzer.rs"]
+mod fuzzer;
+mod hooks;
+mod memory;
+mod random;
+
+use iced_x86::code_asm::{CodeAssembler, IcedError};
+use x86_dbt::emulator::{AccessKind, Emulator, Exit, Mode, Protection, Register};
+
+const CODE: u64 = 0x1_0000;
+const DATA: u64 = 0x2_0000;
+const MODES: [Mode; 2] = [Mode::Bits32, Mode::Bits64];
+/// Interpreted, and translated from the start.
+const THRESHOLDS: [Option<u32>; 2] = [None, Some(0)];
+
+fn assemble(
+    mode: Mode,
+    program: impl FnOnce(&mut CodeAssembler) -> Result<(), IcedError>,
+) -> Vec<u8> {
+    let mut a = CodeAssembler::new(if mode == Mode::Bits32 { 32 } else { 64 }).unwrap();
+    program(&mut a).unwrap();
+    a.assemble(CODE).unwrap()
+}
+
+/// An emulator at the start of `code`, with a stack and two pages of data.
+fn emulator<'h>(mode: Mode, threshold: Option<u32>, code: &[u8]) -> Emulator<'h> {
+    let mut emulator = Emulator::with_memory_limit(mode, 1 << 20).unwrap();
+    emulator.set_jit_threshold(threshold);
+    emulator.map(CODE, 0x1000, Protection::all()).unwrap();
+    emulator.map(DATA, 0x2000, Protection::WRITE).unwrap();
+    emulator.map_stack(0x1000).unwrap();
+    emulator.write(CODE, code).unwrap();
+    emulator.set_register(Register::Rip, CODE);
+    emulator
+}
+
+#[track_caller]
+fn fault(exit: Exit) -> (u64, AccessKind, bool) {
+    let Exit::MemoryFault(fault) = exit else {
+        panic!("{exit}")
+    };
+    (fault.address, fault.kind, fault.is_mapped)
+}
+
+#[test]
+fn example_finds_the_read_past_the_input() {
+    test_support::require!(program "cc");
+    let directory = tempfile::tempdir().unwrap();
+    let library = directory.path().join("record.so");
+    let source = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/examples/fuzz_function/record.c"
+    );
+    let mut cc = std::process::Command::new("cc");
+    cc.args([
+        "-O1",
+        "-shared",
+        "-fPIC",
+        "-fno-builtin",
+        "-U_FORTIFY_SOURCE",
+        source,
+        "-o",
+    ]);
+    assert!(cc.arg(&library).status().unwrap().success());
+    let library = std::fs::read(library).unwrap();
+    let (input, exit) = fuzzer::fuzz(&library, "parse_record", 100_000)
+        .unwrap()
+        .unwrap();
+    assert!(input.starts_with(b"REC") && usize::from(input[3]) > input.len() - 4);
+    assert_eq!(fault(exit).1, AccessKind::Read);
+    assert!(fuzzer::fuzz(&library, "absent", 1).is_err());
+    assert!(fuzzer::fuzz(&library[..200], "parse_record", 1).is_err());
+}

@@ -1,0 +1,166 @@
+//! What each kind of hook sees.
+
+use std::cell::{Cell, RefCell};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use AccessKind::{Read, Write};
+use iced_x86::code_asm::*;
+use x86_dbt::emulator::{Action, GuestView, MemoryAccess};
+
+use super::*;
+
+/// `xor eax, eax; next: add eax, edi; dec edi; jnz next; ret`
+const SUM: &[u8] = b"\x31\xc0\x01\xf8\xff\xcf\x75\xfa\xc3";
+
+#[test]
+fn block_hook_sees_each_block_with_its_registers() {
+    for threshold in THRESHOLDS {
+        let seen = RefCell::new(Vec::new());
+        let mut emulator = emulator(Mode::Bits64, threshold, SUM);
+        assert_eq!(emulator.call(CODE, &[100], 999).unwrap(), 5050);
+        let hook = emulator.on_block(.., |guest, block| {
+            seen.borrow_mut().push((
+                block.address - CODE,
+                block.size,
+                guest.register(Register::Rdi),
+            ));
+        });
+        emulator.call(CODE, &[3], 999).unwrap();
+        assert_eq!(seen.take(), [(0, 8, 3), (2, 6, 2), (2, 6, 1), (8, 1, 0)]);
+        assert!(emulator.remove_hook(hook) && !emulator.remove_hook(hook));
+        emulator.call(CODE, &[3], 999).unwrap();
+        assert_eq!(seen.take(), []);
+    }
+}
+
+#[test]
+fn code_stays_translated_with_block_hooks_and_beside_other_hooks() {
+    let blocks = Cell::new(0);
+    let mut emulator = emulator(Mode::Bits64, Some(0), SUM);
+    emulator.on_block(CODE + 2..CODE + 8, |_, _| blocks.set(blocks.get() + 1));
+    emulator.on_address(CODE + 8, |_| ());
+    emulator.on_write(.., |_, _| ());
+    emulator.call(CODE, &[10_000], u64::MAX).unwrap();
+    let counters = emulator.jit_counters();
+    assert_eq!(
+        (blocks.get(), counters.units, counters.simulated),
+        (9_999, 2, 0)
+    );
+    assert!((1..5).contains(&counters.entries));
+}
+
+#[test]
+fn memory_hooks_see_whole_operands_with_their_values() {
+    let code = assemble(Mode::Bits64, |a| {
+        a.mov(dword_ptr(rdi + 0xffe), 0x0403_0201)?;
+        a.lock().add(byte_ptr(rdi + 0xfff), 7)?;
+        a.movups(xmm0, xmmword_ptr(rdi + 0xffe))?;
+        a.lea(rsi, ptr(rdi + 0xffe))?;
+        a.mov(ecx, 2)?;
+        a.rep().movsw()?;
+        a.ret()
+    });
+    let expected = [
+        (0xffe, Write, vec![1, 2, 3, 4]),
+        (0xfff, Read, vec![2]),
+        (0xfff, Write, vec![9]),
+        (0xffe, Read, [&[1, 9, 3, 4][..], &[0; 12]].concat()),
+        (0xffe, Read, vec![1, 9]),
+        (0, Write, vec![1, 9]),
+        (0x1000, Read, vec![3, 4]),
+        (2, Write, vec![3, 4]),
+    ];
+    for threshold in THRESHOLDS {
+        for range in [0..0x2000, 0x1001..0x1002, 0xfff..0x1000, 3..4] {
+            for kinds in [&[Read][..], &[Write], &[Read, Write]] {
+                let seen = RefCell::new(Vec::new());
+                let mut emulator = emulator(Mode::Bits64, threshold, &code);
+                // Fills the TLB.
+                emulator.call(CODE, &[DATA], 99).unwrap();
+                let hook = |_: GuestView<'_>, access: MemoryAccess<'_>| {
+                    seen.borrow_mut().push((
+                        access.address - DATA,
+                        access.kind,
+                        access.bytes.to_vec(),
+                    ));
+                };
+                for kind in kinds {
+                    match kind {
+                        Read => emulator.on_read(DATA + range.start..DATA + range.end, hook),
+                        _ => emulator.on_write(DATA + range.start..DATA + range.end, hook),
+                    };
+                }
+                let mut expected = expected.to_vec();
+                expected.retain(|(at, kind, bytes)| {
+                    kinds.contains(kind) && *at < range.end && range.start < at + bytes.len() as u64
+                });
+                for _ in 0..40 {
+                    emulator.call(CODE, &[DATA], 99).unwrap();
+                    assert_eq!(seen.take(), expected);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn write_hook_stops_rep_after_its_iteration_also_on_a_code_page() {
+    for start in [DATA, CODE + 0x100] {
+        // rep stosb; ret
+        let mut emulator = emulator(Mode::Bits64, Some(0), b"\xf3\xaa\xc3");
+        emulator.on_write(start + 9..=start + 9, |_, _| Action::Stop);
+        emulator.prepare_call(CODE, &[start, 0, 0, 100]).unwrap();
+        assert_eq!(
+            (emulator.run(99), emulator.register(Register::Rcx)),
+            (Exit::Stopped, 90)
+        );
+        assert_eq!(
+            (emulator.run(99), emulator.instructions()),
+            (Exit::Returned, 2)
+        );
+    }
+}
+
+#[test]
+fn address_hook_is_called_once_despite_stops_faults_and_slices_of_rep() {
+    let calls = Cell::new(0);
+    let mut emulator = emulator(Mode::Bits64, Some(0), b"\xf3\xaa\xc3");
+    emulator.on_address(CODE, |_| {
+        calls.set(calls.get() + 1);
+        Action::Stop
+    });
+    emulator.on_memory_fault(|guest, fault| {
+        guest.map(fault.address, 0x1000, Protection::WRITE).unwrap()
+    });
+    for round in 1..3 {
+        emulator.prepare_call(CODE, &[DATA, 0, 0, 0x8000]).unwrap();
+        assert_eq!(
+            [emulator.run(99), emulator.run(99)],
+            [Exit::Stopped, Exit::Returned]
+        );
+        assert_eq!(calls.get(), round);
+    }
+}
+
+#[test]
+fn hooks_that_make_no_progress_cannot_hang_a_run() {
+    let mut emulator = emulator(Mode::Bits64, None, b"\x8b\x03"); // mov eax, [rbx]
+    emulator.on_memory_fault(|_, _| ());
+    assert_eq!(fault(emulator.run(u64::MAX)), (0, Read, false));
+    emulator.on_memory_fault(|guest, fault| guest.set_register(Register::Rbx, fault.address ^ 8));
+    assert_eq!(emulator.run(100), Exit::InstructionLimit);
+    emulator.on_address(CODE, |guest| guest.set_register(Register::Rip, 0));
+    emulator.on_address(0, |guest| guest.set_register(Register::Rip, CODE));
+    assert_eq!(emulator.run(100), Exit::InstructionLimit);
+}
+
+#[test]
+fn panic_of_a_hook_unwinds_through_translated_code() {
+    let mut emulator = emulator(Mode::Bits64, Some(0), SUM);
+    let start = emulator.snapshot();
+    let hook = emulator.on_block(.., |guest, _| assert_ne!(guest.register(Register::Rdi), 50));
+    assert!(catch_unwind(AssertUnwindSafe(|| emulator.call(CODE, &[100], 999))).is_err());
+    emulator.remove_hook(hook);
+    emulator.restore(&start).unwrap();
+    assert_eq!(emulator.call(CODE, &[100], 999).unwrap(), 5050);
+}
