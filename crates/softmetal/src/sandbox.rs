@@ -14,13 +14,14 @@ use crate::config::{Config, Mode};
 use crate::{engines, payload, recording};
 
 /// The variables that locate the cache and its packages, or configure this program.
-const OWN_VARIABLES: [&str; 9] = [
+const OWN_VARIABLES: [&str; 10] = [
     "APT_CONFIG",
     "HOME",
     "LD_PRELOAD",
     "PATH",
     "RUST_BACKTRACE",
     "RUST_LOG",
+    "SOFTMETAL_CHECK_DATA_FLOW",
     "SOFTMETAL_DEBIAN_MIRROR",
     "TMPDIR",
     "XDG_CACHE_HOME",

@@ -11,6 +11,7 @@ compile_error!(
 );
 
 mod budget;
+mod check;
 mod codegen;
 mod compat;
 mod cpu;

@@ -102,3 +102,22 @@ fn size_prefixes_are_translated_as_interpreted() {
 fn repeat_prefixes_are_translated_as_interpreted() {
     [0xf2, 0xf3].into_iter().for_each(compare_engines);
 }
+
+#[test]
+fn short_lea_preserves_shared_tlb_check() {
+    let mut guest = Guest::long_mode(|a| {
+        // mov eax, [rbx]; lea cx, [rip]; mov edx, [rbx + 4]; hlt
+        a.db(b"\x8b\x03\x66\x8d\x0d\0\0\0\0\x8b\x53\x04\xf4")
+            .unwrap();
+    });
+    guest.cpu.jit_mut().set_threshold(Some(0));
+    guest.load(DATA, &[1, 0, 0, 0, 2, 0, 0, 0]);
+    let mut state = guest.cpu.state();
+    state.registers.gpr[3] = DATA;
+    guest.cpu.set_state(&state);
+    guest.run();
+    assert_eq!(
+        [0, 1, 2].map(|n| guest.gpr(n)),
+        [1, state.registers.rip + 9, 2]
+    );
+}

@@ -2,14 +2,15 @@
 
 use super::fx_state::FxState;
 use super::io::NativeIo;
+use crate::arena::Arena;
+use crate::check::{FxArgs, Stub, VexArgs, XmmArgs};
 
 /// A stub that works on copies of the registers that the instruction names, and their numbers.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Call {
-    Xmm(StubHandle, (u8, u8)),
-    Vex(StubHandle, [u8; 4]),
+    Xmm(Stub<XmmArgs>, (u8, u8)),
+    Vex(Stub<VexArgs>, [u8; 4]),
 }
-use crate::arena::{Arena, StubHandle};
 
 /// A stub that works on copies of the XMM registers that the instruction names:
 /// `(io, first, second, xmm0)`.
@@ -33,19 +34,19 @@ impl Arena {
     /// Runs a stub that `vex` assembled, with `vectors` (below 16) as its operands.
     fn call_vex(
         &self,
-        handle: StubHandle,
+        handle: Stub<VexArgs>,
         io: &mut NativeIo,
         state: &mut FxState,
         vectors: [u8; 4],
     ) -> bool {
-        let Some(code) = self.resolve(handle) else {
+        let Some(code) = handle.resolve(self) else {
             return false;
         };
         let image = state.as_mut_ptr();
         let [first, second, third, fourth] =
             vectors.map(|index| image.wrapping_add(FxState::xmm_offset(usize::from(index))));
-        // SAFETY: `resolve` gives the start of a stub of the current generation, and the caller
-        // took `handle` from an operation whose stub `vex` wrote with this signature.
+        // SAFETY: `resolve` gives the start of a stub of the current generation, which was
+        // checked for this signature.
         let stub: VexStub = unsafe { core::mem::transmute(code) };
         // SAFETY: the stub reads and writes only the two halves of each of the four registers, all
         // inside the state (`xmm_offset` asserts the index), and `io`'s fields; it keeps the
@@ -60,18 +61,18 @@ impl Arena {
     #[inline]
     fn call_xmm(
         &self,
-        handle: StubHandle,
+        handle: Stub<XmmArgs>,
         io: &mut NativeIo,
         state: &mut FxState,
         (first, second): (u8, u8),
     ) -> bool {
-        let Some(code) = self.resolve(handle) else {
+        let Some(code) = handle.resolve(self) else {
             return false;
         };
         let image = state.as_mut_ptr();
         let xmm = |index: u8| image.wrapping_add(FxState::xmm_offset(usize::from(index)));
-        // SAFETY: `resolve` gives the start of a stub of the current generation, and the caller
-        // took `handle` from an operation whose stub `xmm_stub` wrote with this signature.
+        // SAFETY: `resolve` gives the start of a stub of the current generation, which was
+        // checked for this signature.
         let stub: XmmStub = unsafe { core::mem::transmute(code) };
         // SAFETY: the stub reads and writes only 16 bytes at each of the three registers, all
         // inside the image (`xmm_offset` asserts it), and `io`'s fields; it keeps the callee-saved
@@ -85,14 +86,14 @@ impl Arena {
     #[inline]
     pub(super) fn call_fx(
         &self,
-        handle: StubHandle,
+        handle: Stub<FxArgs>,
         io: &mut NativeIo,
         state: &mut FxState,
     ) -> bool {
-        let Some(code) = self.resolve(handle) else {
+        let Some(code) = handle.resolve(self) else {
             return false;
         };
-        // SAFETY: as in `call_xmm`, with `fx_stub` as the writer.
+        // SAFETY: as in `call_xmm`.
         let stub: FxStub = unsafe { core::mem::transmute(code) };
         // SAFETY: `FxState` begins with 512 bytes aligned to 64 and keeps MXCSR free of reserved
         // bits, so FXRSTOR64 cannot fault; the stub leaves the host's x87 stack empty and its

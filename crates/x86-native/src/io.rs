@@ -5,7 +5,7 @@ use iced_x86::{CpuidFeature, Register};
 
 use super::soft::Soft;
 use super::vex::Vex;
-use crate::arena::StubHandle;
+use crate::check::{FxArgs, Stub, VexArgs, XmmArgs};
 
 /// The operands of one execution. The interpreter sets the inputs that [`NativeOp`] lists, and
 /// reads the outputs.
@@ -191,19 +191,19 @@ impl NativeOp {
 pub(super) enum Run {
     /// Runs in a stub, with the XMM registers that the instruction names.
     Xmm {
-        stub: StubHandle,
+        stub: Stub<XmmArgs>,
         first: u8,
         second: u8,
         mxcsr: bool,
     },
     /// Runs in a stub, with the vector registers that the VEX-encoded instruction names.
     Vex {
-        stub: StubHandle,
+        stub: Stub<VexArgs>,
         vectors: [u8; 4],
         mxcsr: bool,
     },
     /// Runs in a stub, with the whole FXSAVE state loaded.
-    Fx { stub: StubHandle, kind: FxKind },
+    Fx { stub: Stub<FxArgs>, kind: FxKind },
     /// Emulated in Rust, without a stub.
     Soft(Soft),
 }

@@ -6,6 +6,7 @@ compile_error!(
     "x86-native runs guest arithmetic by the host's own instructions and needs an x86-64 host"
 );
 
+pub mod allow_list;
 #[expect(unsafe_code, reason = "assembly on values, without memory or stack")]
 #[expect(
     clippy::cast_possible_truncation,
@@ -17,6 +18,7 @@ pub mod arena;
 mod assembler;
 #[expect(unsafe_code, reason = "calls assembled code")]
 mod call;
+mod check;
 mod describe;
 pub mod flags;
 mod fx_image;
@@ -34,8 +36,9 @@ use std::io::Error;
 
 use iced_x86::{CpuidFeature, Instruction, InstructionInfoFactory};
 
-use arena::{Arena, StubHandle};
+use arena::Arena;
 use call::Call;
+use check::{FxArgs, Stub};
 use describe::{Description, Operands, Shape};
 use io::{FxKind, Run};
 use soft::Soft;
@@ -123,7 +126,9 @@ impl NativeUnit {
             return Err(NotNative::HostLacks(lacking));
         }
         let description = describe::describe(&mut self.factory, instruction, moved, operands);
-        let op = self.assemble(&description, features);
+        let op = self
+            .assemble(&description, features)
+            .ok_or(NotNative::OtherFamily)?;
         self.prepared.insert(shape, op);
         Ok(with_operands(op, operands))
     }
@@ -186,7 +191,7 @@ impl NativeUnit {
     fn execute_fx(
         &self,
         op: &NativeOp,
-        stub: StubHandle,
+        stub: Stub<FxArgs>,
         kind: FxKind,
         state: &mut FxState,
         io: &mut NativeIo,
@@ -216,14 +221,13 @@ impl NativeUnit {
         }
     }
 
-    fn assemble(&mut self, d: &Description, features: &'static [CpuidFeature]) -> NativeOp {
+    fn assemble(&mut self, d: &Description, features: &'static [CpuidFeature]) -> Option<NativeOp> {
         let code = match d.fx {
             Some(_) => stub::fx_stub(&d.plan),
             None => stub::xmm_stub(&d.plan),
         };
         let code = code.expect("a decoded instruction with moved operands can be encoded");
-        let stub = self.place(&code);
-        NativeOp {
+        Some(NativeOp {
             class: d.class,
             memory: d.memory,
             span: d.memory.size(),
@@ -237,28 +241,18 @@ impl NativeUnit {
             second_out: None,
             vex: None,
             run: match d.fx {
-                Some(kind) => Run::Fx { stub, kind },
+                Some(kind) => Run::Fx {
+                    stub: self.place(&code)?,
+                    kind,
+                },
                 None => Run::Xmm {
-                    stub,
+                    stub: self.place(&code)?,
                     first: 0,
                     second: 0,
                     mxcsr: d.plan.mxcsr,
                 },
             },
-        }
-    }
-
-    fn place(&mut self, code: &[u8]) -> StubHandle {
-        let placed = self.arena.push(code);
-        placed.unwrap_or_else(|| self.push_after_flush(code))
-    }
-
-    fn push_after_flush(&mut self, code: &[u8]) -> StubHandle {
-        self.prepared.clear();
-        self.arena.flush();
-        self.arena
-            .push(code)
-            .expect("one stub is smaller than a page")
+        })
     }
 }
 

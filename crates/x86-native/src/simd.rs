@@ -5,7 +5,7 @@ use super::call::Call;
 use super::fx_state::{FxState, MXCSR_FLAGS};
 use super::io::{NativeIo, NativeOp, NativeOutcome};
 use super::{NativeUnit, done, merge_flags};
-use crate::arena::StubHandle;
+use crate::check::{FxArgs, Stub};
 
 impl NativeUnit {
     #[inline]
@@ -33,7 +33,7 @@ impl NativeUnit {
     pub(super) fn execute_mmx_simd(
         &self,
         op: &NativeOp,
-        stub: StubHandle,
+        stub: Stub<FxArgs>,
         state: &mut FxState,
         io: &mut NativeIo,
     ) -> NativeOutcome {

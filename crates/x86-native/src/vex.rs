@@ -53,15 +53,20 @@ impl NativeUnit {
         let plan = Plan::of(&mut self.factory, instruction);
         let shape = Shape::of(&plan.moved);
         let known = self.prepared.get(&shape).copied();
-        let op = known.unwrap_or_else(|| self.assemble_vex(instruction, &plan, shape));
+        let op = known.or_else(|| self.assemble_vex(instruction, &plan, shape))?;
         Some(plan.with_operands(op))
     }
 
-    fn assemble_vex(&mut self, instruction: &Instruction, plan: &Plan, shape: Shape) -> NativeOp {
+    fn assemble_vex(
+        &mut self,
+        instruction: &Instruction,
+        plan: &Plan,
+        shape: Shape,
+    ) -> Option<NativeOp> {
         let code = plan
             .stub()
             .expect("a decoded instruction with moved operands can be encoded");
-        let stub = self.place(&code);
+        let stub = self.place(&code)?;
         let op = NativeOp {
             class: NativeClass::Plain,
             memory: plan.memory,
@@ -82,7 +87,7 @@ impl NativeUnit {
             },
         };
         self.prepared.insert(shape, op);
-        op
+        Some(op)
     }
 }
 

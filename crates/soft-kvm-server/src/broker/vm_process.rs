@@ -48,9 +48,13 @@ impl VmProcess {
         let (replies, reply_end) = socket_pair()?;
         let (output, errors) = UnixStream::pair()?;
         let settings = std::env::vars_os().filter(|(name, _)| {
-            ["SOFT_KVM_NATIVE", "LD_LIBRARY_PATH"]
-                .iter()
-                .any(|kept| name == kept)
+            [
+                "SOFT_KVM_NATIVE",
+                "SOFTMETAL_CHECK_DATA_FLOW",
+                "LD_LIBRARY_PATH",
+            ]
+            .iter()
+            .any(|kept| name == kept)
         });
         // Unlike a fork, this leaves none of the broker's memory in the process. The library is
         // passed open, because an upgrade may have replaced its path.

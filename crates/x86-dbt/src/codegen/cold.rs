@@ -195,6 +195,9 @@ impl Lowering<'_> {
     /// Continues after `op`, which the interpreter has executed: in the unit, or outside if later
     /// code needs the operand that `op` would have saved.
     fn resume(&mut self, op: usize, flags: Flags, at: usize) {
+        if op + 1 == self.guest.instructions.len() {
+            return;
+        }
         if self.keeps_operand(op) {
             (self.flags, self.x87) = (Flags::ENTRY, None);
             return self.exit(op + 1, self.after(&self.guest.instructions[op]));

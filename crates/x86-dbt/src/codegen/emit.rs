@@ -339,6 +339,11 @@ impl Code {
         self.fixup()
     }
 
+    /// UD2, for a place that is never reached.
+    pub(super) fn trap(&mut self) {
+        self.put(&[0x0f, 0x0b]);
+    }
+
     fn fixup(&mut self) -> Fixup {
         let at = self.here();
         self.put(&[0; 4]);
@@ -418,25 +423,6 @@ pub(crate) const LINK_BYTES: usize = 5;
 pub(crate) const WHOLE_LINK: usize = 2 * LINK_BYTES;
 /// A NOP that is [`LINK_BYTES`] long.
 pub(crate) const NOP: [u8; LINK_BYTES] = [0x0f, 0x1f, 0x44, 0, 0];
-
-/// The jump from `at` to `target`.
-pub(crate) fn jump(at: usize, target: usize) -> [u8; LINK_BYTES] {
-    let [a, b, c, d] = relative(at + 1, target).to_le_bytes();
-    [0xe9, a, b, c, d]
-}
-
-/// Encodes a call from `at` to `target`.
-pub(crate) fn call(at: usize, target: usize) -> [u8; LINK_BYTES] {
-    let [_, distance @ ..] = jump(at, target);
-    let [a, b, c, d] = distance;
-    [0xe8, a, b, c, d]
-}
-
-/// Decodes the target of the call instruction `code`, located at `at`.
-pub(crate) fn called(at: usize, code: [u8; LINK_BYTES]) -> usize {
-    let [_, a, b, c, d] = code;
-    (at + LINK_BYTES).wrapping_add_signed(i32::from_le_bytes([a, b, c, d]) as isize)
-}
 
 /// The distance that the four bytes at `at` hold for a jump to `target`.
 pub(super) fn relative(at: usize, target: usize) -> i32 {

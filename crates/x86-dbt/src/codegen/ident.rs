@@ -296,8 +296,9 @@ impl Lowering<'_> {
     pub(super) fn lea_to(&mut self, i: &Instruction, to: Register) {
         if let Some(address) = self.constant_address(i) {
             if to.size() == 2 {
-                self.code.mov_address(S0, address);
-                self.code.mov16(gpr_number(to), S0);
+                // Not through S0, which may hold the addend of a shared TLB check.
+                self.code.mov_address(S1, address);
+                self.code.mov16(gpr_number(to), S1);
             } else {
                 let address = if to.size() == 4 {
                     address & 0xffff_ffff

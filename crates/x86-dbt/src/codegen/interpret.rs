@@ -38,6 +38,10 @@ impl Lowering<'_> {
         self.exchange();
         self.code.store_site(site);
         self.code.call_frame(offset_of!(Header, simulate));
+        // After a unit's last instruction, the interpreter continues at the entry of another.
+        if end == self.guest.instructions.len() {
+            return self.code.trap();
+        }
         self.exchange();
         self.load_registers();
     }

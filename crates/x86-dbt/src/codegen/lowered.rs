@@ -2,8 +2,12 @@
 
 use std::ops::Range;
 
+use smallvec::SmallVec;
+
 use super::Few;
 use super::emit::Code;
+use super::unit::Mode;
+use crate::arena::Parts;
 
 /// Host code for one block, not yet placed.
 #[derive(Clone, Debug, PartialEq)]
@@ -46,4 +50,21 @@ pub(crate) enum LinkKind {
     Return,
     /// The variant of a unit in which every access has its own TLB check.
     Alone,
+}
+
+/// A unit's host code, not yet trusted. Offsets count from the start of the code cache.
+#[derive(Clone, Debug)]
+pub(crate) struct UncheckedUnit {
+    pub(crate) mode: Mode,
+    pub(crate) at: Parts,
+    pub(crate) hot: Vec<u8>,
+    pub(crate) cold: Vec<u8>,
+    /// The entry for jumps from other pages. Hot code before it is the entry for calls.
+    pub(crate) checked_entry: u32,
+    /// The entry for code that knows that the unit's pages are mapped.
+    pub(crate) start: u32,
+    /// The links, in the order of their numbers.
+    pub(crate) links: SmallVec<[u32; 8]>,
+    /// The 64-bit immediates that change when the guest's code moves.
+    pub(crate) relocations: SmallVec<[u32; 8]>,
 }

@@ -15,7 +15,6 @@ use super::access::{Access, Miss, Repin};
 use super::classify::Class;
 use super::cold::Cold;
 use super::emit::*;
-use super::flags::Flags;
 use super::forms::gpr_number;
 use super::lower::Lowering;
 use super::lowered::LinkKind;
@@ -69,7 +68,6 @@ struct RelativeAccess {
 pub(super) struct Lead {
     way: PageLookup,
     stretch: CheckedRange,
-    access: Access,
 }
 
 /// How the first access of a shared TLB check finds its page.
@@ -181,11 +179,7 @@ impl Lowering<'_> {
                 };
                 // The slow path also returns with the guest-to-host offset in S0.
                 self.slot_in_s0 = Some(stretch.slot);
-                self.lead = Some(Lead {
-                    way,
-                    stretch,
-                    access,
-                });
+                self.lead = Some(Lead { way, stretch });
             }
         }
         true
@@ -240,15 +234,13 @@ impl Lowering<'_> {
 
     /// Lets the interpreter execute `op`, which the encoder has rejected.
     pub(super) fn simulate_refused(&mut self, op: usize) {
-        let Some(lead) = self.lead.take() else {
-            return self.simulate(op);
-        };
-        self.near(lead.access, lead.stretch.below, false);
-        self.code.store(S0, offset_of!(Header, stretch));
-        self.spill_flags();
-        self.settle_x87(self.x87);
-        self.lead_again(op, lead);
-        self.flags = Flags::ENTRY;
+        self.lead = None;
+        self.simulate(op);
+        // Shared checks were planned with the effect of `op` on the registers, which the checker
+        // cannot see in a call of the interpreter.
+        if !self.shares.0.is_empty() && op + 1 < self.guest.instructions.len() {
+            self.unshare(op + 1);
+        }
     }
 
     /// Handles the failed check of a leader: returns the jump taken if the range crosses a page

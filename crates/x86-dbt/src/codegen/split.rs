@@ -4,6 +4,9 @@
 use std::ops::Range;
 
 use super::emit::{Code, relative};
+use super::entry_check::Entries;
+use super::lowered::{Link, UncheckedUnit};
+use super::unit::Mode;
 use crate::arena::Parts;
 
 /// A unit's code, of which some ranges are cold.
@@ -37,11 +40,39 @@ impl Split {
         u32::try_from(place).expect("the arena's offsets have 32 bits")
     }
 
-    /// The code cache offsets of words that hold guest RIP-relative addresses; `None` if the code
-    /// contains other addresses and cannot move.
-    pub(crate) fn addresses(&self, at: Parts) -> Option<impl Iterator<Item = u32>> {
-        let addresses = self.code.addresses.iter();
-        (!self.code.is_fixed).then(|| addresses.map(move |&word| self.place(word, at)))
+    /// The code for the offsets in `at`. It has relocations only if it `is_relocatable`.
+    pub(crate) fn into_unit(
+        self,
+        at: Parts,
+        mode: Mode,
+        entries: Entries,
+        links: &[Link],
+        is_relocatable: bool,
+    ) -> UncheckedUnit {
+        let place = |offset| self.place(offset, at);
+        let (checked_entry, start) = (place(entries.checked), place(entries.start));
+        let links = links
+            .iter()
+            .map(|link| place(entries.start + link.at))
+            .collect();
+        let addresses = self.code.addresses.iter().filter(|_| is_relocatable);
+        let relocations = addresses.map(|&word| place(word)).collect();
+        let (hot, cold) = self.bytes(at);
+        UncheckedUnit {
+            mode,
+            at,
+            hot,
+            cold,
+            checked_entry,
+            start,
+            links,
+            relocations,
+        }
+    }
+
+    /// Whether the code embeds a guest address that cannot be relocated.
+    pub(crate) fn is_fixed(&self) -> bool {
+        self.code.is_fixed
     }
 
     /// Moves the addresses in exits by `by`.

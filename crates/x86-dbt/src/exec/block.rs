@@ -80,6 +80,8 @@ pub(crate) struct Block {
     is_short: Cell<bool>,
     /// The block has been the target of a call.
     is_called: Cell<bool>,
+    /// The checker has rejected a translation, so the block is not translated again.
+    pub(crate) is_rejected: Cell<bool>,
     /// Whether the block's bytes were at another linear address before.
     is_moved: bool,
     /// The pattern from which translations of these bytes at other linear addresses are made.
@@ -179,6 +181,7 @@ impl Block {
             alone: UnitCell::new(),
             is_short: Cell::new(false),
             is_called: Cell::new(false),
+            is_rejected: Cell::new(false),
             is_moved: false,
             pattern: OnceCell::new(),
         }

@@ -6,7 +6,8 @@ use crate::exec::Cpu;
 use crate::exec::block::{Block, HotBlock};
 use crate::exec::code_cache::unit::Unit;
 use crate::exec::views::Jit;
-use crate::memory::layout::{Bank, call_cache};
+use crate::memory::entry_point::JumpEntry;
+use crate::memory::layout::Bank;
 
 /// Maximum number of blocks in a list.
 const BLOCKS_MAX: usize = 1 << 16;
@@ -121,10 +122,15 @@ impl Cpu {
         }
         let unit = self.place(&block, (mode, false), fetch_bank(mode))?;
         let (entry, frame) = (block.entry(), &mut self.tlb.frame);
-        if frame.jump(mode.index(), entry).is_none() {
-            frame.remember_jump(mode.index(), entry, self.translator.checked_entry(unit));
-            if let Some(code) = self.translator.call_entry(unit) {
-                frame.remember_jump(call_cache(mode.index()), entry, code);
+        let known: Option<JumpEntry> = frame.jump(mode.index(), entry);
+        if known.is_none() {
+            frame.remember_jump(
+                mode.index(),
+                entry,
+                self.translator.code.checked_entry(unit),
+            );
+            if let Some(code) = self.translator.code.call_entry(unit) {
+                frame.remember_jump(mode.index(), entry, code);
             }
         }
         Some(unit)

@@ -15,6 +15,7 @@ use super::hooks;
 use super::second_way::{KEEPS_PAGE, WRITES};
 use super::vectors::load_ymm;
 use crate::exec::Cpu;
+use crate::memory::entry_point::JumpEntry;
 use crate::memory::layout::Header;
 use crate::memory::target::Kind;
 use crate::platform::Platform;
@@ -285,7 +286,7 @@ pub(super) unsafe extern "sysv64" fn load_xmm() {
 
 /// Runs translated code at `code` on `cpu` until it exits. A panic in the platform resumes
 /// unwinding from here.
-pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: *const u8) {
+pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: JumpEntry) {
     let mut call = Call {
         function: simulate,
         cpu,
@@ -315,7 +316,7 @@ pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: *const u8) {
     // resumed after a flush: every flush sets an event, at which `Cpu::simulate` leaves, or is
     // `Cpu::host_code`, after which it resumes in new code. The header's pointers were set just
     // above.
-    unsafe { enter(header, code) };
+    unsafe { enter(header, code.address()) };
     if let Some(panic) = call.panic {
         resume_unwind(panic);
     }

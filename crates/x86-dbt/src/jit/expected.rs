@@ -27,6 +27,6 @@ impl Jit {
 impl Translator {
     fn expect_code(&mut self) {
         let [hot, cold] = CODE;
-        self.arena.expect(hot, cold);
+        self.code.preallocate(hot, cold);
     }
 }

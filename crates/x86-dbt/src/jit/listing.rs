@@ -126,6 +126,13 @@ impl Jit {
         })
     }
 
+    /// How many translations the checker of emitted code has rejected. Their blocks are interpreted.
+    /// Any number but 0 indicates a bug in this crate.
+    #[must_use]
+    pub fn rejected_units(&self) -> u64 {
+        self.0.translator.rejected
+    }
+
     /// How many blocks of 16-, 32- and 64-bit code have been translated so far.
     #[must_use]
     pub fn translated_by_width(&self) -> [u64; 3] {

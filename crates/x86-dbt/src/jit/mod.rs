@@ -34,8 +34,9 @@ pub use crate::exec::code_cache::TranslatorCounters;
 pub use crate::exec::code_cache::profiling::{GeneratedCode, set_code_listener};
 pub use crate::exec::views::Jit;
 use crate::exec::{Call, Cpu};
+use crate::memory::entry_point::{CallEntry, JumpEntry};
 use crate::memory::fetch_pages::FetchPage;
-use crate::memory::layout::{Bank, NO_LINK, UnitPages, call_cache};
+use crate::memory::layout::{Bank, NO_LINK, UnitPages};
 use crate::platform::Platform;
 pub use ahead::HotCode;
 pub use listing::{GuestInstruction, HostCode, Translation};
@@ -103,7 +104,7 @@ impl Cpu {
     }
 
     /// The entry of `block`'s host code, if it is or should be translated.
-    fn host_code(&mut self, block: &Rc<Block>) -> Option<*const u8> {
+    fn host_code(&mut self, block: &Rc<Block>) -> Option<JumpEntry> {
         let mode = self.translation_mode()?;
         if self.run.deadline - self.ticks < block.ops.len() as u64 {
             return None;
@@ -119,7 +120,7 @@ impl Cpu {
         }
         let known = self.translator.find(block, mode, is_alone);
         let suits =
-            |unit: &UnitId| call == Call::None || self.translator.call_entry(*unit).is_some();
+            |unit: &UnitId| call == Call::None || self.translator.code.call_entry(*unit).is_some();
         let unit = match known.filter(suits) {
             Some(unit) => unit,
             None => self
@@ -131,18 +132,19 @@ impl Cpu {
         self.allow_fetch(unit, block.linear());
         self.translator.chain(unit);
         if !is_alone {
-            let checked_entry = self.translator.checked_entry(unit);
+            let checked_entry = self.translator.code.checked_entry(unit);
             let frame = &mut self.tlb.frame;
             frame.remember_jump(mode.index(), block.entry(), checked_entry);
             if let Some(entry) = self
                 .translator
+                .code
                 .call_entry(unit)
                 .filter(|_| call == Call::Indirect)
             {
-                frame.remember_jump(call_cache(mode.index()), block.entry(), entry);
+                frame.remember_jump(mode.index(), block.entry(), entry);
             }
         }
-        Some(self.translator.address(unit))
+        Some(self.translator.code.start(unit))
     }
 
     /// Opens the entry check of `unit`, whose code at `linear` was just fetched.
@@ -156,7 +158,7 @@ impl Cpu {
     }
 
     /// The entry of the host code for RIP, if a jump there would find it.
-    fn known_code(&mut self) -> Option<*const u8> {
+    fn known_code(&mut self) -> Option<JumpEntry> {
         let mode = self.translation_mode()?;
         // Units for which the budget is too small exit immediately.
         if self.run.deadline - self.ticks < OPS_MAX as u64 {
@@ -165,8 +167,8 @@ impl Cpu {
         let entry = entry(self.derived.base[usize::from(CS)], self.rip);
         let (mode, frame) = (mode.index(), &mut self.tlb.frame);
         // Lets the next indirect call find its target without leaving translated code.
-        if self.run.call == Call::Indirect && frame.jump(call_cache(mode), entry).is_none() {
-            return None;
+        if self.run.call == Call::Indirect {
+            let _: CallEntry = frame.jump(mode, entry)?;
         }
         frame.jump(mode, entry)
     }
@@ -189,6 +191,9 @@ impl Cpu {
         let (kind, bank) = ((mode, is_alone), self.fetch_bank());
         let placed = self.place(block, kind, bank);
         let unit = placed.or_else(|| {
+            if block.is_rejected.get() {
+                return None;
+            }
             self.forget_translations();
             self.place(block, kind, bank)
         })?;
@@ -201,7 +206,7 @@ impl Cpu {
     fn can_translate(&self, block: &Block, mode: Mode) -> bool {
         // Every path to a stop must go through the run loop.
         let has_stop = self.observers.stops.has(block.linear());
-        block.is_valid() && ahead::fits(block, mode) && !has_stop
+        block.is_valid() && ahead::fits(block, mode) && !has_stop && !block.is_rejected.get()
     }
 
     /// Places host code for `block`, fetched through `bank`; `None` if the code cache is full.
@@ -225,7 +230,7 @@ impl Cpu {
     }
 
     /// Runs host code until it exits, and copies the state back.
-    fn enter(&mut self, p: &mut dyn Platform, code: *const u8) {
+    fn enter(&mut self, p: &mut dyn Platform, code: JumpEntry) {
         let budget = self.budget();
         self.translator.stats.entries += 1;
         self.run.call = Call::None;
@@ -234,7 +239,7 @@ impl Cpu {
         self.lend(budget);
         let header = self.tlb.frame.header();
         header.link = NO_LINK;
-        self.translator.publish();
+        self.translator.code.publish();
         let header = self.tlb.frame.header();
         (header.xmm_live, header.x87_live, header.x87_saved) = (0, 0, 0);
         enter::run(self, p, code);

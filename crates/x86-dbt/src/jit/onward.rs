@@ -3,7 +3,6 @@
 
 use std::rc::Rc;
 
-use crate::codegen::emit::WHOLE_LINK;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::exec::Cpu;
 use crate::exec::block::Block;
@@ -59,10 +58,9 @@ impl Translator {
     /// The link at the end of the latest unit's hot part, and the distance of its target from the
     /// unit's start.
     fn last_link(&self, latest: UnitId) -> Option<(u32, u64)> {
-        let end = self.units[latest.0 as usize].end;
         let links = self.links.iter().enumerate().rev();
         let mut its = links.take_while(|(_, link)| link.from == latest);
-        let (number, link) = its.find(|(_, link)| link.at + WHOLE_LINK as u32 == end)?;
+        let (number, link) = its.find(|&(number, _)| self.code.ends_with(latest, number as u32))?;
         Some((number as u32, link.distance))
     }
 }

@@ -75,7 +75,7 @@ impl Cpu {
         let stays = after.is_settled && !is_kicked && !self.may_exit_to_user();
         let resumes = goes_on || stays && self.resume_elsewhere(p);
         if resumes {
-            self.translator.publish();
+            self.translator.code.publish();
             // No budget for another iteration: a loop then exits from a replaced unit.
             let unit = site.unit();
             let is_replaced = goes_on && !self.translator.units[unit.0 as usize].is_current(unit);
@@ -116,7 +116,7 @@ impl Cpu {
                 code
             }
         };
-        self.tlb.frame.header().resume = code as u64;
+        self.tlb.frame.header().resume = code.address() as u64;
         true
     }
 

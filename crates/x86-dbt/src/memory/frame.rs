@@ -9,6 +9,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use super::entry_point::EntryPoint;
 use super::kick::Kicker;
 use super::layout::{
     BYTES, CACHES, EDGE_COUNTS, EDGES, ENTRIES, Entry, FETCH_PAGES, FETCH_PAGES_MAX, Header,
@@ -184,12 +185,18 @@ impl Frame {
     }
 
     /// The target in host code of jumps to `linear`, if it is known.
-    pub(crate) fn jump(&mut self, cache: usize, linear: u64) -> Option<*const u8> {
+    pub(crate) fn jump<const IS_CALLED: bool>(
+        &mut self,
+        mode: usize,
+        linear: u64,
+    ) -> Option<EntryPoint<IS_CALLED>> {
+        let cache = EntryPoint::<IS_CALLED>::cache(mode);
         for slot in jump_slots(linear) {
             let is_known = is_known(&self.known_jumps[cache], slot);
             let jump = is_known.then(|| self.jumps(cache)[slot])?;
             if jump.linear == linear {
-                return Some(jump.code);
+                // SAFETY: `remember_jump` stores only entry points of this type in this cache.
+                return Some(unsafe { EntryPoint::new(jump.code) });
             }
             // Only displaced entries are in the second slot, which the host has rarely cached.
             if jump.code.is_null() {
@@ -207,7 +214,13 @@ impl Frame {
 
     /// Records that jumps to `linear` continue at `code`. The former entry of its first slot moves
     /// to that entry's own second slot.
-    pub(crate) fn remember_jump(&mut self, cache: usize, linear: u64, code: *const u8) {
+    pub(crate) fn remember_jump<const IS_CALLED: bool>(
+        &mut self,
+        mode: usize,
+        linear: u64,
+        code: EntryPoint<IS_CALLED>,
+    ) {
+        let (cache, code) = (EntryPoint::<IS_CALLED>::cache(mode), code.address());
         let [slot, _] = jump_slots(linear);
         self.know_jump(cache, slot);
         let old = self.jumps(cache)[slot];
@@ -312,6 +325,7 @@ unsafe impl Send for Frame {}
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::memory::entry_point::{CallEntry, JumpEntry};
 
     #[test]
     fn empty_jump_slot_tag_never_matches() {
@@ -323,15 +337,19 @@ mod tests {
     #[test]
     fn nearby_jumps_are_cached_and_evicted() {
         let mut frame = Frame::new().unwrap();
-        let code = |linear: u64| std::ptr::without_provenance::<u8>(linear as usize + 1);
+        // SAFETY: no code runs.
+        let code = |linear: u64| unsafe {
+            JumpEntry::new(std::ptr::without_provenance(linear as usize + 1))
+        };
         let near = || (0x1_2340..0x1_234f).step_by(3);
         for linear in near() {
             frame.remember_jump(0, linear, code(linear));
         }
         for linear in near() {
             assert_eq!(frame.jump(0, linear), Some(code(linear)));
+            assert_eq!(frame.jump(0, linear), None::<CallEntry>);
             frame.forget_jump(0, linear);
-            assert_eq!(frame.jump(0, linear), None);
+            assert_eq!(frame.jump(0, linear), None::<JumpEntry>);
         }
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod address_space;
 pub(crate) mod code_pages;
 mod copies;
 pub(crate) mod device_pages;
+pub(crate) mod entry_point;
 pub(crate) mod fetch_pages;
 pub(crate) mod frame;
 mod held_pages;

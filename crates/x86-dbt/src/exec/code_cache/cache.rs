@@ -1,7 +1,6 @@
 //! The code cache: placement, lookup and invalidation of translations.
 
 use std::io;
-use std::ops::Range;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
@@ -13,7 +12,8 @@ use super::profiling;
 use super::settled::Settling;
 use super::unit::Unit;
 use super::{THRESHOLD, THRESHOLD_ELSEWHERE, TranslatorCounters};
-use crate::arena::{Arena, Parts};
+use crate::arena::Arena;
+use crate::check::{CodeCache, Level2, Violation};
 use crate::codegen::entry_check::{Entries, with_entry_check};
 use crate::codegen::lower::{Lowering, Policy};
 use crate::codegen::lowered::{Lowered, Mark};
@@ -51,13 +51,11 @@ pub(crate) struct Translator {
     pub(crate) omits_edge_counters: bool,
     /// Other processors run at the same time.
     pub(crate) is_parallel: bool,
-    pub(crate) arena: Arena,
+    pub(crate) code: CodeCache,
     pub(crate) units: Vec<Unit>,
     pub(crate) links: Vec<Link>,
     /// At least one unit has been relocated.
     pub(crate) has_moved: bool,
-    /// Relocations: code cache offsets of embedded guest RIP-relative addresses.
-    pub(crate) words: Vec<u32>,
     /// Number of units at the latest [`chain_all`](Self::chain_all).
     pub(crate) all_chained: usize,
     /// The link through which translated code last exited, or [`AWAY`] plus the unit whose entry
@@ -69,6 +67,8 @@ pub(crate) struct Translator {
     pub(crate) simulated: bool,
     pub(crate) settling: Settling,
     pub(crate) stats: TranslatorCounters,
+    /// Number of units that the checker has rejected.
+    pub(crate) rejected: u64,
     /// Units of 16-, 32- and 64-bit code.
     pub(crate) by_width: [u64; 3],
 }
@@ -89,11 +89,14 @@ impl Translator {
             omits_edge_counters: false,
             hooked_blocks: HookedRanges::default(),
             is_parallel: ram.is_parallel(),
-            arena: new_arena((ram.size() / 4).clamp(least, most) as usize)?,
+            code: CodeCache::new(
+                new_arena((ram.size() / 4).clamp(least, most) as usize)?,
+                Level2::for_guest(ram.size()),
+            ),
             units: Vec::new(),
             links: Vec::new(),
             has_moved: false,
-            words: Vec::new(),
+            rejected: 0,
             all_chained: 0,
             pending: None,
             end: 0,
@@ -166,20 +169,13 @@ impl Translator {
         }
         frame.forget_returns(u32::MAX);
         self.links.clear();
-        self.words.clear();
         self.has_moved = false;
         self.all_chained = 0;
         self.pending = None;
         // A perf map has one name for each address, so addresses are reused as late as possible.
-        if !profiling::has_listener() || self.arena.room(PROFILING_RESERVE, 0).is_none() {
-            self.arena.flush();
-        }
+        let is_full = self.code.room(PROFILING_RESERVE, 0).is_none();
+        self.code.clear(is_full || !profiling::has_listener());
         self.stats.resets += 1;
-    }
-
-    /// Call before code runs, if links were chained or unchained since the last call.
-    pub(crate) fn publish(&mut self) {
-        self.arena.publish();
     }
 
     fn policy(&self, checks_alone: bool) -> Policy {
@@ -191,12 +187,6 @@ impl Translator {
         }
     }
 
-    /// The entry of `unit` for calls, if it has one.
-    pub(crate) fn call_entry(&self, unit: UnitId) -> Option<*const u8> {
-        let entry = self.units[unit.0 as usize].call_entry?;
-        Some(self.arena.address(entry))
-    }
-
     /// `block`'s translation for `mode`, if it has one.
     pub(crate) fn find(&self, block: &Block, mode: Mode, is_alone: bool) -> Option<UnitId> {
         let unit = block.unit_of_kind(mode, is_alone);
@@ -205,17 +195,6 @@ impl Translator {
 
     pub(crate) fn pages(&self, unit: UnitId) -> UnitPages {
         self.units[unit.0 as usize].pages
-    }
-
-    /// The entry of a unit whose pages are known to be mapped.
-    pub(crate) fn address(&self, unit: UnitId) -> *const u8 {
-        self.arena.address(self.units[unit.0 as usize].code)
-    }
-
-    /// The entry for jumps from anywhere.
-    pub(crate) fn checked_entry(&self, unit: UnitId) -> *const u8 {
-        self.arena
-            .address(self.units[unit.0 as usize].checked_entry)
     }
 
     /// Host code for `block`; `taken` has a bit for each branch that may be
@@ -271,7 +250,7 @@ impl Translator {
         Lowering::new(&guest, *mode, id, self.policy(*is_alone)).list()
     }
 
-    /// Places host code for `block`; `None` if the code cache is full.
+    /// Places host code for `block`; `None` if the code cache is full or the code is rejected.
     pub(crate) fn place(
         &mut self,
         block: &Rc<Block>,
@@ -294,34 +273,37 @@ impl Translator {
         let called = (block.is_called() && !is_alone).then_some(mode);
         let (split, entries) = with_numbers(&mut lowered, (id, called), first_link, pages, block);
         let (hot, cold) = split.lengths();
-        let at = self.arena.room(hot, cold)?;
-        let start = entries.start;
+        let at = self.code.room(hot, cold)?;
+        // Coverage uses linear addresses.
+        let is_relocatable = block.page.can_move()
+            && moved::reaches(block.linear())
+            && !self.counts_edges
+            && !split.is_fixed();
+        let unchecked = split.into_unit(at, mode, entries, &lowered.links, is_relocatable);
+        if let Err(violation) = self.code.insert(unchecked) {
+            self.reject(block, mode, violation);
+            return None;
+        }
         for link in lowered.links {
             let distance = link.target.wrapping_sub(block.rip());
-            let at = split.place(start + link.at, at);
-            self.links.push(Link::new(id, at, distance, link.kind));
+            self.links.push(Link::new(id, distance, link.kind));
         }
         self.stats.units += 1;
         self.by_width[mode.bits().ilog2() as usize - 4] += 1;
         self.stats.instructions += block.ops.len() as u64;
         self.stats.left_to_interpreter += lowered.untranslated as u64;
         self.stats.code_bytes += (hot + cold) as u64;
-        let words = self.keep_words(block, &split, at);
         self.units.push(Unit {
             block: Rc::clone(block),
             mode,
             is_alone,
             pages,
             moved_by: 0,
-            checked_entry: split.place(entries.checked, at),
-            call_entry: called.map(|_| at.hot),
-            code: split.place(start, at),
-            end: at.hot + hot as u32,
             incoming: SmallVec::new(),
             is_recent: true,
             strays: 0,
             heat: Vec::new(),
-            words,
+            is_relocatable,
             #[cfg(debug_assertions)]
             origin: Origin {
                 trapping: block.trapping(),
@@ -330,14 +312,9 @@ impl Translator {
                 first_link,
             },
         });
-        self.arena.push_parts(at, split.bytes(at));
-        let code = self.arena.address(at.hot);
+        let code = self.code.address(id);
         profiling::report(code, hot, block.linear());
-        profiling::report(
-            code.wrapping_add((at.cold - at.hot) as usize),
-            cold,
-            block.linear(),
-        );
+        profiling::report(code + (at.cold - at.hot) as usize, cold, block.linear());
         if is_alone {
             block.set_unit_alone(Some(id));
         } else {
@@ -349,16 +326,22 @@ impl Translator {
         Some(id)
     }
 
-    /// Records the offsets of addresses in the host code of `block`, if the code can be moved by
-    /// changing only them.
-    fn keep_words(&mut self, block: &Block, split: &Split, at: Parts) -> Option<Range<u32>> {
-        // Coverage uses linear addresses.
-        if !block.page.can_move() || !moved::reaches(block.linear()) || self.counts_edges {
-            return None;
+    /// Leaves `block` to the interpreter, because of a bug in the code generator.
+    #[cold]
+    fn reject(&mut self, block: &Block, mode: Mode, violation: Violation) {
+        block.is_rejected.set(true);
+        self.rejected += 1;
+        let (linear, bytes) = (block.linear(), block.bytes());
+        let message = format!(
+            "the translation of {bytes:02x?} at {linear:#x} in {mode:?} is rejected: {violation}"
+        );
+        // A guest that has found such a bug must not fill the host's log.
+        if self.rejected.is_power_of_two() {
+            log::error!("{message}. The code is interpreted; please report this bug");
         }
-        let start = self.words.len() as u32;
-        self.words.extend(split.addresses(at)?);
-        Some(start..self.words.len() as u32)
+        if cfg!(any(debug_assertions, fuzzing)) {
+            panic!("{message}");
+        }
     }
 }
 
@@ -390,7 +373,7 @@ mod tests {
         for (ram_mib, cache_mib) in [(2, 256), (1200, 300), (2100, 512)] {
             let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), ram_mib << 20)]);
             let translator = Translator::new(&Ram::new(memory.unwrap()).unwrap()).unwrap();
-            let end = translator.arena.room(0, 0).unwrap().cold;
+            let end = translator.code.room(0, 0).unwrap().cold;
             assert_eq!(end, cache_mib << 20);
         }
     }

@@ -5,7 +5,6 @@ use rustc_hash::FxHashMap;
 
 use super::cache::Translator;
 use super::unit::Unit;
-use crate::codegen::emit::{LINK_BYTES, NOP, WHOLE_LINK, call, called, jump};
 use crate::codegen::lowered::LinkKind;
 use crate::codegen::unit::UnitId;
 use crate::exec::block::Block;
@@ -19,12 +18,6 @@ const STRAYS_MAX: u8 = 32;
 pub(crate) struct Link {
     /// The unit that contains the jump.
     pub(crate) from: UnitId,
-    /// Offset in the arena of the code that leaves.
-    pub(crate) at: u32,
-    /// The original code bytes, for unchaining.
-    unchained: [u8; LINK_BYTES],
-    /// The link's target follows immediately in the code cache.
-    is_followed: bool,
     /// Distance of the target from the unit's start.
     pub(crate) distance: u64,
     kind: LinkKind,
@@ -32,23 +25,14 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// An unchained link at `at` in the code of `from`.
-    pub(crate) fn new(from: UnitId, at: u32, distance: u64, kind: LinkKind) -> Self {
+    /// An unchained link in the code of `from`.
+    pub(crate) fn new(from: UnitId, distance: u64, kind: LinkKind) -> Self {
         Self {
             from,
-            at,
-            unchained: NOP,
-            is_followed: false,
             distance,
             kind,
             is_chained: false,
         }
-    }
-
-    /// The offset that is overwritten: the first half by a jump, or the second half, so that
-    /// execution falls through to the target.
-    fn patched(&self) -> u32 {
-        self.at + u32::from(self.is_followed) * LINK_BYTES as u32
     }
 }
 
@@ -56,9 +40,8 @@ impl Translator {
     /// Unchains the links to `unit`, so that they look up their target again.
     pub(crate) fn unchain(&mut self, unit: UnitId) {
         for link in std::mem::take(&mut self.units[unit.0 as usize].incoming) {
-            let link = &mut self.links[link as usize];
-            link.is_chained = false;
-            self.arena.patch(link.patched(), &link.unchained);
+            self.links[link as usize].is_chained = false;
+            self.code.unchain(link);
         }
     }
 
@@ -112,49 +95,15 @@ impl Translator {
         {
             return;
         }
-        if link.kind == LinkKind::Call {
-            return self.lead_call(number, unit);
-        }
+        // The running unit's page is mapped, but may no longer be when a callee returns.
         let is_near = link.kind != LinkKind::Return
             && from.pages.first == to.pages.first
             && to.pages.second.is_none();
-        from.block.page.join(&to.block.page);
-        let entry = if is_near { to.code } else { to.checked_entry };
-        let end = link.at + WHOLE_LINK as u32;
-        let is_followed = from.end == end && to.checked_entry == end;
-        let link = &mut self.links[number as usize];
-        (link.is_chained, link.is_followed) = (true, is_followed);
-        let at = link.patched();
-        link.unchained = std::array::from_fn(|n| self.arena.bytes(at, LINK_BYTES)[n]);
-        let chained = match is_followed {
-            true => NOP,
-            false => jump(at as usize, entry as usize),
-        };
-        self.arena.patch(at, &chained);
-        self.units[unit.0 as usize].incoming.push(number);
-        self.stats.chained += 1;
-    }
-
-    /// Like `lead`, for a call, if `unit` has an entry for calls. From now on returns may reach the
-    /// code after the call, so that only that code may exit there.
-    fn lead_call(&mut self, number: u32, unit: UnitId) {
-        let link = self.links[number as usize];
-        let from = &self.units[link.from.0 as usize];
-        let to = &self.units[unit.0 as usize];
-        let Some(entry) = to.call_entry else {
+        if !self.code.chain(number, unit, is_near) {
             return;
-        };
+        }
         from.block.page.join(&to.block.page);
-        let (at, after) = (link.at, link.at + LINK_BYTES as u32);
-        let half = |at: u32| std::array::from_fn(|n| self.arena.bytes(at, LINK_BYTES)[n]);
-        let unchained = match half(after) {
-            NOP => half(at),
-            way_out => call(at as usize, called(after as usize, way_out)),
-        };
-        self.arena.patch(at, &call(at as usize, entry as usize));
-        self.arena.patch(after, &NOP);
-        let link = &mut self.links[number as usize];
-        (link.is_chained, link.unchained) = (true, unchained);
+        self.links[number as usize].is_chained = true;
         self.units[unit.0 as usize].incoming.push(number);
         self.stats.chained += 1;
     }

@@ -41,7 +41,7 @@ impl Translator {
             return;
         }
         let mut lowered = self.lower_uncached(&unit.block, (unit.mode, unit.is_alone), id, taken);
-        let called = unit.call_entry.map(|_| unit.mode);
+        let called = self.code.call_entry(id).map(|_| unit.mode);
         let (mut split, entries) = with_numbers(
             &mut lowered,
             (id, called),
@@ -57,7 +57,7 @@ impl Translator {
             .collect();
         let (mut hot, mut cold) = split.bytes(at);
         for (part, from) in [(&mut hot, at.hot), (&mut cold, at.cold)] {
-            let found = self.arena.bytes(from, part.len());
+            let found = self.code.bytes(from, part.len());
             // Links may be chained.
             for link in links.iter().filter_map(|link| link.checked_sub(from)) {
                 let link = link as usize..link as usize + WHOLE_LINK;

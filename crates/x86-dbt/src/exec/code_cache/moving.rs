@@ -33,20 +33,18 @@ impl Translator {
         if !unit.is_current(id) || !unit.block.is_valid() {
             return false;
         }
-        let Some(words) = unit.words.clone() else {
+        if !unit.is_relocatable {
             self.detach(frame, id);
             return false;
-        };
-        for word in &self.words[words.start as usize..words.end as usize] {
-            self.arena.add_to_word(*word, by);
         }
+        self.code.relocate(id, by);
         self.has_moved = true;
         let unit = &mut self.units[id.0 as usize];
         unit.moved_by = unit.moved_by.wrapping_add(by);
         if !unit.is_alone {
             let (mode, entry) = (unit.mode.index(), unit.block.entry());
             if frame.forget_jump(mode, entry) {
-                let code = self.checked_entry(id);
+                let code = self.code.checked_entry(id);
                 frame.remember_jump(mode, entry.wrapping_add(by), code);
             }
         }

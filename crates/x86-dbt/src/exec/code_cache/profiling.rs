@@ -30,9 +30,9 @@ pub(crate) fn has_listener() -> bool {
     LISTENER.get().is_some()
 }
 
-pub(crate) fn report(start: *const u8, length: usize, guest: u64) {
+pub(crate) fn report(start: usize, length: usize, guest: u64) {
     if let Some(listener) = LISTENER.get().filter(|_| length > 0) {
-        let host = start.addr()..start.addr() + length;
+        let host = start..start + length;
         listener(&GeneratedCode { host, guest });
     }
 }

@@ -1,6 +1,5 @@
 //! The record of one translation.
 
-use std::ops::Range;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
@@ -21,14 +20,6 @@ pub(crate) struct Unit {
     pub(crate) pages: UnitPages,
     /// The distance by which the unit's block has moved since the translation was made.
     pub(crate) moved_by: u64,
-    /// The entry point for jumps from other pages, an offset in the arena.
-    pub(crate) checked_entry: u32,
-    /// The entry point for calls, if the unit has one.
-    pub(crate) call_entry: Option<u32>,
-    /// The start of the unit's code, after the entry check.
-    pub(crate) code: u32,
-    /// The end of the unit's hot code.
-    pub(crate) end: u32,
     /// Links that are chained to this unit.
     pub(crate) incoming: SmallVec<[u32; 4]>,
     /// Whether the unit has run since the [watch](crate::jit::Jit::record_recent_code) began.
@@ -38,9 +29,8 @@ pub(crate) struct Unit {
     /// For each instruction the number of recent traps, or of recent runs without a trap if it is
     /// left to the interpreter.
     pub(crate) heat: Vec<u8>,
-    /// The entries of [`words`](super::Translator::words) that belong to this unit, if it is
-    /// relocatable.
-    pub(crate) words: Option<Range<u32>>,
+    /// The code can follow its block to another linear address.
+    pub(crate) is_relocatable: bool,
     #[cfg(debug_assertions)]
     pub(crate) origin: Origin,
 }

@@ -1,0 +1,251 @@
+//! Level 2: invariants 8 to 12, by abstract interpretation, as in `VeriWasm` (Johnson et al., NDSS
+//! 2021).
+//!
+//! One pass in reverse postorder suffices, because all values are forgotten at a loop's header: no
+//! check lasts from one iteration to the next.
+
+mod guards;
+mod step;
+mod tables;
+mod transfers;
+
+use core::mem::offset_of;
+
+use super::decode::Decoder;
+use super::form::{Flow, Operation};
+use super::graph::Graph;
+use super::slots::{PinField, PinId};
+use super::values::{Check, Facts, Value, Values};
+use super::{Invariant, UncheckedUnit, Violation};
+use crate::memory::layout::{Header, SHARES};
+
+// Indices in `State::locations`. The registers come first.
+const RAX: usize = 0;
+const RCX: usize = 1;
+const RDX: usize = 2;
+const RSI: usize = 6;
+const RDI: usize = 7;
+const R14: usize = 14;
+const R15: usize = 15;
+const SPILLED: usize = 16;
+const TEMPORARY: usize = SPILLED + 3;
+/// Not in memory: the pin that was checked or filled last.
+const PINNED: usize = TEMPORARY + 2;
+/// The guest address that the miss handler could not translate.
+const MISSED: usize = PINNED + 1;
+const SHARED: usize = MISSED + 1;
+const LOCATIONS: usize = SHARED + SHARES;
+
+/// The location of the header's word that contains `offset`, if its value is tracked.
+#[inline]
+fn header_location(offset: usize) -> Option<usize> {
+    let field = |start: usize, first: usize, end: usize| {
+        let word = offset.wrapping_sub(start) / 8;
+        (word < end - first).then(|| first + word)
+    };
+    field(offset_of!(Header, spill_slots), SPILLED, TEMPORARY)
+        .or_else(|| field(offset_of!(Header, shares), SHARED, LOCATIONS))
+        .or_else(|| field(offset_of!(Header, temporary), TEMPORARY, PINNED))
+        .or_else(|| field(offset_of!(Header, stretch), MISSED, SHARED))
+}
+
+#[derive(Clone)]
+struct State {
+    locations: [Value; LOCATIONS],
+    facts: Facts,
+    /// The vector registers that hold the guest's values.
+    vectors: u8,
+    /// This is a slow path, after the interpreter has executed the instruction.
+    is_interpreted: bool,
+    update: Option<Update>,
+}
+
+/// A table entry that is partly written. It must be complete before other code can read it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Update {
+    /// A pin, up to this field.
+    Pin(PinId, PinField, Check),
+    /// The key at this index of the return cache.
+    Return(usize),
+}
+
+impl State {
+    fn unknown(values: &mut Values, vectors: u8) -> Self {
+        Self {
+            locations: std::array::from_fn(|_| values.unknown()),
+            facts: Facts::default(),
+            vectors,
+            is_interpreted: false,
+            update: None,
+        }
+    }
+
+    fn join(&mut self, other: &Self, values: &mut Values) {
+        let pairs = self.locations.iter_mut().zip(&other.locations);
+        for (location, (own, &new)) in pairs.enumerate() {
+            if *own == new {
+                continue;
+            }
+            // Invariant 16 is assumed: a slow path leaves the guest's registers as the fast one does.
+            let is_guest = matches!(location, ..R14 | SPILLED..TEMPORARY);
+            match (self.is_interpreted, other.is_interpreted) {
+                (false, true) if is_guest => {}
+                (true, false) if is_guest => *own = new,
+                _ => *own = values.join(*own, new),
+            }
+        }
+        self.facts = values.common(self.facts, other.facts);
+        self.vectors &= other.vectors;
+        self.is_interpreted &= other.is_interpreted;
+    }
+}
+
+/// The interpretation of one path.
+struct Path<'a> {
+    unit: &'a UncheckedUnit,
+    values: &'a mut Values,
+    state: State,
+}
+
+/// The state at the start of each block that has been reached.
+#[derive(Default)]
+struct BlockStates {
+    /// For each instruction, an index in `states`.
+    indices: Vec<Option<u32>>,
+    states: Vec<State>,
+}
+
+impl BlockStates {
+    /// Follows an edge to `block`.
+    fn merge(
+        &mut self,
+        graph: &Graph,
+        block: usize,
+        state: &State,
+        values: &mut Values,
+    ) -> Result<(), Invariant> {
+        let is_loop_header = graph.instructions[block].is_loop_header;
+        Invariant::Table.require(!is_loop_header || state.update.is_none())?;
+        let Some(index) = self.indices[block] else {
+            self.indices[block] = Some(self.states.len() as u32);
+            match is_loop_header {
+                true => self.states.push(State::unknown(values, state.vectors)),
+                false => self.states.extend_from_slice(std::slice::from_ref(state)),
+            }
+            return Ok(());
+        };
+        let known = &mut self.states[index as usize];
+        if is_loop_header {
+            return Invariant::VectorState.require(known.vectors & !state.vectors == 0);
+        }
+        known.join(state, values);
+        Invariant::Table.require(known.update == state.update)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct DataFlow {
+    graph: Graph,
+    values: Values,
+    blocks: BlockStates,
+}
+
+impl DataFlow {
+    /// Checks a unit that has passed level 1.
+    #[inline(never)]
+    pub(super) fn check(
+        &mut self,
+        decoder: &mut Decoder,
+        unit: &UncheckedUnit,
+    ) -> Result<(), Violation> {
+        let Self {
+            graph,
+            values,
+            blocks,
+        } = self;
+        graph.build(decoder, unit)?;
+        values.clear();
+        blocks.states.clear();
+        blocks.indices.clear();
+        blocks.indices.resize(graph.instructions.len(), None);
+        let state = State::unknown(values, 0);
+        for entry in graph.entries {
+            blocks
+                .merge(graph, entry, &state, values)
+                .map_err(|broken| broken.at(0))?;
+        }
+        let mut path = Path {
+            unit,
+            values,
+            state,
+        };
+        for &block in graph.postorder.iter().rev() {
+            let known = blocks.indices[block].expect("a predecessor comes first");
+            path.state.clone_from(&blocks.states[known as usize]);
+            let mut index = block;
+            let result = path.run_block(graph, blocks, &mut index);
+            result.map_err(|broken| broken.at(graph.instructions[index].position))?;
+        }
+        Ok(())
+    }
+}
+
+impl Path<'_> {
+    /// Interprets the block at `index`, which advances to the last instruction that was reached.
+    fn run_block(
+        &mut self,
+        graph: &Graph,
+        blocks: &mut BlockStates,
+        index: &mut usize,
+    ) -> Result<(), Invariant> {
+        self.state.is_interpreted &= graph.instructions[*index].position >= self.unit.hot.len();
+        let mut flags = None;
+        loop {
+            let i = &graph.instructions[*index];
+            // A guard's branch directly follows its comparison.
+            let comparison = flags.take();
+            match (i.target, i.form.operation, comparison) {
+                (Some(target), Operation::JumpIf(relation), Some(comparison)) => {
+                    let before = self.state.clone();
+                    self.assume(comparison, relation);
+                    blocks.merge(graph, target, &self.state, self.values)?;
+                    self.state = before;
+                    self.assume(comparison, relation.negated());
+                }
+                (Some(target), ..) => blocks.merge(graph, target, &self.state, self.values)?,
+                _ => {}
+            }
+            match i.form.flow {
+                Flow::Next => flags = self.step(i)?,
+                Flow::Link => self.leave(graph.is_call_link(*index))?,
+                Flow::Call => self.forget_all(),
+                Flow::IndirectCall => self.call(i)?,
+                Flow::IndirectJump | Flow::Push => self.jump(i)?,
+                Flow::Pop => self.pop(i)?,
+                Flow::Branch | Flow::Jump | Flow::Return | Flow::Trap => {}
+            }
+            if !i.form.flow.falls_through() {
+                return Ok(());
+            }
+            *index += 1;
+            if graph.instructions[*index].is_target {
+                return blocks.merge(graph, *index, &self.state, self.values);
+            }
+        }
+    }
+
+    #[inline]
+    fn get(&self, location: impl Into<usize>) -> Value {
+        self.state.locations[location.into()]
+    }
+
+    #[inline]
+    fn forget(&mut self, location: usize) {
+        self.state.locations[location] = self.values.unknown();
+    }
+
+    /// Nothing is known after a hook, or after a call of a unit: any return may continue there.
+    fn forget_all(&mut self) {
+        self.state = State::unknown(self.values, 0);
+    }
+}

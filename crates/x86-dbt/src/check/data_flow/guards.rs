@@ -1,0 +1,176 @@
+//! What a branch proves, and which proofs an instruction needs (invariants 8, 11 and 12).
+
+use super::{MISSED, PINNED, Path, R14, R15, RAX, RCX, RDI, RDX, RSI};
+use crate::check::Invariant;
+use crate::check::form::{Memory, Operand, Operation, Relation, access};
+use crate::check::graph::Instruction;
+use crate::check::slots::{Cache, PinId};
+use crate::check::values::{Check, Meaning, Role, Tag, Value};
+use crate::memory::pages::PAGE;
+
+/// The origin of the status flags.
+#[derive(Clone, Copy)]
+pub(super) enum Comparison {
+    Values(Value, Value),
+    /// The probe in R14 with a limit of its pin.
+    PinLimit(PinId, Check),
+    /// R14 with the key at index R15.
+    Key(Cache),
+    /// The word that tells whether these vector registers are loaded, with zero.
+    Loaded(u8),
+}
+
+impl Path<'_> {
+    /// Interprets CMP, or TEST, which sets the flags as a comparison of its result with zero does.
+    pub(super) fn compare(&mut self, i: &Instruction, a: Value, b: Value) -> Comparison {
+        let (a, b) = match i.form.operation {
+            Operation::Compare => (a, b),
+            _ if a == b => (a, Value::constant(0)),
+            _ => (self.values.apply(Operation::And, a, b), Value::constant(0)),
+        };
+        let size = i.form.sizes[0];
+        Comparison::Values(self.values.truncate(a, size), self.values.truncate(b, size))
+    }
+
+    /// Continues on the side of a branch where `relation` holds.
+    pub(super) fn assume(&mut self, comparison: Comparison, relation: Relation) {
+        let (state, values) = (&mut self.state, &mut *self.values);
+        match (comparison, relation) {
+            (Comparison::Values(a, b), _) => match (*values.meaning(a), b.as_constant()) {
+                (Meaning::Probe(address, tag), Some(limit)) if a == state.locations[R14] => {
+                    self.assume_probe(address, tag, relation, limit);
+                }
+                _ => state.facts = values.assume(state.facts, (a, relation, b)),
+            },
+            (Comparison::PinLimit(pin, check), Relation::Below) => {
+                state.locations[R14] = values.checked(Role::PageOffset, check);
+                state.locations[PINNED] = values.checked(Role::Pin(pin), check);
+            }
+            (Comparison::Key(cache), Relation::Equal) => {
+                state.locations[R15] = values.define(Meaning::Hit(cache));
+            }
+            (Comparison::Loaded(vectors), Relation::NotEqual) => state.vectors |= vectors,
+            _ => {}
+        }
+    }
+
+    fn assume_probe(&mut self, address: Value, tag: Tag, relation: Relation, limit: u64) {
+        match (tag, relation) {
+            // Tags are page-aligned, so the tag has matched and the probe is the offset.
+            (Tag::FirstWay { write } | Tag::SecondWay { write }, Relation::BelowEqual)
+                if limit < PAGE && self.has_probed_entry() =>
+            {
+                let span = (PAGE - limit) as u16;
+                let check = Check {
+                    address,
+                    span,
+                    write,
+                };
+                self.state.locations[R14] = self.values.checked(Role::PageOffset, check);
+                self.state.locations[R15] = self.values.checked(Role::Entry, check);
+            }
+            (Tag::SecondWay { .. }, Relation::Less) if limit == 0 => self.set(MISSED, address),
+            _ => {}
+        }
+    }
+
+    /// Checks that `i` can neither fault nor access memory that is not the guest's.
+    #[inline]
+    pub(super) fn check_guards(&mut self, i: &Instruction) -> Result<(), Invariant> {
+        Invariant::VectorState.require(i.form.vectors & !self.state.vectors == 0)?;
+        match i.form.operation {
+            Operation::Div | Operation::Idiv => Invariant::HostFault.require(self.can_divide(i)),
+            Operation::Stos => self.check_string(i, RDI),
+            Operation::Movs => self
+                .check_string(i, RDI)
+                .and_then(|()| self.check_string(i, RSI)),
+            _ if i.form.memory == Memory::Guest => self.check_access(i),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_access(&mut self, i: &Instruction) -> Result<(), Invariant> {
+        let mut pointer = self.address(i);
+        if i.form.operation == Operation::BitString {
+            pointer = self.word_of_bit(i, pointer).ok_or(Invariant::GuestAccess)?;
+        }
+        let span = u64::from(i.form.span);
+        let check = self.permission(pointer.without_offset(), i.form.access == access::WRITE)?;
+        Invariant::GuestAccess.require(pointer.offset.saturating_add(span) <= check.span.into())?;
+        if i.form.is_aligned {
+            let low_bits = self
+                .values
+                .apply_constant(Operation::And, pointer, span - 1);
+            Invariant::HostFault.require(self.holds(low_bits, Relation::Equal, 0))?;
+        }
+        Ok(())
+    }
+
+    fn permission(&self, pointer: Value, write: bool) -> Result<Check, Invariant> {
+        let check = self.values.check_of(pointer, Role::Pointer);
+        check
+            .filter(|check| check.write || !write)
+            .ok_or(Invariant::GuestAccess)
+    }
+
+    /// The processor adds the offset of the word that holds the bit, so `base` must be a pointer
+    /// minus that offset.
+    fn word_of_bit(&mut self, i: &Instruction, base: Value) -> Option<Value> {
+        let Operand::Register(register) = i.form.operands[1] else {
+            return None;
+        };
+        let shift = u64::from(i.form.span.ilog2());
+        let bit = self.values.sign_extend(self.get(register), i.form.span);
+        let word = self.values.apply_constant(Operation::Sar, bit, shift + 3);
+        let offset = self.values.apply_constant(Operation::Shl, word, shift);
+        match *self.values.meaning(base) {
+            Meaning::Result(Operation::Sub, pointer, found) if found == offset => Some(pointer),
+            _ => None,
+        }
+    }
+
+    /// The string at `register` must end in its page. It runs upwards, as STD is not allowed.
+    fn check_string(&mut self, i: &Instruction, register: usize) -> Result<(), Invariant> {
+        let check = self.permission(self.get(register), register == RDI)?;
+        let count = self.get(RCX);
+        let bytes = self
+            .values
+            .apply_constant(Operation::Shl, count, i.form.span.ilog2().into());
+        let start = self
+            .values
+            .apply_constant(Operation::And, check.address, PAGE - 1);
+        let end = self.values.apply(Operation::Add, start, bytes);
+        let cannot_wrap = self.values.maximum(count) <= u32::MAX.into()
+            || self.holds(count, Relation::BelowEqual, PAGE);
+        Invariant::GuestAccess.require(cannot_wrap && self.holds(end, Relation::BelowEqual, PAGE))
+    }
+
+    fn can_divide(&mut self, i: &Instruction) -> bool {
+        let (Operand::Register(register), size @ 4..) = (i.form.operands[0], i.form.sizes[0])
+        else {
+            return false;
+        };
+        let (divisor, facts) = (self.get(register), self.state.facts);
+        let high = self.values.truncate(self.get(RDX), size);
+        if i.form.operation == Operation::Div {
+            let divisor = self.values.truncate(divisor, size);
+            return self.values.holds(facts, (high, Relation::Below, divisor));
+        }
+        // The dividend fits into its low half, and the divisor is neither 0 nor -1.
+        let low = self.values.sign_extend(self.get(RAX), size);
+        let sign = self
+            .values
+            .apply_constant(Operation::Sar, low, 8 * u64::from(size) - 1);
+        let sign = self.values.truncate(sign, size);
+        let successor = self.values.truncate(divisor.plus(1), size);
+        self.values.holds(facts, (sign, Relation::Equal, high))
+            && self.holds(successor, Relation::Above, 1)
+    }
+
+    fn holds(&self, value: Value, relation: Relation, constant: u64) -> bool {
+        self.values.holds(
+            self.state.facts,
+            (value, relation, Value::constant(constant)),
+        )
+    }
+}

@@ -1,0 +1,253 @@
+//! Reads and writes of the frame: the header, the TLB, pins and target caches (invariant 9).
+//!
+//! An empty entry holds a key that belongs at another index. So an index must not only be in
+//! bounds: it must be the one for the address that is compared.
+
+use core::mem::offset_of;
+
+use super::guards::Comparison;
+use super::{PINNED, Path, R14, R15, Update, header_location};
+use crate::check::Invariant;
+use crate::check::form::{Operand, Operation, X87, XMM, YMM};
+use crate::check::graph::Instruction;
+use crate::check::slots::{Cache, PinField, PinId, Slot};
+use crate::check::values::{Check, Meaning, Role, Tag, Value};
+use crate::memory::layout::{EDGES, Header, LAST_JUMP, LAST_SET, PIN_GROUP, Pin, StackPin};
+use crate::memory::pages::PAGE;
+
+const EDGE: usize = offset_of!(Header, edge);
+const CODE_BASE: usize = offset_of!(Header, code_base);
+const XMM_LIVE: usize = offset_of!(Header, xmm_live);
+const YMM_LIVE: usize = offset_of!(Header, ymm_live);
+const X87_LIVE: usize = offset_of!(Header, x87_live);
+const R14_AND_MEMORY: [Operand; 2] = [Operand::Register(R14 as u8), Operand::Memory];
+
+impl Path<'_> {
+    /// Interprets an XOR of R14 with a tag; returns whether `i` is one.
+    #[inline]
+    pub(super) fn probe(&mut self, i: &Instruction, slot: Slot) -> Result<bool, Invariant> {
+        if i.form.operation != Operation::Xor || i.form.operands != R14_AND_MEMORY {
+            return Ok(false);
+        }
+        let address = self.get(R14);
+        match slot {
+            Slot::TlbTag { write } => {
+                Invariant::Table.require(
+                    usize::from(i.form.index) == R15 && self.address_of_set() == Some(address),
+                )?;
+                self.set_probe(address, Tag::FirstWay { write });
+            }
+            Slot::Pin {
+                pin,
+                field: PinField::Page,
+            } => {
+                Invariant::Table.require(self.state.update.is_none())?;
+                self.state.locations[R14] = match *self.values.meaning(address) {
+                    Meaning::Probe(original, tag) if tag == Tag::Pin(pin) => original,
+                    _ => self.values.define(Meaning::Probe(address, Tag::Pin(pin))),
+                };
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// The address whose set in the TLB is at offset R15.
+    fn address_of_set(&self) -> Option<Value> {
+        let shifted = self
+            .values
+            .operand_of(self.get(R15), Operation::And, LAST_SET as u64)?;
+        let rotated = self.values.operand_of(shifted, Operation::Rorx, 7);
+        rotated.or_else(|| self.values.operand_of(shifted, Operation::Shr, 7))
+    }
+
+    pub(super) fn set_probe(&mut self, address: Value, tag: Tag) {
+        let probe = self.values.define(Meaning::Probe(address, tag));
+        self.state.locations[R14] = probe;
+        self.state.locations[R15] = self.values.define(Meaning::ProbedEntry(probe));
+    }
+
+    /// Whether R15 is the entry that the probe in R14 has read.
+    pub(super) fn has_probed_entry(&self) -> bool {
+        *self.values.meaning(self.get(R15)) == Meaning::ProbedEntry(self.get(R14))
+    }
+
+    /// Interprets a CMP with a slot that has a special meaning.
+    #[inline]
+    pub(super) fn compare_entry(
+        &mut self,
+        i: &Instruction,
+        slot: Slot,
+    ) -> Result<Option<Comparison>, Invariant> {
+        if i.form.operation != Operation::Compare {
+            return Ok(None);
+        }
+        let with_zero = i.form.operands[1] == Operand::Immediate && i.immediate == 0;
+        Ok(match slot {
+            Slot::Header(XMM_LIVE) if with_zero => Some(Comparison::Loaded(XMM)),
+            Slot::Header(YMM_LIVE) if with_zero => Some(Comparison::Loaded(XMM | YMM)),
+            Slot::Header(X87_LIVE) if with_zero => Some(Comparison::Loaded(XMM | X87)),
+            _ if i.form.operands != R14_AND_MEMORY => None,
+            Slot::Key(cache) => {
+                Invariant::Table
+                    .require(usize::from(i.form.index) == R15 && self.is_index_of_key(cache))?;
+                Some(Comparison::Key(cache))
+            }
+            Slot::Pin { pin, field } => {
+                match (*self.values.meaning(self.get(R14)), limit(pin, field)) {
+                    (Meaning::Probe(address, tag), Some(limit)) if tag == Tag::Pin(pin) => {
+                        let (span, write) = ((PAGE + 1 - limit) as u16, pin.is_writable());
+                        Some(Comparison::PinLimit(
+                            pin,
+                            Check {
+                                address,
+                                span,
+                                write,
+                            },
+                        ))
+                    }
+                    _ => None,
+                }
+            }
+            _ => None,
+        })
+    }
+
+    /// Whether R15 is an index at which `cache` may hold the key in R14.
+    fn is_index_of_key(&mut self, cache: Cache) -> bool {
+        let (key, index) = (self.get(R14), self.get(R15));
+        if cache == Cache::Returns {
+            return index == self.values.truncate(key, 1);
+        }
+        let first = self.values.truncate(key, 4);
+        let second = self.values.apply_constant(Operation::Shl, first, 4);
+        let second = self.values.truncate(second, 4);
+        let bits = self
+            .values
+            .operand_of(index, Operation::And, LAST_JUMP as u64);
+        bits == Some(first) || bits == Some(second)
+    }
+
+    /// Checks the index of `slot`; returns its value, if anything is known about it.
+    #[inline]
+    pub(super) fn load(&mut self, i: &Instruction, slot: Slot) -> Result<Option<Value>, Invariant> {
+        Ok(match slot {
+            Slot::Header(CODE_BASE) => Some(Value::CODE_BASE),
+            Slot::Header(EDGE) => {
+                let edge = self.values.unknown();
+                Some(
+                    self.values
+                        .apply_constant(Operation::And, edge, EDGES as u64 - 1),
+                )
+            }
+            Slot::Header(offset) if offset % 8 == 0 => {
+                header_location(offset).map(|at| self.get(at))
+            }
+            Slot::Pin {
+                pin,
+                field: PinField::Host,
+            } => {
+                let role = if pin == PinId::Stack {
+                    Role::Addend
+                } else {
+                    Role::HostPage
+                };
+                let check = self.values.check_of(self.get(PINNED), Role::Pin(pin));
+                check.map(|check| self.values.checked(role, check))
+            }
+            Slot::TlbHost => Some(
+                self.values
+                    .checked(Role::HostPage, self.entry(i.form.index)?),
+            ),
+            Slot::TlbTag { write } => {
+                let check = self.entry(i.form.index)?;
+                (check.write == write).then(|| self.values.checked(Role::GuestPage, check))
+            }
+            Slot::Key(_) => return Err(Invariant::Table),
+            Slot::Code(cache) => {
+                let index = self.values.meaning(self.get(i.form.index));
+                Invariant::IndirectTarget.require(*index == Meaning::Hit(cache))?;
+                Some(self.values.define(Meaning::Target(cache)))
+            }
+            Slot::EdgeCount => {
+                Invariant::Table.require(self.is_edge(self.get(i.form.index)))?;
+                None
+            }
+            Slot::Header(_) | Slot::Pin { .. } | Slot::FilledPins { .. } | Slot::FetchPage => None,
+            Slot::ReturnKey { .. } | Slot::ReturnCode { .. } => None,
+        })
+    }
+
+    /// The check that has found the TLB entry in `register`.
+    pub(super) fn entry(&self, register: impl Into<usize>) -> Result<Check, Invariant> {
+        self.values
+            .check_of(self.get(register), Role::Entry)
+            .ok_or(Invariant::Table)
+    }
+
+    fn is_edge(&self, value: Value) -> bool {
+        self.values.maximum(value) < EDGES as u64
+    }
+
+    /// Interprets a write to `slot`, whose whole word becomes `value`.
+    pub(super) fn store(
+        &mut self,
+        i: &Instruction,
+        slot: Slot,
+        value: Option<Value>,
+    ) -> Result<(), Invariant> {
+        let value = value.unwrap_or_else(|| self.values.unknown());
+        match (slot, self.state.update) {
+            (Slot::Header(offset), _) => {
+                Invariant::Table.require(offset / 8 != EDGE / 8 || self.is_edge(value))?;
+                if let Some(location) = header_location(offset) {
+                    self.set(location, value);
+                }
+            }
+            (Slot::EdgeCount, _) => {}
+            (Slot::ReturnKey { index }, None) => self.state.update = Some(Update::Return(index)),
+            (Slot::Pin { pin, field }, _) => self.fill_pin(pin, field, value)?,
+            // A flush clears only the pins of groups that are marked.
+            (
+                Slot::FilledPins { group },
+                Some(Update::Pin(pin @ PinId::Site(index), PinField::WideLimit, check)),
+            ) => {
+                let marks = i.form.operation == Operation::Move && i.immediate != 0;
+                Invariant::Table.require(marks && group == usize::from(index) / PIN_GROUP)?;
+                self.state.update = None;
+                self.state.locations[PINNED] = self.values.checked(Role::Pin(pin), check);
+            }
+            _ => return Err(Invariant::Table),
+        }
+        Ok(())
+    }
+
+    /// Other units trust a pin. Its fields must be written in order, from the TLB entry in R15.
+    fn fill_pin(&mut self, pin: PinId, field: PinField, value: Value) -> Result<(), Invariant> {
+        let check = self.entry(R15)?;
+        let is = |role| self.values.check_of(value, role) == Some(check);
+        let is_limit = value.as_constant() == limit(pin, field);
+        let (previous, is_valid) = match field {
+            // No probe of the old page survives, as both scratch registers are in use.
+            PinField::Page => (None, is(Role::GuestPage) && value == self.get(R14)),
+            PinField::Host => (Some(PinField::Page), is(Role::HostPage)),
+            PinField::Limit => (Some(PinField::Host), is_limit),
+            PinField::WideLimit => (Some(PinField::Limit), is_limit),
+        };
+        let is_next = self.state.update == previous.map(|field| Update::Pin(pin, field, check));
+        self.state.update = Some(Update::Pin(pin, field, check));
+        self.forget(PINNED);
+        Invariant::Table.require(is_valid && is_next && check.write == pin.is_writable())
+    }
+}
+
+/// The value of `field` in a filled pin, if it is a limit.
+fn limit(pin: PinId, field: PinField) -> Option<u64> {
+    Some(u64::from(match (pin, field) {
+        (PinId::Stack, PinField::Limit) => StackPin::LIMIT,
+        (PinId::Stack, PinField::WideLimit) => StackPin::WIDE_LIMIT,
+        (PinId::Site(_), PinField::Limit) => Pin::LIMIT,
+        (PinId::Site(_), PinField::WideLimit) => Pin::WIDE_LIMIT,
+        (_, PinField::Page | PinField::Host) => return None,
+    }))
+}

@@ -1,0 +1,114 @@
+//! Transfers to other units (invariant 10), and the contracts of the trampolines in `jit/`.
+
+use core::mem::offset_of;
+
+use super::{MISSED, PINNED, Path, R14, R15, TEMPORARY, Update, header_location};
+use crate::check::Invariant;
+use crate::check::form::{X87, XMM, YMM};
+use crate::check::graph::Instruction;
+use crate::check::slots::{Cache, Slot};
+use crate::check::values::{Meaning, Role, Tag};
+use crate::memory::layout::Header;
+
+const EXIT: usize = offset_of!(Header, exit);
+const INTERPRET: usize = offset_of!(Header, simulate);
+const BLOCK_HOOK: usize = offset_of!(Header, block_hook);
+const LOAD_XMM: usize = offset_of!(Header, load_xmm);
+const LOAD_YMM: usize = offset_of!(Header, load_ymm);
+const LOAD_X87: usize = offset_of!(Header, load_x87);
+
+impl Path<'_> {
+    /// Checks the state in which other code is entered. A callee completes the return cache's entry
+    /// at index R15.
+    pub(super) fn leave(&self, is_call: bool) -> Result<(), Invariant> {
+        Invariant::Table.require(match self.state.update {
+            Some(Update::Return(index)) => {
+                is_call && self.get(R15).as_constant() == Some(index as u64)
+            }
+            Some(Update::Pin(..)) => false,
+            None => !is_call,
+        })
+    }
+
+    pub(super) fn pop(&mut self, i: &Instruction) -> Result<(), Invariant> {
+        let index = match self.slot(i) {
+            Some(Slot::ReturnCode { index }) => index,
+            _ => self
+                .get(i.form.index)
+                .as_constant()
+                .ok_or(Invariant::Table)? as usize,
+        };
+        Invariant::Table.require(self.state.update.take() == Some(Update::Return(index)))
+    }
+
+    pub(super) fn jump(&mut self, i: &Instruction) -> Result<(), Invariant> {
+        if self.slot(i) != Some(Slot::Header(EXIT)) {
+            Invariant::IndirectTarget.require(self.cache_of_target(i)? != Cache::Calls)?;
+        }
+        self.leave(false)
+    }
+
+    pub(super) fn call(&mut self, i: &Instruction) -> Result<(), Invariant> {
+        match self.slot(i) {
+            Some(Slot::Header(offset)) if header_location(offset) != Some(TEMPORARY) => {
+                self.leave(false)?;
+                self.call_trampoline(i, offset)
+            }
+            _ => {
+                Invariant::IndirectTarget.require(self.cache_of_target(i)? == Cache::Calls)?;
+                self.leave(true)?;
+                self.forget_all();
+                Ok(())
+            }
+        }
+    }
+
+    fn cache_of_target(&mut self, i: &Instruction) -> Result<Cache, Invariant> {
+        let slot = self.slot(i).ok_or(Invariant::IndirectTarget)?;
+        match self.load(i, slot)?.map(|value| self.values.meaning(value)) {
+            Some(&Meaning::Target(cache)) => Ok(cache),
+            _ => Err(Invariant::IndirectTarget),
+        }
+    }
+
+    fn call_trampoline(&mut self, i: &Instruction, offset: usize) -> Result<(), Invariant> {
+        self.forget(PINNED);
+        match offset {
+            LOAD_XMM => self.state.vectors |= XMM,
+            LOAD_YMM => self.state.vectors |= XMM | YMM,
+            LOAD_X87 => self.state.vectors |= XMM | X87,
+            BLOCK_HOOK => self.forget_all(),
+            // It returns only if no translation was removed, so shared checks stay valid.
+            INTERPRET => {
+                (0..MISSED).for_each(|location| self.forget(location));
+                self.state.vectors = 0;
+                self.state.is_interpreted = i.position >= self.unit.hot.len();
+            }
+            _ => return self.call_tlb_routine(offset),
+        }
+        self.forget(R14);
+        self.forget(R15);
+        Ok(())
+    }
+
+    /// These routines index the TLB by R15, and there is one for each bank and tag.
+    fn call_tlb_routine(&mut self, offset: usize) -> Result<(), Invariant> {
+        let bank = usize::from(self.unit.mode.bank());
+        let routine = |table: usize, write| table + 8 * (2 * bank + usize::from(write));
+        if let Meaning::Probe(address, Tag::FirstWay { write }) =
+            *self.values.meaning(self.get(R14))
+        {
+            // The second half of the table differs only for partly watched pages.
+            let first = routine(offset_of!(Header, second_ways), write);
+            let is_matching = offset == first || offset == first + 8 * 8;
+            Invariant::Table.require(is_matching && self.has_probed_entry())?;
+            self.set_probe(address, Tag::SecondWay { write });
+            self.forget(MISSED);
+            return Ok(());
+        }
+        let check = self.entry(R15)?;
+        self.state.locations[R14] = self.values.checked(Role::Addend, check);
+        self.forget(R15);
+        Invariant::Table.require(offset == routine(offset_of!(Header, stack_pins), check.write))
+    }
+}

@@ -1,0 +1,132 @@
+//! The control-flow graph of a unit that has passed level 1.
+
+use super::decode::Decoder;
+use super::form::{Flow, Form};
+use super::{Invariant, UncheckedUnit, Violation};
+
+pub(super) struct Instruction {
+    pub(super) form: Form,
+    pub(super) position: usize,
+    pub(super) displacement: i32,
+    pub(super) immediate: i64,
+    /// The index of a direct branch's target.
+    pub(super) target: Option<usize>,
+    /// The instruction is an entry or a branch target.
+    pub(super) is_target: bool,
+    pub(super) is_loop_header: bool,
+    visit: Visit,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Visit {
+    New,
+    Open,
+    Done,
+}
+
+#[derive(Default)]
+pub(super) struct Graph {
+    pub(super) instructions: Vec<Instruction>,
+    /// The indices of the entries for jumps.
+    pub(super) entries: [usize; 2],
+    /// The reachable targets. Each begins an extended basic block, which lasts until the next.
+    pub(super) postorder: Vec<usize>,
+    /// The index of the instruction at each position where one starts.
+    indices: Vec<u32>,
+    /// The search's open blocks, each with its next instruction.
+    stack: Vec<(usize, Option<usize>)>,
+}
+
+impl Graph {
+    pub(super) fn build(
+        &mut self,
+        decoder: &mut Decoder,
+        unit: &UncheckedUnit,
+    ) -> Result<(), Violation> {
+        self.decode(decoder, unit)?;
+        for index in 0..self.instructions.len() {
+            let i = &self.instructions[index];
+            if i.form.flow.is_direct() {
+                let target = unit.target(i.position, i64::from(i.form.length) + i.immediate);
+                self.instructions[index].target = Some(self.mark_target(target)?);
+            }
+        }
+        self.entries = [
+            self.mark_target(unit.position(unit.checked_entry))?,
+            self.mark_target(unit.position(unit.start))?,
+        ];
+        self.postorder.clear();
+        for entry in self.entries {
+            self.search(entry);
+        }
+        Ok(())
+    }
+
+    /// Whether the link at `index` is chained by a call.
+    pub(super) fn is_call_link(&self, index: usize) -> bool {
+        self.instructions[index + 1].form.flow == Flow::Call
+    }
+
+    fn decode(&mut self, decoder: &mut Decoder, unit: &UncheckedUnit) -> Result<(), Violation> {
+        self.instructions.clear();
+        self.indices
+            .resize(self.indices.len().max(unit.hot.len() + unit.cold.len()), 0);
+        let mut position = 0;
+        for mut code in [&unit.hot[..], &unit.cold] {
+            while !code.is_empty() {
+                let form = *decoder.decode(code).map_err(|broken| broken.at(position))?;
+                self.indices[position] = self.instructions.len() as u32;
+                self.instructions.push(Instruction {
+                    form,
+                    position,
+                    displacement: form.displacement(code),
+                    immediate: form.immediate(code),
+                    target: None,
+                    is_target: false,
+                    is_loop_header: false,
+                    visit: Visit::New,
+                });
+                position += usize::from(form.length);
+                code = &code[form.length.into()..];
+            }
+        }
+        Ok(())
+    }
+
+    fn mark_target(&mut self, position: Option<usize>) -> Result<usize, Violation> {
+        let index = self.indices[position.ok_or_else(|| Invariant::Branch.at(0))?] as usize;
+        self.instructions[index].is_target = true;
+        Ok(index)
+    }
+
+    /// A depth-first search. Every cycle has an edge to an open block, which is its header.
+    fn search(&mut self, entry: usize) {
+        self.enter(entry);
+        while let Some((block, next)) = self.stack.last_mut() {
+            let Some(index) = *next else {
+                self.instructions[*block].visit = Visit::Done;
+                self.postorder.push(*block);
+                self.stack.pop();
+                continue;
+            };
+            let i = &self.instructions[index];
+            let is_next_block = i.is_target && index != *block;
+            *next = (i.form.flow.falls_through() && !is_next_block).then_some(index + 1);
+            if let Some(successor) = is_next_block.then_some(index).or(i.target) {
+                self.enter(successor);
+            }
+        }
+    }
+
+    fn enter(&mut self, block: usize) {
+        let first = &mut self.instructions[block];
+        match first.visit {
+            Visit::New => {
+                first.visit = Visit::Open;
+                self.stack.push((block, Some(block)));
+            }
+            Visit::Open => first.is_loop_header = true,
+            Visit::Done => {}
+        }
+    }
+}

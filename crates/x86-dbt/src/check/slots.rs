@@ -1,0 +1,192 @@
+//! The parts of the frame that a unit may use, and how (invariant 4).
+
+use core::mem::offset_of;
+
+use super::form::access::{CALL, JUMP, POP, READ, WRITE};
+use super::form::{Form, Memory};
+use crate::codegen::unit::Mode;
+use crate::memory::layout::{
+    EDGE_COUNTS, Entry, FETCH_PAGES, FETCH_PAGES_MAX, FILLED_PINS, Header, JUMP_CACHE_BYTES,
+    JUMP_CACHES, Jump, PIN_COUNT, PIN_GROUP, PINS, PINS_EACH, Pin, RETURN_CACHE_BYTES,
+    RETURN_CACHES, RETURNS, Reach, Returns, SHARES, STACK_PIN_COUNT, STACK_PINS, StackPin,
+    call_cache, table,
+};
+
+/// The target of an operand that is based on RSP. Fields are offsets in their structures.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Slot {
+    Header(usize),
+    Pin { pin: PinId, field: PinField },
+    FilledPins { group: usize },
+    FetchPage,
+    ReturnKey { index: usize },
+    ReturnCode { index: usize },
+    // The others have an index register.
+    TlbTag { write: bool },
+    TlbHost,
+    Key(Cache),
+    Code(Cache),
+    EdgeCount,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PinId {
+    Stack,
+    /// The pin of an access site, by its index among those of all banks.
+    Site(u16),
+}
+
+impl PinId {
+    pub(super) fn is_writable(self) -> bool {
+        match self {
+            Self::Stack => true,
+            Self::Site(index) => usize::from(index) / PINS_EACH % 2 == 1,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PinField {
+    Page,
+    /// The host's page; in a stack pin, the addend.
+    Host,
+    Limit,
+    WideLimit,
+}
+
+impl PinField {
+    fn at(offset: usize) -> Self {
+        const {
+            assert!(offset_of!(Pin, host) == 8 && offset_of!(StackPin, distance) == 8);
+            assert!(offset_of!(Pin, limit) == 16 && offset_of!(StackPin, limit) == 16);
+            assert!(offset_of!(Pin, wide_limit) == 24 && offset_of!(StackPin, wide_limit) == 24);
+        }
+        [Self::Page, Self::Host, Self::Limit, Self::WideLimit][offset % size_of::<Pin>() / 8]
+    }
+}
+
+/// A cache of indirect targets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cache {
+    Jumps,
+    /// The jump cache of the mode that SYSCALL or SYSRET enters.
+    OtherRing,
+    Calls,
+    Returns,
+}
+
+impl Slot {
+    /// The slot that an instruction accesses; `None` if code of `mode` may not access it like that.
+    #[inline(always)]
+    pub(super) fn of(form: &Form, displacement: i32, mode: Mode) -> Option<Self> {
+        let (offset, span) = (
+            (displacement as isize).cast_unsigned(),
+            usize::from(form.span),
+        );
+        if form.memory == Memory::Frame && offset < size_of::<Header>() {
+            let is_permitted = HEADER[offset / 8] & form.access != 0 && offset % 8 + span <= 8;
+            return is_permitted.then_some(Self::Header(offset));
+        }
+        let (slot, size, permitted) = match form.memory {
+            Memory::Frame => Self::fixed(offset, mode)?,
+            _ => Self::indexed(offset, form.shift, mode)?,
+        };
+        (permitted & form.access != 0 && span == size && offset & (size - 1) == 0).then_some(slot)
+    }
+
+    /// The slot at `offset`, its size and the permitted accesses.
+    #[inline(always)]
+    fn fixed(offset: usize, mode: Mode) -> Option<(Self, usize, u8)> {
+        const BANK_PINS: usize = 2 * PINS_EACH * size_of::<Pin>();
+        let within = |start, size| Some(offset.wrapping_sub(start)).filter(|&at| at < size);
+        let (bank, returns) = (usize::from(mode.bank()), return_cache(mode));
+        let stack_pin = (bank * size_of::<StackPin>()).wrapping_add_signed(STACK_PINS.into());
+        Some(if let Some(at) = within(stack_pin, size_of::<StackPin>()) {
+            let (pin, field) = (PinId::Stack, PinField::at(at));
+            (bank < STACK_PIN_COUNT).then_some((Self::Pin { pin, field }, 8, READ))?
+        } else if within(FETCH_PAGES, FETCH_PAGES_MAX).is_some() {
+            (Self::FetchPage, 1, READ)
+        } else if let Some(at) = within(returns + offset_of!(Returns, linear), 8 * RETURNS) {
+            (Self::ReturnKey { index: at / 8 }, 8, WRITE)
+        } else if let Some(at) = within(returns + offset_of!(Returns, code), 8 * RETURNS) {
+            (Self::ReturnCode { index: at / 8 }, 8, POP)
+        } else if let Some(at) = within(PINS + bank * BANK_PINS, BANK_PINS) {
+            let pin = PinId::Site(((offset - PINS) / size_of::<Pin>()) as u16);
+            let field = PinField::at(at);
+            (Self::Pin { pin, field }, 8, READ | WRITE)
+        } else {
+            let group = within(FILLED_PINS, PIN_COUNT / PIN_GROUP)?;
+            (Self::FilledPins { group }, 1, WRITE)
+        })
+    }
+
+    /// Like `fixed`, for a field of a table's first entry.
+    #[inline(always)]
+    fn indexed(offset: usize, shift: u8, mode: Mode) -> Option<(Self, usize, u8)> {
+        let in_tlb = offset.wrapping_sub(table(mode.bank().into()));
+        let in_returns = offset.wrapping_sub(return_cache(mode));
+        Some(match shift {
+            0 if in_tlb == offset_of!(Entry, read) => (Self::TlbTag { write: false }, 8, READ),
+            0 if in_tlb == offset_of!(Entry, write) => (Self::TlbTag { write: true }, 8, READ),
+            0 if in_tlb == offset_of!(Entry, host) => (Self::TlbHost, 8, READ),
+            0 if offset == EDGE_COUNTS => (Self::EdgeCount, 1, WRITE),
+            0 => Self::in_jump_cache(offset.checked_sub(JUMP_CACHES)?, mode)?,
+            3 if in_returns == offset_of!(Returns, linear) => (Self::Key(Cache::Returns), 8, READ),
+            3 if in_returns == offset_of!(Returns, code) => {
+                (Self::Code(Cache::Returns), 8, JUMP | POP)
+            }
+            _ => return None,
+        })
+    }
+
+    fn in_jump_cache(offset: usize, mode: Mode) -> Option<(Self, usize, u8)> {
+        let (cache, transfer) = match offset / JUMP_CACHE_BYTES {
+            index if index == mode.index() => (Cache::Jumps, JUMP),
+            index if index == call_cache(mode.index()) => (Cache::Calls, CALL),
+            index if index == mode.other_ring()?.index() => (Cache::OtherRing, JUMP),
+            _ => return None,
+        };
+        match offset % JUMP_CACHE_BYTES {
+            field if field == offset_of!(Jump, linear) => Some((Self::Key(cache), 8, READ)),
+            field if field == offset_of!(Jump, code) => {
+                Some((Self::Code(cache), 8, READ | transfer))
+            }
+            _ => None,
+        }
+    }
+}
+
+fn return_cache(mode: Mode) -> usize {
+    RETURN_CACHES + mode.index() * RETURN_CACHE_BYTES
+}
+
+/// The permitted accesses to each word of the header. A field that is not listed permits none.
+static HEADER: [u8; size_of::<Header>() / 8] = {
+    let mut table = [0; size_of::<Header>() / 8];
+    /// An array is followed by its number of words.
+    macro_rules! permit {
+        ($access:expr; $($field:ident $([$words:expr])?),+) => {$(
+            let mut word = [$($words,)? 1][0];
+            while word > 0 {
+                word -= 1;
+                table[offset_of!(Header, $field) / 8 + word] = $access;
+            }
+        )+};
+    }
+    permit!(READ | WRITE; flags, operand, spill_slots[3], budget, shares[SHARES], temporary[2]);
+    permit!(READ | WRITE; fs_base, gs_base, kernel_gs_base, system, count, edge);
+    permit!(WRITE; ring, system_calls, site, link, fop, fip, fdp);
+    permit!(READ; quiet, passes_pauses, reads_bases, fast_calls, lstar, kept_system, kept_flags);
+    permit!(READ; ring_selectors[4], stretch, xmm_live, x87_live, ymm_live, code_base);
+    permit!(READ; tsc_end, tsc_rate, tsc_aux, segments[6 * size_of::<Reach>() / 8]);
+    permit!(CALL; simulate, load_xmm, load_x87, load_ymm, second_ways[16], stack_pins[4]);
+    permit!(CALL; block_hook);
+    permit!(JUMP; exit);
+    // Holds an indirect target while the return address is pushed. Level 2 follows its value.
+    permit!(READ | WRITE | CALL | JUMP; temporary);
+    // SYSCALL and SYSRET load CS and SS.
+    let selectors = offset_of!(Header, segments) + offset_of!(Reach, selector);
+    table[(selectors + size_of::<Reach>()) / 8] |= WRITE;
+    table[(selectors + 2 * size_of::<Reach>()) / 8] |= WRITE;
+    table
+};

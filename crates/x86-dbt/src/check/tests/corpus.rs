@@ -1,0 +1,243 @@
+//! Seeded guest blocks, and their translations.
+
+use iced_x86::{Decoder, DecoderOptions, FlowControl, Instruction, OpKind};
+use x86_native::NativeUnit;
+
+use crate::arena::Parts;
+use crate::codegen::entry_check::with_entry_check;
+use crate::codegen::exchange::Exchanges;
+use crate::codegen::guest_code::{Detail, GuestCode};
+use crate::codegen::lower::{Lowering, Policy};
+use crate::codegen::lowered::UncheckedUnit;
+use crate::codegen::unit::{Mode, Shape, UnitId};
+use crate::memory::layout::{Bank, FetchPageId, UnitPages};
+
+pub(super) const CACHE_BYTES: usize = 1 << 16;
+pub(super) const USER: (Bank, Shape) = (Bank::User, Shape::Long);
+
+/// Instructions for each kind of guard. The comments are for 64-bit code.
+const BODY: &[&[u8]] = &[
+    b"\x8b\x03",                 // mov eax, [rbx]
+    b"\x89\x4b\x08",             // mov [rbx + 8], ecx
+    b"\x88\x7b\x10",             // mov [rbx + 16], bh
+    b"\x48\x83\xc3\x08",         // add rbx, 8
+    b"\x4d\x03\x75\x08",         // add r14, [r13 + 8]
+    b"\x49\xff\xc5",             // inc r13
+    b"\x3b\x0c\x90",             // cmp ecx, [rax + rdx * 4]
+    b"\xff\x05\x90\x90\x90\x90", // inc dword [rip + ...]
+    b"\x64\x8b\x02",             // mov eax, fs:[rdx]
+    b"\x50",                     // push rax
+    b"\x5a",                     // pop rdx
+    b"\xff\x33",                 // push [rbx]
+    b"\xc9",                     // leave
+    b"\x0f\x28\x07",             // movaps xmm0, [rdi]
+    b"\xdd\x1f",                 // fstp qword [rdi]
+    b"\xf7\xf1",                 // div ecx
+    b"\x48\xf7\x3f",             // idiv qword [rdi]
+    b"\x0f\xab\x07",             // bts [rdi], eax
+    b"\xf3\xa5",                 // rep movsd
+    b"\xf3\xaa",                 // rep stosb
+    b"\x74\x70",                 // jz
+];
+
+const ENDS: &[&[u8]] = &[
+    b"\xeb\x70",             // jmp
+    b"\xe8\x00\x10\x00\x00", // call
+    b"\xff\xe0",             // jmp rax
+    b"\xff\x13",             // call [rbx]
+    b"\xc3",                 // ret
+];
+
+pub(super) struct Rng(u64);
+
+impl Rng {
+    pub(super) fn below(&mut self, end: u64) -> u64 {
+        seeded_rng::splitmix64(&mut self.0) % end
+    }
+}
+
+pub(super) fn rng() -> Rng {
+    Rng(1)
+}
+
+pub(super) fn pick<T: Copy>(rng: &mut Rng, all: &[T]) -> T {
+    all[rng.below(all.len() as u64) as usize]
+}
+
+/// Bytes that often begin with prefixes, an escape, and a common memory operand.
+pub(super) fn random_bytes(rng: &mut Rng) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while rng.below(3) == 0 {
+        bytes.push(pick(rng, b"\x66\x66\x66\x67\xf2\xf3\xf0\x64\x2e\x45"));
+    }
+    if rng.below(2) == 0 {
+        bytes.push(0x40 + rng.below(16) as u8);
+    }
+    let [vex, opcode, modrm] = [(); 3].map(|()| rng.below(256) as u8);
+    match rng.below(8) {
+        0 | 1 => bytes.push(0x0f),
+        2 => bytes.extend([0x0f, pick(rng, &[0x38, 0x3a])]),
+        3 => {
+            bytes = vec![
+                0xc4,
+                pick(rng, &[0xe1, 0x41, 0xe2, 0x42, 0x43]),
+                vex | pick(rng, &[0, 0x78]),
+            ]
+        }
+        _ => {}
+    }
+    let forms = [modrm, modrm | 0xc0, modrm & 0x38 | 3, modrm & 0x38 | 5];
+    bytes.extend([opcode, pick(rng, &forms)]);
+    bytes.extend([(); 12].map(|()| rng.below(256) as u8));
+    bytes
+}
+
+pub(super) struct Generator {
+    rng: Rng,
+    native: NativeUnit,
+    is_hooked: bool,
+}
+
+impl Generator {
+    pub(super) fn new() -> Self {
+        let mut native = NativeUnit::new().unwrap();
+        native.offer_vex();
+        Self {
+            rng: rng(),
+            native,
+            is_hooked: false,
+        }
+    }
+
+    /// A block and its unit. Only with `any_instruction` can part of the unit be unreachable.
+    pub(super) fn random_unit(&mut self, any_instruction: bool) -> (Vec<u8>, UncheckedUnit) {
+        use Shape::{Based, Flat, Long, Word};
+        let rng = &mut self.rng;
+        let (bank, shape) = (
+            pick(rng, &Bank::FILLED),
+            pick(rng, &[Long, Long, Long, Long, Flat, Based, Word]),
+        );
+        let (bits, mut guest) = (Mode::new(bank, true, shape).bits(), Vec::new());
+        for _ in 0..=rng.below(10) {
+            let favourites = pick(rng, &[2, 6, BODY.len(), BODY.len()]);
+            guest.extend(pick(rng, &BODY[..favourites]));
+            let bytes = random_bytes(rng);
+            let i = Decoder::new(bits, &bytes, DecoderOptions::NONE).decode();
+            if any_instruction && i.flow_control() == FlowControl::Next {
+                guest.extend(&bytes[..i.len()]);
+            }
+        }
+        if rng.below(3) == 0 {
+            // A loop: jnz to the start.
+            guest.extend([0x75, ((guest.len() + 2) as u8).wrapping_neg()]);
+        }
+        let end = pick(rng, ENDS);
+        guest.extend(&end[..Decoder::new(bits, end, DecoderOptions::NONE).decode().len()]);
+        self.is_hooked = any_instruction && rng.below(8) == 0;
+        let unit = self.unit(&guest, (bank, shape));
+        (guest, unit)
+    }
+
+    /// Translates a block that ends in a jump.
+    pub(super) fn unit(&mut self, guest: &[u8], mode: (Bank, Shape)) -> UncheckedUnit {
+        self.mismatched_unit(guest, guest, mode)
+    }
+
+    /// Translates `bytes` with the interpreter's information about the code `admitted`.
+    pub(super) fn mismatched_unit(
+        &mut self,
+        admitted: &[u8],
+        bytes: &[u8],
+        (bank, shape): (Bank, Shape),
+    ) -> UncheckedUnit {
+        let mode = Mode::new(bank, true, shape);
+        let rip = if mode.is_narrow() { 0x1000 } else { 1 << 40 };
+        let decode = |bytes| {
+            Vec::from_iter(Decoder::with_ip(
+                mode.bits(),
+                bytes,
+                rip,
+                DecoderOptions::NONE,
+            ))
+        };
+        // Gathers and masked moves are emulated without a stub.
+        let prepare = |i: Instruction| match i.is_vsib()
+            || format!("{:?}", i.mnemonic()).contains("maskmov")
+        {
+            true => None,
+            false => self
+                .native
+                .prepare_vex(&i)
+                .or_else(|| self.native.prepare(&i).ok()),
+        };
+        let natives: Vec<_> = decode(admitted).into_iter().map(prepare).collect();
+        let mut instructions = decode(bytes);
+        let details = instructions.iter().enumerate().map(|(op, i)| Detail {
+            start: (i.ip() - rip) as usize,
+            is_joint: false,
+            address_mask: address_mask(i, mode),
+            size: match i.op0_kind() {
+                OpKind::Register => i.op0_register().size() as u8,
+                _ => i.memory_size().size() as u8,
+            },
+            is_repeated: i.has_rep_prefix() || i.has_repne_prefix(),
+            is_exchange: false,
+            native: natives.get(op).and_then(Option::as_ref),
+            x87_opcode: 0,
+
+            is_trapping: false,
+            is_taken: self.rng.below(2) == 0,
+        });
+        let guest = GuestCode {
+            linear: rip,
+            rip,
+            details: details.collect(),
+            exchanges: match mode.is_narrow() {
+                true => Exchanges::default(),
+                false => Exchanges::apply(&mut instructions),
+            },
+            instructions,
+            bytes,
+            falls_through: false,
+            is_hooked: self.is_hooked,
+            omits_edge_counter: false,
+        };
+        let policy = Policy {
+            has_waits: self.rng.below(2) == 0,
+            counts_edges: self.rng.below(8) == 7,
+            is_parallel: self.rng.below(2) == 0,
+            checks_alone: self.rng.below(8) == 7,
+        };
+        let lowered = Lowering::new(&guest, mode, UnitId(0), policy).run();
+        let pages = UnitPages {
+            first: FetchPageId(0),
+            second: None,
+        };
+        let (split, entries) = with_entry_check(
+            UnitId(0),
+            Some(mode),
+            &lowered.code,
+            lowered.cold,
+            pages,
+            rip,
+        );
+        let cold = (CACHE_BYTES - split.lengths().1) as u32;
+        let is_relocatable = !split.is_fixed();
+        split.into_unit(
+            Parts { hot: 0, cold },
+            mode,
+            entries,
+            &lowered.links,
+            is_relocatable,
+        )
+    }
+}
+
+fn address_mask(i: &Instruction, mode: Mode) -> u64 {
+    let size = match i.memory_base().size().max(i.memory_index().size()).min(8) {
+        0 if i.memory_displ_size() > 1 => i.memory_displ_size(),
+        0 => mode.bits() / 8,
+        size => size as u32,
+    };
+    u64::MAX >> (64 - 8 * size)
+}

@@ -1,0 +1,276 @@
+//! The abstract values of level 2: a symbol plus a constant.
+//!
+//! A symbol stands for one run-time value and never changes its meaning, as in SSA form. Equal
+//! computations get the same symbol (value numbering), so a rule can build the expression that a
+//! guard must have tested, and look for it among the [`Facts`].
+
+use rustc_hash::FxHashMap;
+
+use super::form::{Operation, Relation};
+use super::slots::{Cache, PinId};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Value {
+    symbol: u64,
+    pub(super) offset: u64,
+}
+
+/// Symbols below this one index [`Values::meanings`]. Nothing is known about those above.
+const ZERO: u64 = 1 << 32;
+
+impl Value {
+    /// The distance by which the unit has been relocated.
+    pub(super) const RELOCATION: Self = Self::of(ZERO + 1);
+    /// [`Header::code_base`](crate::memory::layout::Header::code_base), whose low half is zero.
+    pub(super) const CODE_BASE: Self = Self::of(ZERO + 2);
+
+    const fn of(symbol: u64) -> Self {
+        Self { symbol, offset: 0 }
+    }
+
+    pub(super) fn constant(number: u64) -> Self {
+        Self::of(ZERO).plus(number)
+    }
+
+    pub(super) fn plus(self, number: u64) -> Self {
+        let offset = self.offset.wrapping_add(number);
+        Self { offset, ..self }
+    }
+
+    pub(super) fn as_constant(self) -> Option<u64> {
+        (self.symbol == ZERO).then_some(self.offset)
+    }
+
+    pub(super) fn without_offset(self) -> Self {
+        Self::of(self.symbol)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Meaning {
+    Unknown,
+    /// The 64-bit result of an operation.
+    Result(Operation, Value, Value),
+    /// A guest address XOR a tag: the offset in the page, if the tag matches.
+    Probe(Value, Tag),
+    /// The offset of the TLB entry that this probe has read.
+    ProbedEntry(Value),
+    /// A result of a successful check.
+    Checked(Role, Check),
+    /// The index of an entry whose key has matched.
+    Hit(Cache),
+    /// The code address of such an entry.
+    Target(Cache),
+}
+
+/// The origin of a probe's tag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tag {
+    FirstWay {
+        write: bool,
+    },
+    /// The miss handler's result, which is all ones if the interpreter is needed.
+    SecondWay {
+        write: bool,
+    },
+    Pin(PinId),
+}
+
+/// `span` bytes from the guest's `address` lie in one page of RAM that may be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Check {
+    pub(super) address: Value,
+    pub(super) span: u16,
+    pub(super) write: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    /// The offset of the TLB entry.
+    Entry,
+    /// This pin holds the page.
+    Pin(PinId),
+    PageOffset,
+    GuestPage,
+    HostPage,
+    /// The host's page minus the guest's.
+    Addend,
+    /// The host address of the first byte.
+    Pointer,
+}
+
+/// The comparisons that hold on a path: the head of a list, counted from 1.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Facts(usize);
+
+pub(super) type Fact = (Value, Relation, Value);
+
+#[derive(Default)]
+pub(super) struct Values {
+    meanings: Vec<Meaning>,
+    results: FxHashMap<(Operation, Value, Value), Value>,
+    unknowns: u64,
+    /// Each fact, with those before it on its path.
+    facts: Vec<(Fact, Facts)>,
+}
+
+impl Values {
+    pub(super) fn clear(&mut self) {
+        self.meanings.clear();
+        self.results.clear();
+        self.facts.clear();
+        self.unknowns = 0;
+    }
+
+    #[inline]
+    pub(super) fn unknown(&mut self) -> Value {
+        self.unknowns += 1;
+        Value::of(Value::CODE_BASE.symbol + self.unknowns)
+    }
+
+    pub(super) fn define(&mut self, meaning: Meaning) -> Value {
+        self.meanings.push(meaning);
+        Value::of(self.meanings.len() as u64 - 1)
+    }
+
+    pub(super) fn checked(&mut self, role: Role, check: Check) -> Value {
+        self.define(Meaning::Checked(role, check))
+    }
+
+    #[inline]
+    pub(super) fn meaning(&self, value: Value) -> &Meaning {
+        match self.meanings.get(value.symbol as usize) {
+            Some(meaning) if value.offset == 0 => meaning,
+            _ => &Meaning::Unknown,
+        }
+    }
+
+    #[inline]
+    pub(super) fn check_of(&self, value: Value, role: Role) -> Option<Check> {
+        match *self.meaning(value) {
+            Meaning::Checked(found, check) if found == role => Some(check),
+            _ => None,
+        }
+    }
+
+    /// The 64-bit result of `operation`.
+    pub(super) fn apply(&mut self, operation: Operation, a: Value, b: Value) -> Value {
+        use {Meaning::Checked, Operation as O};
+        match (operation, self.meaning(a), self.meaning(b)) {
+            (O::Add, _, &Checked(Role::Addend, check)) if a.symbol == check.address.symbol => {
+                let offset = a.offset.wrapping_sub(check.address.offset);
+                self.checked(Role::Pointer, check).plus(offset)
+            }
+            (O::Add, &Checked(Role::PageOffset, offset), &Checked(Role::HostPage, page))
+                if offset.address == page.address =>
+            {
+                self.checked(Role::Pointer, page)
+            }
+            (O::Sub, &Checked(Role::HostPage, host), &Checked(Role::GuestPage, guest))
+                if host.address == guest.address =>
+            {
+                self.checked(Role::Addend, host)
+            }
+            (O::Add, ..) if b.symbol == ZERO => a.plus(b.offset),
+            (O::Add, ..) if a == Value::constant(0) => b,
+            (O::Sub, ..) if b.symbol == ZERO => a.plus(b.offset.wrapping_neg()),
+            (O::Shl, ..) if b == Value::constant(0) => a,
+            (O::SwapBytes, &Meaning::Result(O::SwapBytes, original, _), _) => original,
+            _ => *self.results.entry((operation, a, b)).or_insert_with(|| {
+                self.meanings.push(Meaning::Result(operation, a, b));
+                Value::of(self.meanings.len() as u64 - 1)
+            }),
+        }
+    }
+
+    pub(super) fn apply_constant(&mut self, operation: Operation, a: Value, b: u64) -> Value {
+        self.apply(operation, a, Value::constant(b))
+    }
+
+    /// The first operand of `value`, if that is the result of `operation` with the constant `b`.
+    pub(super) fn operand_of(&self, value: Value, operation: Operation, b: u64) -> Option<Value> {
+        match *self.meaning(value) {
+            Meaning::Result(found, a, second) if found == operation => {
+                (second == Value::constant(b)).then_some(a)
+            }
+            _ => None,
+        }
+    }
+
+    /// The lowest `size` bytes, zero-extended.
+    #[inline]
+    pub(super) fn truncate(&mut self, value: Value, size: u8) -> Value {
+        match size {
+            8.. => value,
+            _ => self.mask(value, !(u64::MAX << (8 * size))),
+        }
+    }
+
+    fn mask(&mut self, value: Value, mask: u64) -> Value {
+        match *self.meaning(value) {
+            _ if value.symbol == ZERO || value == Value::CODE_BASE => {
+                Value::constant(value.offset & mask)
+            }
+            Meaning::Result(Operation::Add, offset, Value::CODE_BASE) => self.mask(offset, mask),
+            _ if self.maximum(value) <= mask => value,
+            _ => self.apply_constant(Operation::And, value, mask),
+        }
+    }
+
+    /// The lowest `size` bytes, sign-extended.
+    pub(super) fn sign_extend(&mut self, value: Value, size: u8) -> Value {
+        match size {
+            8.. => value,
+            _ => self.apply_constant(Operation::SignExtend, value, size.into()),
+        }
+    }
+
+    /// An upper bound that holds on every path.
+    pub(super) fn maximum(&self, value: Value) -> u64 {
+        let constant = |value: Value| value.as_constant().unwrap_or(u64::MAX);
+        let masked = |value| match *self.meaning(value) {
+            Meaning::Result(Operation::And, _, mask) => constant(mask),
+            _ => constant(value),
+        };
+        match *self.meaning(value) {
+            Meaning::Result(Operation::Xor, a, b) => {
+                u64::MAX >> (masked(a) | masked(b) | 1).leading_zeros()
+            }
+            _ => masked(value),
+        }
+    }
+
+    /// A value that is `a` on one path and `b` on another, where the two differ.
+    pub(super) fn join(&mut self, a: Value, b: Value) -> Value {
+        match (*self.meaning(a), *self.meaning(b)) {
+            // The permission of an entry also tells which of its tags has matched.
+            (Meaning::Checked(role, a), Meaning::Checked(other, b))
+                if (role, a.address) == (other, b.address)
+                    && (a.write == b.write || role == Role::Addend) =>
+            {
+                let (span, write) = (a.span.min(b.span), a.write && b.write);
+                self.checked(role, Check { span, write, ..a })
+            }
+            (hit @ Meaning::Hit(_), other) if hit == other => self.define(hit),
+            _ => self.unknown(),
+        }
+    }
+
+    pub(super) fn assume(&mut self, facts: Facts, fact: Fact) -> Facts {
+        self.facts.push((fact, facts));
+        Facts(self.facts.len())
+    }
+
+    /// The facts from before two paths diverged.
+    pub(super) fn common(&self, mut a: Facts, mut b: Facts) -> Facts {
+        while a != b {
+            (a, b) = (a.min(b), self.facts[a.max(b).0 - 1].1);
+        }
+        a
+    }
+
+    pub(super) fn holds(&self, facts: Facts, fact: Fact) -> bool {
+        let first = |facts: Facts| self.facts.get(facts.0.wrapping_sub(1));
+        std::iter::successors(first(facts), |known| first(known.1)).any(|known| known.0 == fact)
+    }
+}
