@@ -103,3 +103,16 @@ fn system_registers_are_stored_as_16_bits_in_memory() {
         assert_eq!(guest.gpr(0), value);
     }
 }
+
+#[test]
+fn stack_is_checked_after_interpreted_push_from_memory() {
+    let mut guest = Guest::long_mode(|a| {
+        // The operand crosses a page boundary, so the interpreter executes the PUSH.
+        // mov ebx, 0x2ffe; push [rbx + rbx]; pop rdx; hlt
+        a.db(b"\xbb\xfe\x2f\0\0\xff\x34\x1b\x5a\xf4").unwrap();
+    });
+    guest.cpu.jit_mut().set_threshold(Some(0));
+    guest.load(0x5ffc, &0x1122_3344_5566_7788_u64.to_le_bytes());
+    guest.run();
+    assert_eq!(guest.gpr(2), 0x1122_3344_5566_7788);
+}

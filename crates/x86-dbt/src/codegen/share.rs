@@ -8,7 +8,7 @@
 
 use core::mem::offset_of;
 
-use iced_x86::{Instruction, InstructionInfoFactory, Register};
+use iced_x86::{Instruction, InstructionInfoFactory, OpKind, Register};
 
 use super::PerOp;
 use super::access::{Access, Miss, Repin};
@@ -61,6 +61,9 @@ struct RelativeAccess {
     write: bool,
     /// Number of branches that precede the access in the unit.
     branches: usize,
+    /// This is the instruction's first check. If an earlier one failed, the interpreter would execute
+    /// the instruction, and the unit would resume without the slot being filled.
+    may_lead: bool,
 }
 
 /// A TLB check whose result later accesses reuse.
@@ -96,6 +99,7 @@ impl Shares {
                     span,
                     write,
                     branches,
+                    may_lead: operand == Operand::Memory || i.op0_kind() != OpKind::Memory,
                 });
             }
             branches += usize::from(class == Class::Branch);
@@ -288,7 +292,7 @@ fn share(seen: &[RelativeAccess]) -> PerOp<(usize, Operand, Share)> {
     let mut taken = PerOp::from_elem(false, seen.len());
     let mut slot = 0;
     for at in 0..seen.len() {
-        if slot == SHARES || taken[at] || !may_lead(seen, at) {
+        if slot == SHARES || taken[at] || !seen[at].may_lead {
             continue;
         }
         let leader = &seen[at];
@@ -311,11 +315,6 @@ fn share(seen: &[RelativeAccess]) -> PerOp<(usize, Operand, Share)> {
         slot += 1;
     }
     shares
-}
-
-/// A leader's check must be the first of its instruction: any later check relies on a filled slot.
-fn may_lead(seen: &[RelativeAccess], at: usize) -> bool {
-    at == 0 || seen[at - 1].op != seen[at].op
 }
 
 struct Followers {

@@ -29,6 +29,7 @@ const BODY: &[&[u8]] = &[
     b"\x50",                     // push rax
     b"\x5a",                     // pop rdx
     b"\xff\x33",                 // push [rbx]
+    b"\xff\x34\x90",             // push [rax + rdx * 4]
     b"\xc9",                     // leave
     b"\x0f\x28\x07",             // movaps xmm0, [rdi]
     b"\xdd\x1f",                 // fstp qword [rdi]
