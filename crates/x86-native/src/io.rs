@@ -1,7 +1,7 @@
 //! The data that an instruction exchanges with the interpreter, apart from the floating-point
 //! state.
 
-use iced_x86::{CpuidFeature, Register};
+use iced_x86::{Code, CpuidFeature, Register};
 
 use super::soft::Soft;
 use super::vex::Vex;
@@ -145,6 +145,8 @@ pub struct NativeOp {
     /// The rules of a VEX-encoded instruction. They replace those of its class.
     pub vex: Option<Vex>,
     pub(super) run: Run,
+    /// The opcode and its immediate, for the flags of an unmasked exception.
+    pub(super) code: (Code, u8),
 }
 
 impl NativeOp {

@@ -229,6 +229,7 @@ impl NativeUnit {
         let code = code.expect("a decoded instruction with moved operands can be encoded");
         Some(NativeOp {
             class: d.class,
+            code: (d.plan.moved.code(), d.plan.moved.immediate8()),
             memory: d.memory,
             span: d.memory.size(),
             alignment: d.alignment,
@@ -270,6 +271,7 @@ fn soft_op(soft: Soft, instruction: &Instruction) -> NativeOp {
     let memory = soft.memory(instruction);
     let is_image = matches!(soft, Soft::Fxsave(_) | Soft::Fxrstor(_));
     NativeOp {
+        code: (instruction.code(), 0),
         class: Soft::class(instruction),
         memory,
         span: if is_image { 512 } else { memory.size() },

@@ -1,6 +1,10 @@
 //! SIMD floating-point exceptions: runs the instruction with all exceptions masked, then checks
 //! whether one must be raised (SDM volume 1, 11.5).
 
+mod dot_product;
+mod exact;
+mod unmasked;
+
 use super::call::Call;
 use super::fx_state::{FxState, MXCSR_FLAGS};
 use super::io::{NativeIo, NativeOp, NativeOutcome};
@@ -27,6 +31,7 @@ impl NativeUnit {
         let Some(flags) = self.flags_when_unmasked(call, state, io) else {
             return NativeOutcome::Stale;
         };
+        let flags = unmasked::correct_flags(op, call, &before, io, flags);
         settle(op, flags, &before, state, io)
     }
 
@@ -47,42 +52,28 @@ impl NativeUnit {
             *state = before;
             return NativeOutcome::Stale;
         }
-        let flags = state.mxcsr();
+        let flags = reported(state.mxcsr(), !(before.mxcsr() >> MASK_SHIFT));
         state.adopt_host_image(before.fop(), before.fip(), before.fdp());
         let accepted = state.set_mxcsr(before.mxcsr());
         debug_assert!(accepted, "it was the state's own");
         settle(op, flags, &before, state, io)
     }
 
-    /// Runs the instruction masked, and returns the flags that it would have set with the
-    /// exceptions unmasked as in `state`.
+    /// Runs the instruction masked, and returns its flags, with underflow as under `state`'s mask.
     ///
-    /// Only underflow differs: if masked, an exact tiny result does not set the flag; if unmasked,
-    /// every tiny result does. Flush-to-zero sets it for every tiny result too and affects no other
-    /// flag, so it is used to detect them.
+    /// If underflow is masked, an exact tiny result does not set the flag; if unmasked,
+    /// every tiny result does. Flush-to-zero sets it for every tiny result too, so it is used to
+    /// detect them.
     fn flags_when_unmasked(
         &self,
         call: Call,
         state: &mut FxState,
         io: &mut NativeIo,
     ) -> Option<u32> {
-        let mxcsr = io.mxcsr;
-        if state.mxcsr() & UNDERFLOW << MASK_SHIFT != 0 {
-            return self.arena.call(call, io, state).then_some(io.mxcsr);
+        if state.mxcsr() & UNDERFLOW << MASK_SHIFT == 0 {
+            io.mxcsr |= FLUSH_TO_ZERO;
         }
-        let before = state.clone();
-        io.mxcsr = mxcsr | FLUSH_TO_ZERO;
-        if !self.arena.call(call, io, state) {
-            return None;
-        }
-        if io.mxcsr & UNDERFLOW == 0 {
-            return Some(io.mxcsr);
-        }
-        // Flushing also set the precision flag: run again without it.
-        state.clone_from(&before);
-        io.mxcsr = mxcsr & !FLUSH_TO_ZERO;
-        let ran = self.arena.call(call, io, state);
-        ran.then_some(io.mxcsr | UNDERFLOW)
+        self.arena.call(call, io, state).then_some(io.mxcsr)
     }
 }
 
@@ -107,17 +98,17 @@ fn settle(
         // The change to MMX state happens before the exception and is kept.
         state.enter_mmx();
     }
-    // An unmasked pre-computation exception ends the instruction before results are rounded.
-    let computed = flags & unmasked & PRE_COMPUTATION == 0;
-    add_flags(
-        state,
-        if computed {
-            flags
-        } else {
-            flags & PRE_COMPUTATION
-        },
-    );
+    add_flags(state, flags);
     NativeOutcome::SimdException
+}
+
+/// An unmasked pre-computation exception ends the instruction before results are rounded.
+fn reported(flags: u32, unmasked: u32) -> u32 {
+    if flags & unmasked & PRE_COMPUTATION == 0 {
+        flags
+    } else {
+        flags & PRE_COMPUTATION
+    }
 }
 
 fn add_flags(state: &mut FxState, flags: u32) {
@@ -130,5 +121,8 @@ const MASKS: u32 = 0x3f << MASK_SHIFT;
 const MASK_SHIFT: u32 = 7;
 /// IE, DE and ZE, which are detected by checking the operands.
 const PRE_COMPUTATION: u32 = 7;
+const OVERFLOW: u32 = 1 << 3;
 const UNDERFLOW: u32 = 1 << 4;
+const PRECISION: u32 = 1 << 5;
+const DENORMALS_ARE_ZERO: u32 = 1 << 6;
 const FLUSH_TO_ZERO: u32 = 1 << 15;

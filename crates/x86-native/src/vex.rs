@@ -69,6 +69,7 @@ impl NativeUnit {
         let stub = self.place(&code)?;
         let op = NativeOp {
             class: NativeClass::Plain,
+            code: (instruction.code(), instruction.immediate8()),
             memory: plan.memory,
             span: plan.memory.size(),
             alignment: alignment(instruction, plan.memory),

@@ -3,9 +3,8 @@
 //! Tolerated, because processors differ or the manual does not specify it: undefined flags, and the
 //! destination of BSF and BSR of zero; bits 19:16 of the result of LAR; the byte at which an
 //! operand of several accesses (an x87 environment, an FXSAVE image, a masked move) faults;
-//! MXCSR.PE together with an unmasked overflow or underflow, and all flags of DPPS and DPPD, which
-//! round twice; the x87 state after a faulting MASKMOVQ, and after CVTPI2PS from memory; the MXCSR
-//! mask in an image that FXSAVE or XSAVE stores.
+//! the x87 state after a faulting MASKMOVQ, and after CVTPI2PS from memory; the MXCSR mask in an
+//! image that FXSAVE or XSAVE stores.
 
 use std::fmt::Write;
 
@@ -229,12 +228,7 @@ fn normalised(state: &State, instruction: &Instruction, outcome: &Outcome) -> Ou
             clear_pushed_trap_flag(state, instruction, &mut outcome);
             clear_mxcsr_mask(state, instruction, &mut outcome);
         }
-        Event::Exception {
-            vector: SIMD_EXCEPTION,
-            ..
-        } => {
-            outcome.fx[MXCSR] &= !tolerated_simd_flags(instruction, &outcome);
-        }
+
         Event::Exception { ref mut cr2, .. } if is_several_accesses(instruction) => {
             *cr2 = 0;
             if instruction.mnemonic() == Mnemonic::Maskmovq {
@@ -286,23 +280,6 @@ pub(crate) fn is_xsave(instruction: &Instruction) -> bool {
     )
 }
 
-fn tolerated_simd_flags(instruction: &Instruction, outcome: &Outcome) -> u8 {
-    const OVERFLOW_UNDERFLOW: u8 = 0x18;
-    const PRECISION: u8 = 0x20;
-    let mxcsr = u16::from_le_bytes([outcome.fx[MXCSR], outcome.fx[MXCSR + 1]]);
-    let unmasked = !(mxcsr >> 7) as u8;
-    if matches!(
-        instruction.mnemonic(),
-        Mnemonic::Dpps | Mnemonic::Dppd | Mnemonic::Vdpps | Mnemonic::Vdppd
-    ) {
-        0x3f
-    } else if outcome.fx[MXCSR] & unmasked & OVERFLOW_UNDERFLOW != 0 {
-        PRECISION
-    } else {
-        0
-    }
-}
-
 /// The host ran with TF set, so PUSHF stored this flag.
 fn clear_pushed_trap_flag(state: &State, instruction: &Instruction, outcome: &mut Outcome) {
     let pushes = matches!(
@@ -336,8 +313,6 @@ fn clear_mxcsr_mask(state: &State, instruction: &Instruction, outcome: &mut Outc
     }
 }
 
-const SIMD_EXCEPTION: u8 = 19;
-const MXCSR: usize = 24;
 const NAMES: [&str; 16] = [
     "rax", "rcx", "rdx", "rbx", "rsp", "rbp", "rsi", "rdi", "r8", "r9", "r10", "r11", "r12", "r13",
     "r14", "r15",

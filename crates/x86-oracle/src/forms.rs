@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use iced_x86::{
-    Code, CpuidFeature, Decoder, DecoderOptions, EncodingKind, Instruction, Mnemonic, OpKind,
+    Code, CpuidFeature, Decoder, DecoderOptions, EncodingKind, Instruction, Mnemonic,
+    OpCodeTableKind, OpKind,
 };
 
 use crate::case::Mode;
@@ -179,7 +180,7 @@ pub fn reason_left_out(code: Code) -> Option<&'static str> {
         M::Rdfsbase | M::Wrfsbase => return Some("FS is the harness's own"),
         M::Int1 => return Some("its trap looks like the harness's single step"),
         M::Bswap if op_code.operand_size() == 16 => return Some("the result is undefined"),
-        M::Rdsspd | M::Rdsspq => return None,
+
         _ => {}
     }
     if matches!(
@@ -189,6 +190,11 @@ pub fn reason_left_out(code: Code) -> Option<&'static str> {
             | Code::Reservednop_rm64_r64_0F0D
     ) {
         return Some("AMD raises #UD where Intel does nothing");
+    }
+    // Hints run on processors without their feature, too. Some opcodes include their ModRM byte.
+    let opcode = op_code.op_code() >> (8 * op_code.op_code_len().saturating_sub(1));
+    if op_code.table() == OpCodeTableKind::T0F && matches!(opcode, 0x0d | 0x18..=0x1f) {
+        return None;
     }
     let has_gfni = code.cpuid_features().contains(&CpuidFeature::GFNI);
     if has_gfni && code.encoding() == EncodingKind::VEX {

@@ -156,6 +156,33 @@ pub fn cases(effort: Effort) -> impl Iterator<Item = (Form, Box<State>)> {
         })
 }
 
+/// Cases of SIMD arithmetic with unmasked overflow or underflow, whose operands have few
+/// significant bits and lie near the ends of their range.
+pub fn range_cases(effort: Effort) -> impl Iterator<Item = (Form, Box<State>)> {
+    let mut rng = Rng::new(effort.seed);
+    let mut generator = Generator::new(host::offers_ldt());
+    let forms = catalogue()
+        .forms
+        .iter()
+        .filter(|(form, _)| form.mode == Mode::Long);
+    let forms = forms.filter_map(|(&form, templates)| {
+        let name = format!("{:?}", form.code.mnemonic()).to_lowercase();
+        let has = |parts: &[&str]| parts.iter().any(|part| name.contains(part));
+        let is_float = ["ps", "pd", "ss", "sd", "ph"]
+            .iter()
+            .any(|end| name.ends_with(end));
+        (is_float && has(&["add", "sub", "mul", "div", "dpp", "cvt", "sqrt"]))
+            .then(|| (form, templates, has(&["pd", "sd"])))
+    });
+    forms
+        .flat_map(move |form| (0..effort.cases_per_form).map(move |_| form))
+        .filter_map(move |(form, templates, is_double)| {
+            let mut state = generator.case(form, templates, &mut rng)?;
+            crate::values::near_range_ends(&mut state, is_double, &mut rng);
+            Some((form, state))
+        })
+}
+
 /// The forms of all modes. Finding them takes seconds, so the tests of a process share the result.
 pub fn catalogue() -> &'static Catalogue {
     static CATALOGUE: OnceLock<Catalogue> = OnceLock::new();

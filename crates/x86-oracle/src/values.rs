@@ -1,6 +1,7 @@
 //! Operand values: edge cases first, then random values.
 
 use crate::case::FLAGS;
+use crate::case::State;
 use crate::rng::Rng;
 
 pub(crate) fn integer(rng: &mut Rng) -> u64 {
@@ -123,6 +124,46 @@ pub(crate) fn ymm_upper(rng: &mut Rng) -> [u8; 256] {
         }
     }
     upper
+}
+
+/// Replaces MXCSR and all possible operands, for [`range_cases`](crate::run::range_cases).
+pub(crate) fn near_range_ends(state: &mut State, is_double: bool, rng: &mut Rng) {
+    let (size, fraction_bits, bias) = if is_double {
+        (8, 52, 1023)
+    } else {
+        (4, 23, 127)
+    };
+    // The last four are the ends of the narrower formats.
+    let ends = [
+        0,
+        1,
+        bias / 2,
+        bias,
+        bias * 3 / 2,
+        2 * bias - 1,
+        bias - 127,
+        bias + 126,
+        bias - 16,
+        bias + 15,
+    ];
+    let exponents = [(); 2].map(|()| ends[rng.next() as usize % ends.len()]);
+    let bits = [0, 0, 1, 3, 11, fraction_bits / 2, 23, fraction_bits][rng.next() as usize % 8];
+    for bytes in [
+        &mut state.fx[160..416],
+        &mut state.ymm_upper,
+        &mut state.data,
+        &mut state.stack,
+    ] {
+        for element in bytes.chunks_exact_mut(size) {
+            let random = rng.next();
+            let exponent: u64 = exponents[random as usize & 1] + (random >> 1 & 1);
+            let fraction = (random >> 8 & ((1 << bits) - 1)) << (fraction_bits - bits);
+            let value = (random >> 2 & 1) << (8 * size - 1) | exponent << fraction_bits | fraction;
+            element.copy_from_slice(&value.to_le_bytes()[..size]);
+        }
+    }
+    let unmasked = (1 + rng.next() as u32 % 3) << 10;
+    state.fx[24..28].copy_from_slice(&(mxcsr(rng) & !unmasked & !0x3f).to_le_bytes());
 }
 
 /// Any rounding mode, DAZ, FTZ and flags; in three of four cases all exceptions are masked.

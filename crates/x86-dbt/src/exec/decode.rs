@@ -104,6 +104,7 @@ pub(super) fn lower(i: &Instruction, bytes: &[u8], code_bits: u8, native: &mut N
         return exchange_with_r8(op, bytes);
     }
     op.handler = integer(i, &mut op)
+        .or_else(|| is_hint(bytes).then_some(data::nop as Handler))
         .or_else(|| vector::handler(i, &mut op))
         .unwrap_or_else(|| native_handler(i, bytes, &mut op, native));
     op
@@ -121,6 +122,14 @@ pub(super) fn is_too_long(i: &Instruction, bytes: &[u8], code_bits: u8) -> bool 
         let mut decoder = Decoder::new(bits, &shorter, DecoderOptions::NONE);
         !decoder.decode().is_invalid()
     }
+}
+
+/// Whether a valid instruction is a prefetch, or one of the reserved NOPs 0F 18 to 0F 1F. The
+/// decoder names those after the features that gave them a meaning, such as CET and CLDEMOTE.
+fn is_hint(bytes: &[u8]) -> bool {
+    let is_prefix = |byte: &&u8| matches!(byte, 0x26 | 0x2e | 0x36 | 0x3e | 0x40..=0x4f | 0x64..=0x67 | 0xf2 | 0xf3);
+    let prefixes = bytes.iter().take_while(is_prefix).count();
+    matches!(bytes[prefixes..], [0x0f, 0x0d | 0x18..=0x1f, ..])
 }
 
 /// F3 90 with REX.B is XCHG with R8, which the decoder reports as PAUSE.

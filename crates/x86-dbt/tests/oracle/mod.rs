@@ -84,6 +84,21 @@ fn the_native_unit_agrees_with_the_host() {
     assert!(report.forms.len() > 1500, "{} forms", report.forms.len());
 }
 
+/// Random operands rarely overflow or underflow without losing a bit; these often do.
+#[test]
+fn unmasked_simd_exceptions_agree_with_the_host() {
+    let effort = Effort::from_environment(test_support::cases(200));
+    let Some(report) = skipping(run::compare_cases(
+        &mut Interpreter::new(),
+        run::range_cases(effort),
+    )) else {
+        return;
+    };
+    eprintln!("{} cases of {} forms", report.cases, report.forms.len());
+    report.assert_agreement();
+    assert!(report.forms.len() > 300, "{} forms", report.forms.len());
+}
+
 #[test]
 fn the_interpreter_agrees_with_the_host() {
     let Some(report) = compared(
