@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use pc_board::{Board, Chipset, TSC_HZ};
 use vm_memory::GuestMemoryMmap;
+use x86_dbt::cpuid::RandomSource;
 use x86_dbt::cpuid::{ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC};
 use x86_dbt::jit::TranslatorCounters;
 use x86_dbt::mmu::{PagingObserver, TlbCounters};
@@ -202,7 +203,10 @@ impl DbtEngine {
     /// If executable memory cannot be allocated.
     pub fn with_vmx(self) -> Result<Self, EngineError> {
         let count = u8::try_from(self.processors.cpus().count()).expect("eight at most");
-        let cpuid = Cpuid::new(Vendor::Intel, self.cpuid.features(), TSC_HZ);
+        let mut cpuid = Cpuid::new(Vendor::Intel, self.cpuid.features(), TSC_HZ);
+        if let Some(source) = self.cpuid.random_source() {
+            cpuid = cpuid.with_rdrand(source);
+        }
         self.with_cpuid(cpuid.with_processors(count).with_vmx())
     }
 
@@ -225,6 +229,17 @@ impl DbtEngine {
     /// If executable memory cannot be allocated.
     pub fn with_epyc_model(self) -> Result<Self, EngineError> {
         let cpuid = self.cpuid.clone().with_epyc_model();
+        self.with_cpuid(cpuid)
+    }
+
+    /// Enables RDRAND and RDSEED. Recording, replication and lockstep need a seeded `source`. Call
+    /// before the first run. Snapshots do not store this setting.
+    ///
+    /// # Errors
+    ///
+    /// If executable memory cannot be allocated.
+    pub fn with_rdrand(self, source: RandomSource) -> Result<Self, EngineError> {
+        let cpuid = self.cpuid.clone().with_rdrand(source);
         self.with_cpuid(cpuid)
     }
 

@@ -107,7 +107,8 @@ impl VcpuSet {
 
     /// Runs `budget` instructions. Multiple vCPUs may overshoot by up to one round.
     ///
-    /// [`ExitReason::Halt`] means that none can continue, [`ExitReason::Shutdown`] that one of them shut down.
+    /// [`ExitReason::Halt`] means that none can continue, [`ExitReason::Shutdown`] that one of them
+    /// shut down.
     pub(crate) fn run(&mut self, board: &mut Board, budget: u64) -> ExitReason {
         match &mut self.all[..] {
             [only] => only.run(None, board, budget).0,

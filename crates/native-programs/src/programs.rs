@@ -135,7 +135,8 @@ impl NativePrograms {
     }
 
     /// Like [`Cpu::resume`], but runs programs natively where profitable. Such runs never repeat
-    /// exactly, so this also turns on [`set_speculative_walks`](x86_dbt::mmu::Mmu::set_speculative_walks).
+    /// exactly, so this also turns on
+    /// [`set_speculative_walks`](x86_dbt::mmu::Mmu::set_speculative_walks).
     pub fn resume<P>(&mut self, cpu: &mut Cpu, platform: &mut P, budget: u64) -> ExitReason
     where
         P: Platform + NativeTime,

@@ -163,6 +163,13 @@ impl Config {
         if let Some(owner) = self.storage.shown_owner {
             hardware.push(format!("--shown-owner={owner}"));
         }
+        if let Some(seed) = self.processor.rdrand_seed
+            && self.processor.rdrand
+            && !self.processor.icount
+            && self.state.record.is_some()
+        {
+            hardware.push(format!("--rdrand-seed={seed}"));
+        }
         let flags = [
             ("--net-intx", self.network.net_intx),
             ("--net-queues", self.network.net_queues),
@@ -171,6 +178,7 @@ impl Config {
             ("--vmx", self.processor.vmx),
             ("--x86-64-v3", self.processor.v3 || self.processor.is_epyc),
             ("--epyc", self.processor.is_epyc),
+            ("--rdrand", self.processor.rdrand),
             ("--supervisor", self.program.supervisor),
             ("--icount", self.processor.icount),
             ("--rng", self.devices.rng),

@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 
 use anyhow::bail;
 use linux_guests::output::{complain, say};
+use machine::x86_dbt::cpuid::RandomSource;
 use machine::x86_dbt::vmm::ClusterPolicy;
 use machine::{
     Chipset, Controllers, CpuModel, DbtEngine, Decision, Engine, EngineChoice, KvmEngine, Probe,
@@ -94,6 +95,10 @@ pub(crate) fn choose(
                 true => KvmEngine::portable_with_split_irqchip(ram, start, model)?,
                 false => KvmEngine::portable(ram, start, chipset, model)?,
             };
+            let engine = match config.processor.rdrand {
+                true => engine.with_rdrand()?,
+                false => engine,
+            };
             if config.processor.v3 || config.processor.is_epyc {
                 engine.with_x86_64_v3()?
             } else {
@@ -173,6 +178,15 @@ pub(crate) fn processors(
         (true, _) => engine.with_svm()?,
         (_, true) => engine.with_vmx()?,
         _ => engine,
+    };
+    let seed = if processor.icount {
+        Some(0)
+    } else {
+        processor.rdrand_seed
+    };
+    let engine = match processor.rdrand {
+        true => engine.with_rdrand(seed.map_or(RandomSource::Host, RandomSource::Seeded))?,
+        false => engine,
     };
     Ok(match (processor.v3, processor.is_epyc) {
         (_, true) => engine.with_x86_64_v3()?.with_epyc_model()?,

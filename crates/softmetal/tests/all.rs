@@ -22,6 +22,7 @@ mod output;
 mod pipes;
 mod qemu;
 mod races;
+mod rdrand;
 mod real_qemu;
 mod recipes;
 mod saved;

@@ -10,8 +10,8 @@ const UNIT: u64 = 4;
 /// The highest speed that is expected: a guest that suddenly slows down is late for its timer.
 const SPEED_MAX: u64 = 4 * UNIT;
 
-/// Chooses budgets for [`Cpu::resume`](crate::Cpu::resume) by the processor's recent speed, so that a run
-/// ends when a timer is due, or after about 0.2 ms.
+/// Chooses budgets for [`Cpu::resume`](crate::Cpu::resume) by the processor's recent speed, so that
+/// a run ends when a timer is due, or after about 0.2 ms.
 ///
 /// Hot loops are a hundred times as fast as code that runs once, so a fixed budget would either
 /// interrupt them too often, or make timers late.

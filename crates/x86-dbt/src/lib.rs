@@ -53,7 +53,7 @@ pub use vm_memory;
 pub mod cpuid {
     pub use crate::cpu::cpuid::{
         CRYSTAL_HZ, CpuidEntry, ECX_PCID, ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC, EDX_FXSR,
-        EDX_MTRR, EDX_SSE, EDX_VME, InvalidPhysicalBits, LacksV3,
+        EDX_MTRR, EDX_SSE, EDX_VME, InvalidPhysicalBits, LacksV3, RandomSource,
     };
 }
 

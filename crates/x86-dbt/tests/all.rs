@@ -10,7 +10,10 @@ mod cold_code;
 mod common;
 mod compat;
 mod exits;
+mod hints;
 mod layers;
+mod rdrand;
+mod rep_traps;
 
 mod control_flow;
 mod coverage;

@@ -6,8 +6,8 @@ use x86_dbt::mmu::ShadowError;
 use super::DbtEngine;
 
 impl DbtEngine {
-    /// Runs the guest on [shadow page tables](x86_dbt::mmu::Mmu::set_shadow_paging), or with `None` on
-    /// its own. Snapshots do not store this setting; it stays when one is restored.
+    /// Runs the guest on [shadow page tables](x86_dbt::mmu::Mmu::set_shadow_paging), or with `None`
+    /// on its own. Snapshots do not store this setting; it stays when one is restored.
     ///
     /// Make all other settings first: a later one that conflicts with this one panics. So do
     /// recording, replay and replication, since a restored guest may not repeat the saved run.

@@ -11,6 +11,7 @@ use pc_board::{
 use pc_devices::I8259Pair;
 use rustix::time::{ClockId, clock_gettime};
 use vm_memory::{Bytes, GuestAddress};
+use x86_dbt::cpuid::RandomSource;
 use x86_dbt::{Cpuid, Msr, SavedCpu};
 
 use apic::{IoApic, IoApicVersion};
@@ -18,6 +19,7 @@ use apic::{IoApic, IoApicVersion};
 use super::error::KvmStateError;
 use super::ticker::Ticker;
 use super::{Controllers, ExitOutcome, Irqchip, KvmEngine, TICK, failed, ioctls, model, vcpu};
+use crate::dbt::V3Error;
 use crate::dbt::{CpuModel, DbtEngine};
 use crate::snapshot::{MachineStateError, SavedState};
 use crate::stop::Stop;
@@ -113,11 +115,27 @@ impl KvmEngine {
     /// # Errors
     ///
     /// If the host CPU or KVM lacks a required feature.
-    pub fn with_x86_64_v3(mut self) -> Result<Self, KvmStateError> {
+    pub fn with_x86_64_v3(self) -> Result<Self, KvmStateError> {
+        self.with_model(DbtEngine::with_x86_64_v3)
+    }
+
+    /// Likewise enables RDRAND and RDSEED, which the host's processor executes.
+    ///
+    /// # Errors
+    ///
+    /// If the host CPU or KVM lacks them.
+    pub fn with_rdrand(self) -> Result<Self, KvmStateError> {
+        self.with_model(|engine| Ok(engine.with_rdrand(RandomSource::Host)?))
+    }
+
+    fn with_model(
+        mut self,
+        change: fn(DbtEngine) -> Result<DbtEngine, V3Error>,
+    ) -> Result<Self, KvmStateError> {
         let Some(portable) = self.portable.take() else {
             return Ok(self);
         };
-        let engine = portable.engine.with_x86_64_v3()?;
+        let engine = change(portable.engine)?;
         self.set_cpuid(engine.cpuid())?;
         self.portable = Some(Box::new(PortableState {
             engine,

@@ -34,7 +34,8 @@ pub(crate) struct MaskedPages {
     /// The number of `file` in the stub.
     number: usize,
     copies: HashMap<u64, MaskedPage>,
-    /// [`outside_write_events`](x86_dbt::mmu::Mmu::outside_write_events) when the copies were last compared with guest memory.
+    /// [`outside_write_events`](x86_dbt::mmu::Mmu::outside_write_events) when the copies were last
+    /// compared with guest memory.
     compared_at: u64,
 }
 

@@ -40,6 +40,13 @@ pub(crate) struct CpuArgs {
     /// default for Linux guests, except in deterministic runs.
     #[arg(long = "x86-64-v3")]
     pub(crate) v3: bool,
+    /// Enable RDRAND and RDSEED in the emulator. They are the default for Linux guests, except in
+    /// deterministic runs, where they have a fixed seed.
+    #[arg(long)]
+    pub(crate) rdrand: bool,
+    /// Replaces the host's entropy in a run that must repeat. A recording stores it.
+    #[arg(long, hide = true)]
+    pub(crate) rdrand_seed: Option<u128>,
     /// Run compute-bound guest programs natively on the host CPU, in a sandbox. This is fast but
     /// not deterministic. A program switches after MS milliseconds, by default 2; 0 selects all
     /// programs, and off none. Enabled by default for host programs.

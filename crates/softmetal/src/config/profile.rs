@@ -25,6 +25,18 @@ impl Config {
         self.profile() == Profile::Ordinary && self.has_full_setup()
     }
 
+    /// Seeds RDRAND if instructions will be executed twice: by a replay, by gdb going back, or by
+    /// the lockstep check. Each run gets its own seed, also from one snapshot.
+    pub(super) fn with_rdrand_seed(mut self) -> anyhow::Result<Self> {
+        if self.state.record.is_some() || self.state.gdb.is_some() || self.processor.check.is_some()
+        {
+            self.processor
+                .rdrand_seed
+                .get_or_insert(u128::from_le_bytes(crate::payload::random()?));
+        }
+        Ok(self)
+    }
+
     /// Selects the CPU model and the supervisor. A snapshot has its own.
     pub(super) fn with_profile(mut self) -> Self {
         if self.profile() == Profile::Deterministic || self.state.is_resumed() {
@@ -38,6 +50,7 @@ impl Config {
         // Programs may be built for the host's CPU.
         let has_v3 = processor.v3 || self.has_full_setup() && host_has_v3();
         self.processor.is_epyc = has_v3 && !names_model;
+        self.processor.rdrand |= self.processor.is_epyc || self.qemu.is_some() && self.processor.v3;
         self.program.supervisor = self.program.run.is_some();
         self
     }

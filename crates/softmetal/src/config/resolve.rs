@@ -35,6 +35,7 @@ impl Config {
                 .with_native_execution()?
                 .with_command()?
                 .with_profile()
+                .with_rdrand_seed()?
                 .with_implied_devices(),
         };
         shares::check(&config)?;

@@ -22,6 +22,8 @@ const HARDWARE_OPTIONS: &[&str] = &[
     "--vmx",
     "--x86-64-v3",
     "--epyc",
+    "--rdrand",
+    "--rdrand-seed",
     "--supervisor",
     "--reported-code",
     "--ns-per-instruction",
@@ -83,6 +85,12 @@ pub(super) fn merge(given: Config, built: &Config) -> Config {
             vmx: processor.vmx,
             v3: processor.v3,
             is_epyc: processor.is_epyc,
+            rdrand: processor.rdrand,
+            // Only a replay may repeat the numbers.
+            rdrand_seed: match given.state.replay {
+                Some(_) => processor.rdrand_seed,
+                None => given.processor.rdrand_seed,
+            },
             ns_per_instruction: processor.ns_per_instruction,
             icount: processor.icount,
             turns: processor.turns.clone(),
@@ -148,7 +156,7 @@ mod tests {
     fn hardware_options_round_trip() {
         let config = parsed(
             "boot --net virtio --net-delay 7 --net-intx --net-queues --iommu --test-device --svm --x86-64-v3 --icount --rng --balloon --gpu=800x600 --ac97 \
-             --memory 77 --cpus 3 --cpu max --ns-per-instruction 3 --console virtio --streams apart --shown-owner 5:6 --epyc --supervisor",
+             --memory 77 --cpus 3 --cpu max --ns-per-instruction 3 --console virtio --streams apart --shown-owner 5:6 --epyc --supervisor --rdrand",
         );
         let saved = config.hardware_options();
         check(&saved).unwrap();

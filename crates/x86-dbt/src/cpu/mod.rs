@@ -1,4 +1,5 @@
-//! The architecture as plain data: registers, segments, exceptions and CPUID. Nothing here executes.
+//! The architecture as plain data: registers, segments, exceptions and CPUID. Nothing here
+//! executes.
 
 pub(crate) mod control;
 pub(crate) mod cpuid;

@@ -12,7 +12,8 @@ use crate::exec::views::{Debugger, Profiler};
 
 const RSP: usize = 4;
 
-/// Retired instructions, by the code that they belong to. See [`set_counting`](crate::profile::Profiler::set_counting).
+/// Retired instructions, by the code that they belong to. See
+/// [`set_counting`](crate::profile::Profiler::set_counting).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InstructionCounts {

@@ -108,8 +108,8 @@ impl Profiler {
     }
 
     /// The linear addresses of basic blocks that have run for the first time since
-    /// [coverage](Self::set_coverage) was enabled, or [new code](Self::record_new_code) was recorded.
-    /// Each is returned once.
+    /// [coverage](Self::set_coverage) was enabled, or [new code](Self::record_new_code) was
+    /// recorded. Each is returned once.
     pub fn take_new_code(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.0.observers.coverage.new)
     }

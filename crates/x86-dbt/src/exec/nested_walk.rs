@@ -96,8 +96,12 @@ where
 }
 
 /// Sets the accessed and dirty bits of a walk up to where it fails.
-pub(super) fn mark_both<C>(ram: &Ram, guest: &Context, host: &C, (linear, access): (u64, Access))
-where
+pub(super) fn mark_nested_tables<C>(
+    ram: &Ram,
+    guest: &Context,
+    host: &C,
+    (linear, access): (u64, Access),
+) where
     C: Paging<Input = Gpa, Access = StageAccess>,
     Mapping: From<C::Translation>,
     StageFault: From<C::Fault>,
@@ -108,7 +112,7 @@ where
 }
 
 /// Translates `linear` through both paging stages without setting accessed or dirty bits.
-pub(super) fn probe_both<C>(
+pub(super) fn probe_nested_tables<C>(
     ram: &Ram,
     guest: &Context,
     host: &C,

@@ -13,8 +13,8 @@ impl Vmm {
     /// volume 2, table 14-1 for EFER.
     ///
     /// The bootstrap processor continues at the reset vector. Any other waits for a start-up IPI,
-    /// which the caller must track: it must not [run](crate::Cpu::resume) the processor before it has
-    /// [started](Self::sipi) it.
+    /// which the caller must track: it must not [run](crate::Cpu::resume) the processor before it
+    /// has [started](Self::sipi) it.
     pub fn init(&mut self) {
         self.0.regs = [0; 32];
         self.0.regs[2] = u64::from(self.0.cpuid.signature());

@@ -104,11 +104,11 @@ impl Cpu {
     /// Everything that this processor's further execution depends on, as plain data.
     ///
     /// Saving does not change the vCPU, and is possible between any two [runs](Self::resume) or
-    /// [steps](crate::debug::Debugger::step). The same place in a program can be saved in two ways: `run` may have
-    /// delivered an interrupt that its last instruction brought, which `step` leaves to the next.
-    /// To compare saved processors, first call `run` with a budget of 0 on each: it executes no
-    /// instruction, and the next run would deliver that interrupt anyway. Exceptions take no tick:
-    /// of the places that share one, `run` stops at the first.
+    /// [steps](crate::debug::Debugger::step). The same place in a program can be saved in two ways:
+    /// `run` may have delivered an interrupt that its last instruction brought, which `step` leaves
+    /// to the next. To compare saved processors, first call `run` with a budget of 0 on each: it
+    /// executes no instruction, and the next run would deliver that interrupt anyway. Exceptions
+    /// take no tick: of the places that share one, `run` stops at the first.
     #[must_use]
     pub fn save(&self) -> SavedCpu {
         // Exhaustive on purpose: a new field must be listed here as saved or not.

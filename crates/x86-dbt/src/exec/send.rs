@@ -26,8 +26,8 @@ impl Cpu {
     ///
     /// # Errors
     ///
-    /// Returns the processor itself if it has an [observer](crate::mmu::Mmu::set_observer), or if there is
-    /// another clone of its [`Ram`](crate::Ram) and that is not for processors [in
+    /// Returns the processor itself if it has an [observer](crate::mmu::Mmu::set_observer), or if
+    /// there is another clone of its [`Ram`](crate::Ram) and that is not for processors [in
     /// parallel](crate::Ram::in_parallel): use [`Cpu::ram`] instead of a clone.
     pub fn into_send(self) -> Result<SendCpu, Box<Self>> {
         let is_ready = self.ram.is_parallel() || self.ram.has_one_processor();

@@ -57,8 +57,9 @@ impl Jit {
 
     /// Removes `most` blocks from `code` and translates them, if they are not translated yet, from
     /// the current contents of memory; returns the number of new translations. Use this for a
-    /// processor that will be [restored](crate::Cpu::restore) while the guest still runs elsewhere: until
-    /// then, memory may change without a call of [`memory_written`](crate::Cpu::memory_written).
+    /// processor that will be [restored](crate::Cpu::restore) while the guest still runs elsewhere:
+    /// until then, memory may change without a call of
+    /// [`memory_written`](crate::Cpu::memory_written).
     pub fn translate_ahead(&mut self, code: &mut HotCode, most: usize) -> usize {
         let rest = code.blocks.split_off(most.min(code.blocks.len()));
         let blocks = std::mem::replace(&mut code.blocks, rest);

@@ -17,8 +17,8 @@ impl Jit {
     }
 
     /// Of the code that is [translated](Self::hot_code) here, the part that has run since
-    /// [`record_recent_code`](Self::record_recent_code): a few thousand blocks, while tens of thousands once ran
-    /// often. Without such a call, all of it.
+    /// [`record_recent_code`](Self::record_recent_code): a few thousand blocks, while tens of
+    /// thousands once ran often. Without such a call, all of it.
     #[must_use]
     pub fn recent_code(&self) -> HotCode {
         self.0.hot_code_of(|unit| unit.is_recent)

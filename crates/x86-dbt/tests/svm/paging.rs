@@ -380,3 +380,16 @@ fn npt_covers_physical_address_width() {
         }
     }
 }
+
+#[test]
+fn fault_at_the_final_address_marks_the_guests_entry() {
+    let mut host = Host::new(Mode::Long, |a| {
+        a.mov(byte_ptr(0x20_0000), 1).unwrap();
+    });
+    host.nest(NPT);
+    let next = |table| host.guest.read_u64(table) & !0xfff;
+    let (entry, large_page) = (next(next(0x10_0000)) + 8, 0x4000_0000 | 0x87);
+    host.guest.load_words(entry, 8, &[large_page]);
+    assert_eq!((host.run(), host.get(INFO_2)), (NPF, 0x4000_0000));
+    assert_eq!(host.guest.read_u64(entry), large_page | ACCESSED | DIRTY);
+}

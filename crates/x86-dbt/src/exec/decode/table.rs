@@ -6,8 +6,8 @@ use super::families::*;
 use crate::exec::op::{Handler, Op};
 use crate::exec::ops::operand::{Mem, R0, R1};
 use crate::exec::ops::{
-    arith, bcd, bits, branch, data, far, flagops, gate, interrupt, io, muldiv, selector, shift,
-    stack, string, svm, syscall, system, xsave,
+    arith, bcd, bits, branch, data, far, flagops, gate, interrupt, io, muldiv, random, selector,
+    shift, stack, string, svm, syscall, system, xsave,
 };
 use crate::exec::vmx::instructions as vmx;
 
@@ -92,15 +92,8 @@ pub(super) fn integer(i: &Instruction, op: &mut Op) -> Option<Handler> {
             }
         }
         M::Pause => system::pause,
-        M::Nop | M::Reservednop | M::Endbr32 | M::Endbr64 | M::Rdsspd | M::Rdsspq => data::nop,
-        // A prefetch that faults is dropped, and has no other effect.
-        M::Prefetch
-        | M::Prefetchw
-        | M::Prefetchwt1
-        | M::Prefetchnta
-        | M::Prefetcht0
-        | M::Prefetcht1
-        | M::Prefetcht2 => data::nop,
+        M::Nop | M::Reservednop => data::nop,
+        M::Rdrand | M::Rdseed => wide!(size, random::rdrand),
         M::Lahf => flagops::lahf,
         M::Sahf => flagops::sahf,
         M::Salc => flagops::salc,
@@ -266,6 +259,7 @@ pub(super) fn integer(i: &Instruction, op: &mut Op) -> Option<Handler> {
         M::Xsavec64 => xsave::save::<{ xsave::PACKED }, true>,
         M::Xrstor => xsave::restore::<false>,
         M::Xrstor64 => xsave::restore::<true>,
+
         _ => return conditional(i, op),
     })
 }

@@ -354,6 +354,8 @@ impl Cpu {
         match event.origin {
             Origin::Fault => self.flags | RF,
             Origin::Injected => self.flags,
+            // RF is set between the iterations of a REP instruction that has hit its breakpoint.
+            Origin::External | Origin::Trap if self.code_breakpoints() => self.flags,
             Origin::Software | Origin::External | Origin::Trap => self.flags & !RF,
         }
     }

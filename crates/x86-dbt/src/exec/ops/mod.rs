@@ -13,6 +13,7 @@ pub(crate) mod interrupt;
 pub(crate) mod io;
 pub(crate) mod muldiv;
 pub(crate) mod operand;
+pub(crate) mod random;
 pub(crate) mod selector;
 pub(crate) mod shift;
 pub(crate) mod simd;

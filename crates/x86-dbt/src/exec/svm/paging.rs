@@ -15,7 +15,9 @@ use crate::cpu::control::{CR0_PG, CR0_WP, CR4_PKE, CR4_PKS, EFER_LMA, EFER_NXE};
 use crate::cpu::exception::{Exception, GP0, Result, Vector};
 use crate::exec::Cpu;
 use crate::exec::block::INSTRUCTION_MAX;
-use crate::exec::nested_walk::{AllOnes, Ended, probe_both, walk_nested_tables};
+use crate::exec::nested_walk::{
+    AllOnes, Ended, mark_nested_tables, probe_nested_tables, walk_nested_tables,
+};
 use crate::exec::walk::{self, WalkedPage};
 use crate::memory::layout::Bank;
 use crate::memory::pages::{PAGE, by_page};
@@ -141,7 +143,7 @@ impl Cpu {
     }
 
     /// Walks the guest's tables, and those of the host for each of its physical addresses. A walk
-    /// that fails sets no accessed or dirty bits.
+    /// that fails within the guest's tables sets no accessed or dirty bits.
     pub(crate) fn walk_nested(
         &mut self,
         linear: u64,
@@ -163,6 +165,13 @@ impl Cpu {
         let walked = by_policy.unwrap_or_else(|| {
             walk_nested_tables(&self.ram, &self.derived.paging, npt, (linear, access))
         });
+        // The guest's own walk is complete before its result faults. A hypervisor that emulates the
+        // access, as for MMIO, does not walk again.
+        if let Err(Ended::Host(fault)) = &walked
+            && fault.exit_info_1.contains(npt::ExitInfo1::FINAL_ADDRESS)
+        {
+            mark_nested_tables(&self.ram, &self.derived.paging, npt, (linear, access));
+        }
         let found = match walked {
             Ok((guest, host)) => {
                 let both = |kind| {
@@ -227,7 +236,7 @@ impl Cpu {
             return self.probe_ept(context, linear, access);
         }
         let npt = &self.svm.nesting.as_ref()?.context;
-        probe_both(&self.ram, context, npt, (linear, access))
+        probe_nested_tables(&self.ram, context, npt, (linear, access))
     }
 
     /// Copies the bytes at RIP that can be fetched, without setting accessed or dirty bits; returns

@@ -73,8 +73,8 @@ impl SvmState {
 }
 
 impl Nested {
-    /// The part of the [state](crate::Cpu::state) that SVM adds, `None` for a processor without it. While
-    /// a guest runs, `state` is the guest's.
+    /// The part of the [state](crate::Cpu::state) that SVM adds, `None` for a processor without it.
+    /// While a guest runs, `state` is the guest's.
     #[must_use]
     pub fn svm_state(&self) -> Option<SvmState> {
         let Svm {

@@ -11,7 +11,9 @@ use super::{capabilities as bits, reasons};
 use crate::cpu::cpuid::ASIDS;
 use crate::cpu::exception::{Exception, GP0, Result};
 use crate::exec::Cpu;
-use crate::exec::nested_walk::{AllOnes, Ended, mark_both, probe_both, walk_nested_tables};
+use crate::exec::nested_walk::{
+    AllOnes, Ended, mark_nested_tables, probe_nested_tables, walk_nested_tables,
+};
 use crate::exec::svm::EXIT;
 use crate::exec::walk::{self, WalkedPage};
 use crate::memory::layout::Bank;
@@ -163,7 +165,7 @@ impl Cpu {
         let walked = walk_nested_tables(&self.ram, &self.derived.paging, ept, (linear, access));
         if matches!(walked, Err(Ended::Host(_))) && ept.flags() {
             // The tables on the way to the failure are marked as accessed.
-            mark_both(&self.ram, &self.derived.paging, ept, (linear, access));
+            mark_nested_tables(&self.ram, &self.derived.paging, ept, (linear, access));
         }
         match walked {
             Ok((guest, host)) => {
@@ -198,7 +200,7 @@ impl Cpu {
     /// accessed or dirty bits.
     pub(crate) fn probe_ept(&self, context: &Context, linear: u64, access: Access) -> Option<u64> {
         let ept = &self.vmx.nesting.as_ref()?.context;
-        probe_both(&self.ram, context, ept, (linear, access))
+        probe_nested_tables(&self.ram, context, ept, (linear, access))
     }
 
     /// The four PDPTEs that MOV to CR3 reads in a guest.

@@ -47,8 +47,8 @@ impl VmxState {
 const DEBUG_REASONS: u64 = 0xe00f;
 
 impl Nested {
-    /// The part of the [state](crate::Cpu::state) that VMX adds, `None` for a processor without it. While
-    /// a guest runs, `state` is the guest's.
+    /// The part of the [state](crate::Cpu::state) that VMX adds, `None` for a processor without it.
+    /// While a guest runs, `state` is the guest's.
     #[must_use]
     pub fn vmx_state(&self) -> Option<VmxState> {
         let Vmx {

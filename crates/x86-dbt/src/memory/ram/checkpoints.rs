@@ -19,8 +19,8 @@ impl Ram {
     /// so automatically; all other code must call [`before_write`](Self::before_write) before it
     /// writes to memory. No processor may be in the middle of a run.
     ///
-    /// There may be any number of checkpoints; [remove](Self::remove_checkpoint) those that you no longer
-    /// need.
+    /// There may be any number of checkpoints; [remove](Self::remove_checkpoint) those that you no
+    /// longer need.
     #[must_use]
     pub fn checkpoint(&self) -> Checkpoint {
         self.code.protect_all();

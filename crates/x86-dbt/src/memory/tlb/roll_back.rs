@@ -32,8 +32,8 @@ impl Tlb {
         }
     }
 
-    /// Like `roll_back`, for inactive address spaces; their tables apply the changes later. `global`
-    /// are the changed global pages.
+    /// Like `roll_back`, for inactive address spaces; their tables apply the changes later.
+    /// `global` are the changed global pages.
     fn roll_back_inactive(&mut self, saved: &SavedTlb, global: &[u64]) {
         let mut away = std::mem::take(&mut self.translations.away);
         let mut changes = Vec::with_capacity(saved.others.len());

@@ -1,0 +1,59 @@
+//! RDRAND repeats in replays and deterministic runs, and nowhere else.
+
+use std::collections::BTreeSet;
+
+use iced_x86::code_asm::*;
+
+use crate::common::{TempFile, kernel, print, run};
+
+/// A kernel that prints 16 random letters.
+fn guest() -> TempFile {
+    let letters = |a: &mut CodeAssembler| {
+        for _ in 0..16 {
+            a.rdrand(eax).unwrap();
+            a.and(al, 15).unwrap();
+            a.add(al, 0x61).unwrap();
+            print(a);
+        }
+    };
+    TempFile::new("kernel", &kernel(letters))
+}
+
+fn letters(arguments: &[&str]) -> String {
+    let ended = run(&[&["--engine", "dbt", "--memory", "16"], arguments].concat());
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    ended.out[..16].to_owned()
+}
+
+#[test]
+fn only_deterministic_runs_repeat() {
+    let guest = guest();
+    for (options, repeats) in [
+        (&[][..], false),
+        (&["--check", "lockstep"], false),
+        (&["--icount"], true),
+    ] {
+        let arguments = [&["--kernel", guest.path(), "--rdrand"], options].concat();
+        assert_eq!(
+            letters(&arguments) == letters(&arguments),
+            repeats,
+            "{options:?}"
+        );
+    }
+}
+
+#[test]
+fn a_replay_repeats_but_a_restore_does_not() {
+    let guest = guest();
+    let [first, second] =
+        ["first", "second"].map(|name| guest.dir().join(name).display().to_string());
+    let recorded = letters(&["--kernel", guest.path(), "--rdrand", "--record", &first]);
+    assert_eq!(letters(&["--replay", &first]), recorded);
+    let again = letters(&["--restore", &first, "--record", &second]);
+    assert_eq!(letters(&["--replay", &second]), again);
+    let restored = || letters(&["--restore", &first]);
+    assert_eq!(
+        BTreeSet::from([recorded, again, restored(), restored()]).len(),
+        4
+    );
+}
