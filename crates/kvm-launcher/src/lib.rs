@@ -19,6 +19,7 @@ pub use transport::{check_in_process, remember_transport};
 
 /// glibc's dynamic loader, which runs the library as the server.
 const LOADER: &str = "/lib64/ld-linux-x86-64.so.2";
+const ASAN_OPTIONS: &str = "ASAN_OPTIONS";
 
 /// Replaces this process with `program`. `embedded` is the caller's copy of the library, if any.
 ///
@@ -120,6 +121,8 @@ fn try_exec(
             .arg(&path)
             .arg(program)
             .args(arguments)
+            // The leak check attaches with ptrace, which the server already has.
+            .env(ASAN_OPTIONS, asan_options("detect_leaks=0:"))
             .exec();
         if transport == Transport::Server {
             return Err((126, format!("cannot run {LOADER} ({error}): install glibc")));
@@ -138,8 +141,17 @@ fn try_exec(
         .arg0(program)
         .args(arguments)
         .env("LD_PRELOAD", preload_list(&library))
+        .env(ASAN_OPTIONS, asan_options(""))
         .exec();
     Err((126, format!("cannot run {name}: {error}")))
+}
+
+/// Defaults for a VMM with `AddressSanitizer`, whose runtime otherwise insists on being the first
+/// library. The user's options follow, and so take precedence.
+fn asan_options(more: &str) -> OsString {
+    let mut options = OsString::from(format!("verify_asan_link_order=0:{more}"));
+    options.extend(env::var_os(ASAN_OPTIONS));
+    options
 }
 
 /// The value of `LD_PRELOAD` with `library` in front.

@@ -20,10 +20,13 @@ pub use sys::caller::Caller;
 pub use sys::{maps, seccomp, signals};
 pub use vm::coalesced_mmio::CoalescedZones;
 pub use vm::layout::{Backing, Layout, MappedFile, intersection};
-pub use vm::run_page::{RUN_BYTES, RunPage};
+pub use vm::run_page::{RING_OFFSET, RUN_BYTES, RunPage};
 pub use vm::{Vm, native};
 
 const VCPUS_MAX: u32 = 32;
+/// The exclusive limit of vCPU IDs, which index bitmaps. APIC IDs have gaps where a level of the
+/// topology is no power of two, so KVM also allows four for each vCPU.
+const VCPU_IDS_MAX: u32 = u128::BITS;
 
 /// The return value of an ioctl, or an errno.
 pub type IoctlResult = Result<c_int, c_int>;

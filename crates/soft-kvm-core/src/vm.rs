@@ -17,12 +17,14 @@ pub(crate) mod paravirt;
 pub(crate) mod platform;
 pub(crate) mod run_page;
 pub(crate) mod slots;
+pub(crate) mod smm;
 pub(crate) mod tsc;
 pub(crate) mod vcpu;
 pub(crate) mod vcpu_handle;
 
 use std::collections::BTreeMap;
 use std::ffi::c_int;
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -39,7 +41,7 @@ use crate::vm::slots::Slots;
 use crate::vm::tsc::SharedTsc;
 use crate::vm::vcpu::Vcpu;
 use crate::vm::vcpu_handle::VcpuHandle;
-use crate::{IoctlResult, VCPUS_MAX};
+use crate::{IoctlResult, VCPU_IDS_MAX};
 
 /// The flags that `KVM_GET_CLOCK` reports and `KVM_SET_CLOCK` accepts.
 pub(crate) const CLOCK_FLAGS: u32 = KVM_CLOCK_TSC_STABLE | KVM_CLOCK_REALTIME | KVM_CLOCK_HOST_TSC;
@@ -53,6 +55,7 @@ pub struct Vm {
     state: Mutex<VmState>,
     pub(crate) irqchip: OnceLock<Arc<Mutex<Irqchip>>>,
     pub(crate) irqfds: OnceLock<Irqfds>,
+    pub(crate) ring_file: OnceLock<OwnedFd>,
     /// Incremented by each [`change`](Self::change). vCPUs check it before each run, without the
     /// lock.
     version: Arc<AtomicU64>,
@@ -91,7 +94,7 @@ impl VmState {
     pub(crate) fn limit_ids(&mut self, limit: u64) -> IoctlResult {
         let limit = u32::try_from(limit)
             .ok()
-            .filter(|limit| *limit <= VCPUS_MAX);
+            .filter(|limit| *limit <= VCPU_IDS_MAX);
         if self.ids_limit.is_some() || !self.handles.is_empty() || limit.is_none() {
             return Err(libc::EINVAL);
         }

@@ -103,6 +103,14 @@ pub(crate) fn get(fd: c_int) -> Option<Object> {
     Some(entry(fd).or_else(|| recognize(fd))?.object)
 }
 
+/// The vCPU behind a known descriptor. Makes no system call.
+pub(crate) fn vcpu(fd: c_int) -> Option<Arc<VcpuFile>> {
+    match entry(fd)?.object {
+        Object::Vcpu(vcpu) => Some(vcpu),
+        _ => None,
+    }
+}
+
 /// Identifies a descriptor that was inherited, received over a socket, or duplicated by a raw
 /// system call.
 #[cold]

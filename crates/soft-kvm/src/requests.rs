@@ -44,12 +44,15 @@ fn create_vm() -> IoctlResult {
     }
     checked.map_err(|_| libc::EPERM)?;
     allocator::prepare();
-    objects::register(objects::create_file()?, Object::Vm(Vm::new()))
+    let vm = Vm::new();
+    vm.set_ring_file(objects::create_file()?)?;
+    objects::register(objects::create_file()?, Object::Vm(vm))
 }
 
 fn create_vcpu(vm: &Arc<Vm>, id: u64) -> IoctlResult {
     let file = objects::create_file()?;
     let vcpu = vm.create_vcpu(id, RunPage::map(file.as_fd())?)?;
+
     objects::register(file, Object::Vcpu(Arc::new(vcpu)))
 }
 

@@ -4,6 +4,7 @@ mod api;
 mod debugger;
 mod devices;
 mod differential;
+mod features;
 mod guest;
 mod launcher;
 mod memory;

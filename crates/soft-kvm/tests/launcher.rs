@@ -165,3 +165,59 @@ fn sandbox_survives_a_cleared_environment() {
         );
     }
 }
+
+#[test]
+#[ignore = "system test"]
+fn gvisor_is_refused_with_the_cause() {
+    test_support::require!(program "perl");
+    let output = launcher()
+        .env("SOFT_KVM_TRANSPORT", "server")
+        .args([
+            "bash",
+            "-c",
+            "exec -a runsc-sandbox perl -e \"$0\"",
+            CREATE_VM,
+        ])
+        .output()
+        .unwrap();
+    assert_ne!(output.stdout, b"0");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("--platform=systrap"),
+        "{output:?}"
+    );
+}
+
+#[test]
+#[ignore = "system test"]
+fn vmm_with_address_sanitizer_runs_and_is_checked() {
+    test_support::require!(program "cc");
+    let directory = tempfile::tempdir().unwrap();
+    let (source, vmm) = (
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sanitized_vmm.c"),
+        directory.path().join("vmm"),
+    );
+    if !Command::new("cc")
+        .args(["-fsanitize=address", source, "-o"])
+        .arg(&vmm)
+        .status()
+        .unwrap()
+        .success()
+    {
+        test_support::skip("gcc", "cannot build with AddressSanitizer");
+        return;
+    }
+    for transport in ["preload", "server"] {
+        let mut command = launcher();
+        let output = command
+            .env("SOFT_KVM_TRANSPORT", transport)
+            .arg(&vmm)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{transport}: {output:?}");
+        let output = command.arg("overflow").output().unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("heap-buffer-overflow"),
+            "{output:?}"
+        );
+    }
+}

@@ -117,7 +117,7 @@ pub(crate) fn deny(command: &mut Command, number: i64) -> &mut Command {
 
 /// The modules whose tests make requests themselves.
 const SUITE: &str = "api:: debugger:: devices:: memory:: msi:: native::user_code registers:: \
-    vcpus:: --skip userfaultfd_fills";
+    vcpus:: features:: --skip userfaultfd_fills";
 
 #[test]
 #[ignore = "system test"]

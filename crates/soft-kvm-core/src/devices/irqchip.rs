@@ -16,7 +16,7 @@ use crate::devices::gsi_routes::GsiRoutes;
 use crate::devices::nmi_queue::NmiQueue;
 use crate::sys::clock::{HZ, now};
 use crate::sys::eventfd::EventFd;
-use crate::{IoctlResult, VCPUS_MAX};
+use crate::{IoctlResult, VCPU_IDS_MAX};
 
 /// Lets the irqchip interrupt a vCPU's thread.
 pub(crate) trait WakeVcpu: std::fmt::Debug + Send + Sync {
@@ -51,9 +51,9 @@ pub(crate) struct Irqchip {
     /// The flags of `KVM_CAP_X2APIC_API`.
     pub(crate) x2apic_api: u32,
     /// With a split irqchip, each vCPU's pending vector from the VMM's PIC.
-    external: [Option<u8>; VCPUS_MAX as usize],
+    external: [Option<u8>; VCPU_IDS_MAX as usize],
     /// A bitmap of the vCPUs with a pending `KVM_HC_KICK_CPU`.
-    kicked: u32,
+    kicked: u128,
     /// Split irqchip: the VMM emulates everything except the local APICs.
     pub(crate) is_split: bool,
     /// For notifying vCPUs of events; indexed by vCPU ID.
@@ -100,7 +100,7 @@ impl Irqchip {
             levels: gsi::Levels::default(),
             resamplers: Vec::new(),
             x2apic_api: 0,
-            external: [None; VCPUS_MAX as usize],
+            external: [None; VCPU_IDS_MAX as usize],
             kicked: 0,
             is_split,
             handles: Vec::new(),
@@ -123,6 +123,16 @@ impl Irqchip {
             self.lapics.push(lapic);
             self.after_reset(id as usize);
         }
+    }
+
+    /// Sets the rate at which the TSC-deadline timer of vCPU `id` counts.
+    pub(crate) fn set_tsc_hz(&mut self, id: u32, tsc_hz: u64) {
+        let mut lapic = LocalApic::new(LocalApicConfig {
+            tsc_hz,
+            ..lapic_config(id)
+        });
+        lapic.load(self.lapics[id as usize].state());
+        self.lapics[id as usize] = lapic;
     }
 
     /// `KVM_X86_QUIRK_LINT0_REENABLED`: the bootstrap vCPU takes the 8259A's interrupts.

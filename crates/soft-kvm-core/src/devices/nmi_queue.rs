@@ -10,9 +10,9 @@ use apic::LocalApic;
 #[derive(Debug, Default)]
 pub(crate) struct NmiQueue {
     /// vCPUs with an NMI that was moved out of the latch.
-    accepted: u32,
+    accepted: u128,
     /// vCPUs in an NMI handler. The bit stays set until the vCPU polls for the next NMI.
-    blocked: u32,
+    blocked: u128,
 }
 
 impl NmiQueue {
@@ -32,7 +32,7 @@ impl NmiQueue {
     /// Dequeues an NMI for vCPU `id`, which must not be blocking NMIs.
     pub(crate) fn take(&mut self, id: usize, lapic: &mut LocalApic) -> bool {
         let has_nmi = self.clear(id) || lapic.take_nmi();
-        self.blocked |= u32::from(has_nmi) << id;
+        self.blocked |= u128::from(has_nmi) << id;
         has_nmi
     }
 

@@ -15,7 +15,7 @@ use crate::vm::msrs;
 use crate::vm::run_page::RUN_BYTES;
 use crate::vm::slots::SLOTS_MAX;
 use crate::vm::{CLOCK_FLAGS, X2APIC_API_FLAGS};
-use crate::{IoctlResult, VCPUS_MAX};
+use crate::{IoctlResult, VCPU_IDS_MAX, VCPUS_MAX};
 
 /// Handles an ioctl on `/dev/kvm`, other than `KVM_CREATE_VM`.
 pub fn ioctl(number: u32, argument: Argument) -> IoctlResult {
@@ -53,7 +53,8 @@ pub fn ioctl(number: u32, argument: Argument) -> IoctlResult {
 /// `KVM_CHECK_EXTENSION`.
 pub(crate) fn extension(number: u32) -> c_int {
     match number {
-        KVM_CAP_NR_VCPUS | KVM_CAP_MAX_VCPUS | KVM_CAP_MAX_VCPU_ID => VCPUS_MAX.cast_signed(),
+        KVM_CAP_NR_VCPUS | KVM_CAP_MAX_VCPUS => VCPUS_MAX.cast_signed(),
+        KVM_CAP_MAX_VCPU_ID => VCPU_IDS_MAX.cast_signed(),
         KVM_CAP_NR_MEMSLOTS => SLOTS_MAX.cast_signed(),
         KVM_CAP_IRQ_ROUTING => GSIS_MAX.cast_signed(),
         KVM_CAP_MCE => mce::BANKS_MAX.into(),
@@ -88,6 +89,7 @@ pub(crate) fn extension(number: u32) -> c_int {
         | KVM_CAP_XCRS
         | KVM_CAP_TSC_DEADLINE_TIMER
         | KVM_CAP_GET_TSC_KHZ
+        | KVM_CAP_TSC_CONTROL
         | KVM_CAP_SPLIT_IRQCHIP
         | KVM_CAP_REINJECT_CONTROL
         | KVM_CAP_ENABLE_CAP_VM

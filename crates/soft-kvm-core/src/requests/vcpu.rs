@@ -9,6 +9,7 @@ mod registers;
 mod run;
 
 use std::ffi::c_int;
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock};
 
 use kvm_bindings::*;
@@ -21,7 +22,6 @@ use crate::devices::irqchip::WakeVcpu;
 use crate::requests::argument::Argument;
 use crate::requests::codes;
 use crate::requests::system;
-use crate::sys::clock::HZ;
 use crate::vm::Vm;
 use crate::vm::context::VcpuContext;
 use crate::vm::cpuid;
@@ -39,6 +39,7 @@ pub struct VcpuFile {
     id: u32,
     handle: Arc<VcpuHandle>,
     page: Arc<RunPage>,
+
     /// The CPU's kicker, cached after the first run, when the CPU can no longer be replaced.
     kicker: OnceLock<Kicker>,
     /// The entries from `KVM_SET_CPUID2`.
@@ -91,6 +92,12 @@ impl VcpuFile {
         self.handle.kick();
     }
 
+    /// The file with the VM's ring, at [`RING_OFFSET`](crate::RING_OFFSET).
+    #[must_use]
+    pub fn ring_file(&self) -> Option<&OwnedFd> {
+        self.vm.ring_file.get()
+    }
+
     /// Handles an ioctl.
     pub fn ioctl(&self, number: u32, argument: Argument) -> IoctlResult {
         if number == codes::RUN {
@@ -141,9 +148,8 @@ impl VcpuFile {
             codes::SET_SIGNAL_MASK => set_signal_mask(vcpu, argument),
             codes::KVMCLOCK_CTRL => vcpu.context.emulated.paravirt.set_guest_stopped(),
             codes::GET_SUPPORTED_HV_CPUID => system::ioctl(number, argument),
-            codes::GET_TSC_KHZ => Ok((HZ / 1000).cast_signed()),
-            // The TSC frequency is fixed; 0 selects the default.
-            codes::SET_TSC_KHZ => require([0, HZ / 1000].contains(&(argument.number() as u32))),
+            codes::GET_TSC_KHZ => Ok(vcpu.context.tsc_rate.khz.cast_signed()),
+            codes::SET_TSC_KHZ => self.set_tsc_khz(vcpu, argument.number() as u32),
             // The following features can only be switched off.
             codes::TPR_ACCESS_REPORTING | codes::SET_VAPIC_ADDR => {
                 require(argument.read::<u64>()? == 0)

@@ -1,6 +1,7 @@
 //! The ioctls of a VM descriptor.
 
 use std::ffi::c_int;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use kvm_bindings::*;
@@ -18,7 +19,7 @@ use crate::vm::run_page::RunPage;
 use crate::vm::vcpu::Vcpu;
 use crate::vm::vcpu_handle::VcpuHandle;
 use crate::vm::{CLOCK_FLAGS, Vm, VmState, X2APIC_API_FLAGS};
-use crate::{Caller, IoctlResult, VCPUS_MAX, require};
+use crate::{Caller, IoctlResult, VCPU_IDS_MAX, VCPUS_MAX, require};
 
 impl Vm {
     fn create_irqchip(&self, is_split: bool) -> IoctlResult {
@@ -163,6 +164,15 @@ impl Vm {
         }
     }
 
+    /// Puts the coalesced MMIO ring in `file`, which has the layout of a vCPU's. Call before the
+    /// first vCPU is created.
+    pub fn set_ring_file(&self, file: OwnedFd) -> IoctlResult {
+        let page = RunPage::map(file.as_fd())?;
+        self.ring_file.set(file).map_err(|_| libc::EEXIST)?;
+        self.lock().zones.init_ring(&page);
+        Ok(0)
+    }
+
     /// `KVM_CREATE_VCPU`.
     pub fn create_vcpu(self: &Arc<Self>, id: u64, page: Arc<RunPage>) -> Result<VcpuFile, c_int> {
         self.change(|state, _| self.add_vcpu(state, id, page))
@@ -174,12 +184,13 @@ impl Vm {
         id: u64,
         page: Arc<RunPage>,
     ) -> Result<VcpuFile, c_int> {
-        let limit = state.ids_limit.unwrap_or(VCPUS_MAX);
+        let limit = state.ids_limit.unwrap_or(VCPU_IDS_MAX);
         let id = u32::try_from(id).ok().filter(|&id| id < limit);
         let id = id.ok_or(libc::EINVAL)?;
         if state.handles.contains_key(&id) {
             return Err(libc::EEXIST);
         }
+        require(state.handles.len() < VCPUS_MAX as usize)?;
         if state.handles.len() == 1 {
             // With a second vCPU, memory is accessed concurrently.
             state.slots.share();
@@ -196,6 +207,7 @@ impl Vm {
             .vmm_mut()
             .set_tsc_offset(state.tsc.map_or(0, |tsc| tsc.offset));
         vcpu.context.emulated.paravirt.clock_changed();
+
         state.zones.init_ring(&page);
         let handle = Arc::new(VcpuHandle::new(vcpu, Arc::clone(&page)));
         if let Ok(mut irqchip) = self.irqchip() {

@@ -19,7 +19,7 @@ struct Zone {
 #[derive(Debug, Default)]
 struct ZoneTable {
     zones: Vec<Zone>,
-    /// The first vCPU's mapping, which contains the ring.
+    /// The mapping that contains the ring.
     page: Option<Arc<RunPage>>,
 }
 

@@ -17,6 +17,8 @@ use crate::vm::delay_loop::DelayLoopDetector;
 use crate::vm::msr_exits::MsrExits;
 use crate::vm::msrs::EmulatedMsrs;
 use crate::vm::run_page::{AddressSpace, DeviceAccess};
+use crate::vm::smm::SmmProbe;
+use crate::vm::tsc::TscRate;
 
 /// An exit whose result the next `KVM_RUN` reads from `kvm_run`.
 #[derive(Debug)]
@@ -75,6 +77,8 @@ pub(crate) struct VcpuContext {
     pub(crate) emulated: EmulatedMsrs,
     pub(crate) events: IoEvents,
     pub(crate) zones: CoalescedZones,
+    pub(crate) tsc_rate: TscRate,
+    pub(crate) smm_probe: SmmProbe,
     budget: RealTimeBudget,
     pub(crate) delay_loop: DelayLoopDetector,
     /// The vector of a pending `KVM_EXIT_IOAPIC_EOI`.

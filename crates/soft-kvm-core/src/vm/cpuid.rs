@@ -3,7 +3,7 @@
 use std::ffi::c_int;
 
 use kvm_bindings::{KVM_CPUID_FLAG_SIGNIFCANT_INDEX, kvm_cpuid_entry2};
-use x86_dbt::cpuid::CpuidEntry;
+use x86_dbt::cpuid::{CpuidEntry, RandomSource};
 use x86_dbt::{Cpuid, Features, Vendor};
 
 use crate::require;
@@ -21,9 +21,13 @@ const ENTRIES_MAX: usize = 256;
 const MTRR: u32 = 1 << 12;
 /// In leaf 1's ECX.
 const XSAVE: u32 = 1 << 26;
+const RDRAND: u32 = 1 << 30;
 /// In leaf 7's EBX.
 const TSC_ADJUST: u32 = 1 << 1;
+const RDSEED: u32 = 1 << 18;
 const BMI: u32 = 1 << 3 | 1 << 8;
+/// In leaf 80000001's ECX: the package has several cores. QEMU 10 needs it for such a topology.
+const CMP_LEGACY: u32 = 1 << 1;
 
 /// The model of vCPU `id` before `KVM_SET_CPUID2`, with all supported features.
 pub(crate) fn default_model(id: u32) -> Cpuid {
@@ -32,6 +36,7 @@ pub(crate) fn default_model(id: u32) -> Cpuid {
     features.leaf1_edx |= MTRR;
     let cpuid = Cpuid::new(host_vendor(), features, HZ.into())
         .with_apic_id(id as u8)
+        .with_rdrand(RandomSource::Host)
         .with_tsc_adjust()
         .with_hypervisor([[HYPERVISOR + 1, a, b, c], [KVM_FEATURES, 0, 0, 0]]);
     with_avx2(cpuid)
@@ -102,6 +107,9 @@ pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int>
     if leaf(7).ebx & TSC_ADJUST != 0 {
         cpuid = cpuid.with_tsc_adjust();
     }
+    if leaf(1).ecx & RDRAND != 0 || leaf(7).ebx & RDSEED != 0 {
+        cpuid = cpuid.with_rdrand(RandomSource::Host);
+    }
     // The features of x86-64-v3 are implemented together.
     let needs_v3 = leaf(1).ecx & XSAVE != 0 || leaf(7).ebx & BMI != 0;
     Ok(if needs_v3 { with_avx2(cpuid) } else { cpuid })
@@ -134,7 +142,10 @@ pub(crate) fn supported() -> Vec<kvm_cpuid_entry2> {
     leaves
         .map(|(function, index)| {
             let subleaf = index.unwrap_or(0);
-            let [eax, ebx, ecx, edx] = processor.leaf(function, subleaf, 0);
+            let [eax, ebx, mut ecx, edx] = processor.leaf(function, subleaf, 0);
+            if function == 0x8000_0001 && processor.vendor() == Vendor::Amd {
+                ecx |= CMP_LEGACY;
+            }
             kvm_cpuid_entry2 {
                 function,
                 index: subleaf,

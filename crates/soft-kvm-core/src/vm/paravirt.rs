@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::sys::clock::{now, unix_time};
 use crate::sys::seccomp::has_seccomp;
 use crate::vm::slots::Slots;
+use crate::vm::tsc::TscRate;
 use crate::{IoctlResult, require};
 
 // Each of kvmclock's two registers has an old and a new number.
@@ -103,13 +104,13 @@ impl Paravirt {
         &mut self,
         memory: &mut Slots,
         clock_offset: u64,
-        tsc_offset: u64,
+        (rate, tsc_offset): (TscRate, u64),
         ticks: u64,
     ) {
         let (time, date) = (now(), unix_time());
         let (clock, tsc) = (
             time.wrapping_add(clock_offset),
-            time.wrapping_add(tsc_offset),
+            rate.ticks(time).wrapping_add(tsc_offset),
         );
         if take(&mut self.is_wall_clock_due) {
             let start = date.saturating_sub(Duration::from_nanos(clock));
@@ -134,7 +135,7 @@ impl Paravirt {
                 memory,
                 gpa,
                 gpa.wrapping_add(8),
-                &time_info(tsc, clock, TSC_STABLE | stopped),
+                &time_info(rate, tsc, clock, TSC_STABLE | stopped),
             );
         }
         if let Some(gpa) = self.pairing.take() {
@@ -166,14 +167,13 @@ impl Paravirt {
 }
 
 /// The fields of `pvclock_vcpu_time_info` after the version and its padding.
-fn time_info(tsc: u64, clock: u64, flags: u8) -> Vec<u8> {
-    // One nanosecond per tick: shift left by 1, then multiply by 0.5 in 32-bit fixed point.
-    let (half, shift) = (1_u32 << 31, 1);
+fn time_info(rate: TscRate, tsc: u64, clock: u64, flags: u8) -> Vec<u8> {
+    let (multiplier, shift) = rate.pvclock_scale();
     [
         &tsc.to_le_bytes()[..],
         &clock.to_le_bytes(),
-        &half.to_le_bytes(),
-        &[shift, flags, 0, 0],
+        &multiplier.to_le_bytes(),
+        &[shift.cast_unsigned(), flags, 0, 0],
     ]
     .concat()
 }
@@ -203,7 +203,7 @@ mod tests {
 
     #[test]
     fn pvclock_scales_tsc_to_nanoseconds() {
-        let bytes = time_info(5_000, 700, 0);
+        let bytes = time_info(TscRate::default(), 5_000, 700, 0);
         let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
         // As Linux computes it, 123 ticks later: `pvclock_scale_delta`.
         let passed = (5_123 - word(0)) << bytes[20];

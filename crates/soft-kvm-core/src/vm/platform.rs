@@ -84,6 +84,7 @@ impl PortIo for VcpuPlatform<'_> {
         let is_handled = (self.irqchip())
             .is_some_and(|mut irqchip| irqchip.access_port(port, Access::Write(data)));
         if !is_handled {
+            self.context.smm_probe.port_written(port, data);
             self.context.write(AddressSpace::Port, port.into(), data);
         }
     }
@@ -248,7 +249,7 @@ impl Clock for VcpuPlatform<'_> {
     fn tsc(&mut self) -> u64 {
         let time = now();
         self.context.delay_loop.read(time);
-        time
+        self.context.tsc_rate.ticks(time)
     }
 
     fn deadline(&mut self) -> u64 {

@@ -15,6 +15,8 @@ use crate::vm::msr_exits::MsrExit;
 const PAGE: usize = 4096;
 /// One page each for `kvm_run`, PIO data and the coalesced MMIO ring.
 pub const RUN_BYTES: usize = 3 * PAGE;
+/// The offset of the ring's page. A VM has one ring, which each vCPU's mapping must show.
+pub const RING_OFFSET: usize = 2 * PAGE;
 /// The number of entries in the coalesced MMIO ring.
 const RING_ENTRIES: u32 = ((PAGE - size_of::<kvm_coalesced_mmio_ring>()) / ENTRY) as u32;
 const ENTRY: usize = size_of::<kvm_coalesced_mmio>();
@@ -267,7 +269,7 @@ impl RunPage {
     }
 
     pub(crate) fn ring(&self) -> CoalescedRing {
-        CoalescedRing(self.field(2 * PAGE))
+        CoalescedRing(self.field(RING_OFFSET))
     }
 }
 

@@ -1,10 +1,61 @@
-//! Keeps the TSCs of all vCPUs synchronized when the VMM writes them one by one.
+//! The TSC's frequency, and its synchronization when the VMM writes it for one vCPU after another.
+
+use std::ffi::c_int;
+
+use crate::sys::clock::HZ;
+
+/// The frequency of a vCPU's TSC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TscRate {
+    pub(crate) khz: u32,
+}
+
+impl Default for TscRate {
+    fn default() -> Self {
+        Self { khz: HZ / 1000 }
+    }
+}
+
+impl TscRate {
+    /// The argument of `KVM_SET_TSC_KHZ`: 1 MHz to 100 GHz, or 0 for the default.
+    pub(crate) fn from_khz(khz: u32) -> Result<Self, c_int> {
+        match khz {
+            0 => Ok(Self::default()),
+            1_000..=100_000_000 => Ok(Self { khz }),
+            _ => Err(libc::EINVAL),
+        }
+    }
+
+    pub(crate) fn hz(self) -> u64 {
+        u64::from(self.khz) * 1000
+    }
+
+    /// The TSC at VM time `ns`, without its offset.
+    pub(crate) fn ticks(self, ns: u64) -> u64 {
+        let khz = u64::from(self.khz);
+        (ns / 1_000_000)
+            .wrapping_mul(khz)
+            .wrapping_add(ns % 1_000_000 * khz / 1_000_000)
+    }
+
+    /// kvmclock's multiplier and shift: `ns = (ticks << shift) * multiplier >> 32`. Rounds down, so
+    /// that the next update does not move the guest's clock backwards.
+    pub(crate) fn pvclock_scale(self) -> (u32, i8) {
+        let ns_per_tick = (1_000_000_u128 << 64) / u128::from(self.khz);
+        let bits = ns_per_tick.ilog2() + 1;
+        (
+            (ns_per_tick >> (bits - 32)) as u32,
+            (bits as u8).cast_signed() - 64,
+        )
+    }
+}
 
 /// The vCPUs' common TSC offset from VM time, and a bitmap of the vCPUs that have adopted it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SharedTsc {
     pub(crate) offset: u64,
-    set: u32,
+    rate: TscRate,
+    set: u128,
 }
 
 /// Returns the TSC offset for vCPU `id` when the VMM's write amounts to offset `requested`.
@@ -16,10 +67,10 @@ pub(crate) struct SharedTsc {
 pub(crate) fn synchronize_tsc(
     common: &mut Option<SharedTsc>,
     id: u32,
+    rate: TscRate,
     requested: u64,
     is_zero: bool,
 ) -> u64 {
-    const SECOND: u64 = 1_000_000_000;
     let bit = 1 << id;
     let is_in_sync = |common: &SharedTsc| {
         let distance = requested
@@ -27,10 +78,11 @@ pub(crate) fn synchronize_tsc(
             .cast_signed()
             .unsigned_abs();
         let tolerance = if common.set & bit == 0 { 60 } else { 1 };
-        is_zero || distance < tolerance * SECOND
+        common.rate == rate && (is_zero || distance < tolerance * rate.hz())
     };
     let new = SharedTsc {
         offset: requested,
+        rate,
         set: 0,
     };
     let common = common.insert(common.filter(is_in_sync).unwrap_or(new));
@@ -47,7 +99,13 @@ mod tests {
         const SECOND: u64 = 1_000_000_000;
         let mut common = None;
         let mut set = |id, seconds: u64, is_zero| {
-            synchronize_tsc(&mut common, id, seconds * SECOND, is_zero) / SECOND
+            synchronize_tsc(
+                &mut common,
+                id,
+                TscRate::default(),
+                seconds * SECOND,
+                is_zero,
+            ) / SECOND
         };
         assert_eq!([set(0, 100, true), set(1, 90, true)], [100, 100], "a reset");
         // Restore a snapshot on a busy host.

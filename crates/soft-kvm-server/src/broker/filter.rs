@@ -6,6 +6,7 @@
 use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 
 use libc::{SECCOMP_RET_ALLOW, SECCOMP_RET_TRACE, SECCOMP_RET_USER_NOTIF};
+use soft_kvm_core::{RING_OFFSET, RUN_BYTES};
 
 use super::thread::Thread;
 use super::{mapping_calls, paths, tracer};
@@ -45,6 +46,14 @@ pub(crate) fn install() -> Result<OwnedFd> {
     }
     for flag in [libc::MAP_FIXED, libc::MAP_FIXED_NOREPLACE] {
         trace(libc::SYS_mmap, &[masked(3, flag, flag)]);
+    }
+    // The mappings of a vCPU that include the coalesced MMIO ring: the whole, or that page.
+    let is_shared = || masked(3, libc::MAP_SHARED, libc::MAP_SHARED);
+    for (argument, value) in [(1, RUN_BYTES), (5, RING_OFFSET)] {
+        trace(
+            libc::SYS_mmap,
+            &[is_shared(), equal(argument, (value as u32).cast_signed())],
+        );
     }
     for advice in mapping_calls::ADVICE {
         trace(libc::SYS_madvise, &[equal(2, advice)]);

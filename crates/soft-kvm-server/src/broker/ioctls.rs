@@ -10,7 +10,7 @@ use super::call::{Call, Outcome};
 use super::eventfds::Eventfds;
 use super::memory::Vmm;
 use super::vm::{OBJECT_LENGTH, SYSTEM_LENGTH, Vm};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::protocol::THE_VM;
 
 impl State {
@@ -49,12 +49,26 @@ impl State {
         if (call.arguments[1] as u32, call.arguments[2]) != (codes::CREATE_VM, 0) {
             return query(call);
         }
+        refuse_gvisor(call)?;
         let vmm = self.vmms.entry(call.process).or_default();
         vmm.free_closed_vms();
         let (vm, number) = Vm::create(call, &self.library)?;
         vmm.vms.push(vm);
         Ok(number)
     }
+}
+
+/// gVisor would fail later, at a seccomp filter that its users cannot change.
+fn refuse_gvisor(call: &Call<'_>) -> Result<()> {
+    let command = std::fs::read(call.thread.path("cmdline")).unwrap_or_default();
+    if !command.starts_with(b"runsc-sandbox\0") {
+        return Ok(());
+    }
+    Err(Error::Refused(
+        "gVisor's KVM platform is not supported, because it makes its whole address space guest \
+         memory and traps mmap: use runsc --platform=systrap"
+            .into(),
+    ))
 }
 
 /// Serves a request that does not depend on a VM. VMMs size buffers by some of these results.

@@ -2,12 +2,16 @@
 //! memory behaves like the mapping that it has replaced.
 
 use std::ops::Range;
+use std::os::fd::AsFd;
 
+use rustix::fs::stat;
+use soft_kvm_core::RING_OFFSET;
 use soft_kvm_core::maps::{self, READ_WRITE};
 
 use super::call::{Call, Outcome};
 use super::memory::{USERFAULTFD, Vmm};
 use super::moved::Origin;
+use super::vm::OBJECT_LENGTH;
 use crate::PAGE;
 use crate::error::{Error, Result};
 
@@ -32,6 +36,14 @@ fn pages(start: u64, length: u64) -> Range<u64> {
 
 impl Vmm {
     pub(super) fn mapping_call(&mut self, call: &mut Call<'_>) -> Result<Outcome> {
+        if call.number == libc::SYS_mmap {
+            if let Some(start) = self.map_vcpu(call)? {
+                return Ok(Outcome::Return(start));
+            }
+            if call.arguments[3] as i32 & (libc::MAP_FIXED | libc::MAP_FIXED_NOREPLACE) == 0 {
+                return Ok(Outcome::Pass);
+            }
+        }
         let [first, second, third, ..] = call.arguments;
         let range = match call.number {
             libc::SYS_mremap => return self.remap(call),
@@ -63,6 +75,44 @@ impl Vmm {
                 result.map(Outcome::Return)
             }
         }
+    }
+
+    /// Serves an `mmap` of a vCPU other than the first, whose file has the coalesced MMIO ring.
+    fn map_vcpu(&self, call: &mut Call<'_>) -> Result<Option<u64>> {
+        let [_, length, protection, flags, fd, offset] = call.arguments;
+        let is_shared = flags as i32 & (libc::MAP_SHARED | libc::MAP_ANONYMOUS) == libc::MAP_SHARED;
+        let Some(at) = (RING_OFFSET as u64)
+            .checked_sub(offset)
+            .filter(|&at| is_shared && at < length)
+        else {
+            return Ok(None);
+        };
+        let file = stat(call.thread.path(&format!("fd/{}", fd as i32))).ok();
+        let inode = file
+            .filter(|file| file.st_size.cast_unsigned() == OBJECT_LENGTH)
+            .map(|file| file.st_ino);
+        let mut vms = self.vms.iter().filter_map(|vm| vm.vcpus.split_first());
+        let Some((first, _)) =
+            vms.find(|(_, others)| others.iter().any(|vcpu| Some(vcpu.handle.inode) == inode))
+        else {
+            return Ok(None);
+        };
+        let start = call.execute()?;
+        let ring = call.install(first.handle.file.as_fd(), true)?;
+        let flags = (libc::MAP_SHARED | libc::MAP_FIXED).cast_unsigned().into();
+        let mapped = call.inject(
+            libc::SYS_mmap,
+            &[
+                start + at,
+                PAGE,
+                protection,
+                flags,
+                ring,
+                RING_OFFSET as u64,
+            ],
+        );
+        let _ = call.inject(libc::SYS_close, &[ring]);
+        mapped.map(|_| Some(start))
     }
 
     fn is_watched(&self, range: &Range<u64>) -> bool {

@@ -3,11 +3,14 @@
 
 use std::ffi::{c_int, c_long, c_void};
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::ptr;
 
+use soft_kvm_core::RING_OFFSET;
+
 use super::{replace, set_errno};
-use crate::errno;
 use crate::host_memory::{self, change, is_moved, is_watched, locked, untrack_anonymous};
+use crate::{errno, objects};
 
 const PAGE: u64 = 4096;
 const MADV_GUARD_INSTALL: c_int = 102;
@@ -66,6 +69,9 @@ unsafe extern "C" fn mmap(
     fd: c_int,
     offset: libc::off_t,
 ) -> *mut c_void {
+    let vcpu = (flags & (libc::MAP_SHARED | libc::MAP_ANONYMOUS) == libc::MAP_SHARED)
+        .then(|| objects::vcpu(fd))
+        .flatten();
     let [wide_protection, wide_flags, fd] = [protection, flags, fd].map(c_long::from);
     // SAFETY: the caller upholds this function's contract.
     let call = || unsafe {
@@ -90,6 +96,27 @@ unsafe extern "C" fn mmap(
         && flags & (libc::MAP_TYPE | libc::MAP_ANONYMOUS) == libc::MAP_PRIVATE | libc::MAP_ANONYMOUS
     {
         host_memory::track_anonymous(&pages(start, length));
+    }
+    if let Ok(start) = result
+        && let Some(ring) = vcpu.as_ref().and_then(|vcpu| vcpu.ring_file())
+        && let Some(at) = (RING_OFFSET as u64).checked_sub(offset.cast_unsigned())
+        && at < length as u64
+    {
+        let how = c_long::from(libc::MAP_SHARED | libc::MAP_FIXED);
+        let file = c_long::from(ring.as_raw_fd());
+        // SAFETY: this replaces one page of the new mapping.
+        let shared = unsafe {
+            libc::syscall(
+                libc::SYS_mmap,
+                start + at,
+                PAGE,
+                wide_protection,
+                how,
+                file,
+                RING_OFFSET,
+            )
+        };
+        return to_pointer(checked(shared).map(|_| start));
     }
     to_pointer(result)
 }

@@ -12,6 +12,8 @@ const WORKING: &[&str] = &[
     "-M memory-backend=ram -object memory-backend-memfd,id=ram,size=256M -cpu host,kvm=off",
     "-mem-path . -mem-prealloc -global kvm-pit.lost_tick_policy=discard -cpu host,x2apic=off",
     "-cpu qemu64,enforce",
+    "-cpu IvyBridge,enforce -smp 2,maxcpus=30,sockets=3,cores=5,threads=2",
+    "-cpu Haswell-noTSX,enforce,tsc-frequency=2500000000",
     "-cpu host,migratable=off,host-cache-info=on,pmu=off",
     "-accel kvm,notify-vmexit=run,kvm-shadow-mem=1048576,dirty-ring-size=4096",
 ];
@@ -20,7 +22,6 @@ const WORKING: &[&str] = &[
 const REFUSED: &[(&str, &str)] = &[
     ("-M q35,smm=on", "System Management Mode"),
     ("-cpu host,+vmx,enforce", "vmx"),
-    ("-cpu host,tsc-frequency=2500000000", "TSC scaling"),
     ("-cpu host,hv-time", "Hyper-V"),
     ("-M pc,kernel_irqchip=off -smp 2", "second vCPU"),
     ("-accel kvm,kernel-irqchip=off --smp cores=2", "second vCPU"),

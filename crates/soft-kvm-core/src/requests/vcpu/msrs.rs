@@ -11,7 +11,7 @@ use crate::IoctlResult;
 use crate::requests::argument::Argument;
 use crate::sys::clock::now;
 use crate::vm::msrs::{APIC_BASE, EFER, EmulatedMsrs, TSC, TSC_ADJUST};
-use crate::vm::tsc::synchronize_tsc;
+use crate::vm::tsc::{TscRate, synchronize_tsc};
 use crate::vm::vcpu::Vcpu;
 
 fn entries(argument: Argument) -> Result<Vec<kvm_msr_entry>, c_int> {
@@ -72,11 +72,22 @@ impl VcpuFile {
 
     /// Sets the TSC, synchronized with the other vCPUs if the value is close to theirs.
     fn set_tsc(&self, vcpu: &mut Vcpu, value: u64) {
-        let own = value.wrapping_sub(now());
-        let offset = synchronize_tsc(&mut self.vm.lock().tsc, self.id, own, value == 0);
+        let rate = vcpu.context.tsc_rate;
+        let own = value.wrapping_sub(rate.ticks(now()));
+        let offset = synchronize_tsc(&mut self.vm.lock().tsc, self.id, rate, own, value == 0);
         vcpu.cpu.vmm_mut().set_tsc_offset(offset);
         vcpu.context.emulated.paravirt.clock_changed();
         self.update_deadline_timer(vcpu);
+    }
+
+    /// `KVM_SET_TSC_KHZ`. As in KVM the offset stays, so vCPUs of one rate remain synchronized.
+    pub(super) fn set_tsc_khz(&self, vcpu: &mut Vcpu, khz: u32) -> IoctlResult {
+        vcpu.context.tsc_rate = TscRate::from_khz(khz)?;
+        vcpu.context.emulated.paravirt.clock_changed();
+        if let Ok(mut irqchip) = self.vm.irqchip() {
+            irqchip.set_tsc_hz(self.id, vcpu.context.tsc_rate.hz());
+        }
+        Ok(0)
     }
 
     /// Passes the TSC offset to the APIC's TSC-deadline timer. Call after each change of the TSC.

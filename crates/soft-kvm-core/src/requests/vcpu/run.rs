@@ -151,6 +151,9 @@ impl VcpuFile {
 
     /// The result of `KVM_RUN`, if a queued exit, a signal or `immediate_exit` makes it return.
     fn try_return(&self, vcpu: &mut Vcpu, call: &RunCall) -> Option<IoctlResult> {
+        if let Err(errno) = vcpu.context.smm_probe.check(&vcpu.cpu) {
+            return Some(Err(errno));
+        }
         if let Some(result) = self.report_exit(vcpu) {
             return Some(result);
         }
@@ -295,7 +298,12 @@ impl VcpuFile {
         let (paravirt, ticks) = (&mut vcpu.context.emulated.paravirt, vcpu.cpu.ticks());
         if paravirt.is_due(ticks) {
             let vm = &mut *self.vm.lock();
-            paravirt.update(&mut vm.slots, vm.clock, vcpu.cpu.vmm().tsc_offset(), ticks);
+            paravirt.update(
+                &mut vm.slots,
+                vm.clock,
+                (vcpu.context.tsc_rate, vcpu.cpu.vmm().tsc_offset()),
+                ticks,
+            );
             self.update_deadline_timer(vcpu);
         }
     }

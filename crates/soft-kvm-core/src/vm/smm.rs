@@ -1,0 +1,44 @@
+//! Recognizes firmware that needs System Management Mode.
+//!
+//! Without `KVM_CAP_X86_SMM`, QEMU silently omits SMM, and such firmware then spins without output.
+//! Only OVMF's builds with SMM ask Q35's host bridge for the size of TSEG, the memory of that mode.
+
+use std::ffi::c_int;
+use std::io::{self, Write};
+
+use x86_dbt::Cpu;
+
+const PCI_ADDRESS: u16 = 0xcf8;
+const PCI_DATA: u16 = 0xcfc;
+/// Register 50h of device 00:00.0, and the value that queries it.
+const EXTENDED_TSEG: [u8; 4] = 0x8000_0050_u32.to_le_bytes();
+const QUERY: [u8; 2] = [0xff; 2];
+
+#[derive(Debug, Default)]
+pub(crate) struct SmmProbe {
+    is_selected: bool,
+    is_queried: bool,
+}
+
+impl SmmProbe {
+    pub(crate) fn port_written(&mut self, port: u16, data: &[u8]) {
+        match port {
+            PCI_ADDRESS => self.is_selected = data == EXTENDED_TSEG,
+            PCI_DATA => self.is_queried |= self.is_selected && data == QUERY,
+            _ => {}
+        }
+    }
+
+    /// Fails once after a query by firmware, which unlike a 64-bit kernel runs below 4 GiB.
+    pub(crate) fn check(&mut self, cpu: &Cpu) -> Result<(), c_int> {
+        if !std::mem::take(&mut self.is_queried) || cpu.registers().rip >> 32 != 0 {
+            return Ok(());
+        }
+        // VMMs show only errno.
+        let _ = io::stderr().write_all(
+            b"soft-kvm: the firmware needs System Management Mode (SMM), which is not supported: \
+              use a build without Secure Boot, such as OVMF_CODE_4M.fd\n",
+        );
+        Err(libc::EOPNOTSUPP)
+    }
+}
