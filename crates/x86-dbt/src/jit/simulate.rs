@@ -63,7 +63,7 @@ impl Cpu {
             && !site.is_untranslated()
             && self.translator.units[site.unit().0 as usize].is_current(site.unit())
         {
-            self.translator.publish();
+            self.translator.code.publish();
             self.lend_user_state();
             return false;
         }
