@@ -135,8 +135,10 @@ mod pci_config;
 mod replay_log;
 #[cfg(feature = "full")]
 mod saved_machine;
-#[cfg(feature = "full")]
+#[cfg(feature = "native-programs")]
 mod self_modifying;
+#[cfg(feature = "native-programs")]
+pub use self::self_modifying::self_modifying;
 #[cfg(feature = "full")]
 mod shfs_volume;
 #[cfg(feature = "full")]
@@ -174,10 +176,10 @@ pub use self::{
     kvm_requests::kvm_requests, kvm_state::kvm_state, machine_state::machine_state,
     migration_frames::migration_frames, pc_devices::pc_devices, pci_bars::pci_bars,
     pci_config::pci_config, replay_log::replay_log, saved_machine::saved_machine,
-    self_modifying::self_modifying, shfs_volume::shfs_volume, sriov::sriov,
-    stream_restore::stream_restore, vfio_user_messages::vfio_user_messages,
-    vhost_user_messages::vhost_user_messages, virtio_9p::virtio_9p, virtio_balloon::virtio_balloon,
-    virtio_blk::virtio_blk, virtio_console::virtio_console, virtio_fs::virtio_fs,
-    virtio_gpu::virtio_gpu, virtio_net::virtio_net, virtio_scsi::virtio_scsi,
-    virtio_serial::virtio_serial, x86_emulate::x86_emulate,
+    shfs_volume::shfs_volume, sriov::sriov, stream_restore::stream_restore,
+    vfio_user_messages::vfio_user_messages, vhost_user_messages::vhost_user_messages,
+    virtio_9p::virtio_9p, virtio_balloon::virtio_balloon, virtio_blk::virtio_blk,
+    virtio_console::virtio_console, virtio_fs::virtio_fs, virtio_gpu::virtio_gpu,
+    virtio_net::virtio_net, virtio_scsi::virtio_scsi, virtio_serial::virtio_serial,
+    x86_emulate::x86_emulate,
 };

@@ -13,6 +13,7 @@ use x86_dbt::{ExitReason, Msr, Segment};
 use crate::Reached;
 use crate::image::low_bytes;
 use crate::x86::guest::{GUEST_BYTES, Guest, Mode, PAGE_TABLES};
+use crate::x86::rewrite::{Rewrite, Writer};
 use crate::x86::vcpu::{Model, Outcome, RAM_BYTES, Settings, Start, Vcpu};
 
 /// The guest's second mapping. A host process cannot map the first, at address 0.
@@ -56,7 +57,13 @@ thread_local! {
     static NATIVE: RefCell<(Vcpu, NativePrograms)> = RefCell::new(native_vcpu());
 }
 
-const GOALS: &[&str] = &["code modified", "page boundary crossed", "native execution"];
+const GOALS: &[&str] = &[
+    "code modified",
+    "page boundary crossed",
+    "native execution",
+    "rewritten by DMA",
+    "rewritten by a second vCPU",
+];
 
 /// Runs the program that `data` describes on each engine, and compares registers and memory.
 pub fn self_modifying(data: &[u8]) -> Reached {
@@ -64,10 +71,11 @@ pub fn self_modifying(data: &[u8]) -> Reached {
 }
 
 fn compare(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
+    let data = u.peek_bytes(u.len()).unwrap_or_default();
     let small_budget = Settings::with_small_budget(u)?;
     let origin = BOUNDARY - u64::from(u.arbitrary::<u8>()?);
     let mut start = user_program(origin, u.int_in_range(1..=24)?);
-    let code = program(u, origin)?;
+    let (code, slots) = program(u, origin)?;
     start.memory.set_bytes(origin, &code);
 
     let expected = Model::Amd.run(&start, Settings::INTERPRETED);
@@ -78,16 +86,7 @@ fn compare(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     expected.assert_same(&Model::Amd.run(&start, Settings::TRANSLATED), "translated");
     expected.assert_same(&Model::Amd.run(&start, small_budget), "small budget");
     let native = run_natively(&start);
-    assert_eq!(
-        native.cpu.state.registers, expected.cpu.state.registers,
-        "native"
-    );
-    // Native execution may set other accessed bits in the page tables.
-    let length = usize::try_from(PAGE_TABLES).expect("small");
-    assert!(
-        native.memory.bytes(0, length) == expected.memory.bytes(0, length),
-        "native: memory differs"
-    );
+    assert_same_result(&expected, &native, "native");
 
     reached.add(
         "code modified",
@@ -99,7 +98,46 @@ fn compare(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     );
     // The vCPU does not count native instructions.
     reached.add("native execution", native.cpu.ticks < expected.cpu.ticks);
+    compare_rewritten(data, start, &slots, small_budget, reached)
+}
+
+/// Replaces slots at given instruction counts, which native execution does not have.
+fn compare_rewritten(
+    data: &[u8],
+    mut start: Start,
+    slots: &[u64],
+    small_budget: Settings,
+    reached: &mut Reached,
+) -> Result<()> {
+    let writers = [Writer::Dma, Writer::UnreportedDma, Writer::SecondVcpu];
+    // The vCPU may stand inside the slot, and then run any bytes.
+    start.ticks = 2000;
+    start.rewrites = Rewrite::list(data, &writers, &|u| Ok((*u.choose(slots)?, slot(u)?)))?;
+    if !start.rewrites.is_empty() {
+        let expected = Model::Amd.run(&start, Settings::INTERPRETED);
+        for settings in [Settings::TRANSLATED, small_budget] {
+            assert_same_result(&expected, &Model::Amd.run(&start, settings), "rewritten");
+        }
+        Rewrite::count(&start.rewrites, expected.cpu.ticks, reached);
+    }
     Ok(())
+}
+
+/// Ignores the page tables, where native execution and speculative walks set other accessed bits.
+fn assert_same_result(expected: &Outcome, found: &Outcome, run: &str) {
+    assert_eq!(
+        found.cpu.state.registers, expected.cpu.state.registers,
+        "{run}"
+    );
+    let length = usize::try_from(PAGE_TABLES).expect("small");
+    assert!(
+        found.memory.bytes(0, length) == expected.memory.bytes(0, length),
+        "{run}: memory differs"
+    );
+}
+
+fn slot(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
+    Ok([**u.choose(&SLOTS)?, u.arbitrary()?].concat())
 }
 
 /// A guest with the segments of a Linux process, which native execution needs. SYSCALL halts it.
@@ -119,7 +157,8 @@ fn user_program(origin: u64, iterations: u64) -> Start {
     start
 }
 
-fn program(u: &mut Unstructured<'_>, origin: u64) -> Result<Vec<u8>> {
+/// The code, and the addresses of its slots.
+fn program(u: &mut Unstructured<'_>, origin: u64) -> Result<(Vec<u8>, Vec<u64>)> {
     let (mut cells, mut end) = (Vec::new(), origin);
     for _ in 0..u.int_in_range(1..=10_u8)? {
         let action = *u.choose(&ACTIONS)?;
@@ -134,8 +173,7 @@ fn program(u: &mut Unstructured<'_>, origin: u64) -> Result<Vec<u8>> {
         ));
     };
     for (_, action) in &cells {
-        code.extend(*u.choose(&SLOTS)?);
-        code.extend(u.arbitrary::<[u8; 4]>()?);
+        code.extend(slot(u)?);
         // mov esi, slot; mov edi, slot
         for opcode in [0xbe, 0xbf] {
             code.push(opcode);
@@ -152,7 +190,7 @@ fn program(u: &mut Unstructured<'_>, origin: u64) -> Result<Vec<u8>> {
     code.extend(b"\x49\x83\xef\x01\x0f\x85"); // sub r15, 1; jnz origin
     add_displacement(&mut code, origin);
     code.extend(b"\x0f\x05"); // syscall
-    Ok(code)
+    Ok((code, cells.iter().map(|cell| cell.0).collect()))
 }
 
 fn run_natively(start: &Start) -> Outcome {

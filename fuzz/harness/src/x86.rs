@@ -4,6 +4,7 @@ mod devices;
 pub(crate) mod guest;
 pub(crate) mod hypervisor;
 mod program;
+pub(crate) mod rewrite;
 pub(crate) mod vcpu;
 
 pub(crate) use devices::Devices;

@@ -81,7 +81,7 @@ targets! {
     rdd_scheduler: 80,
     replay_log: 128,
     saved_machine: 48,
-    self_modifying: 32,
+    self_modifying: 48,
     shadow: 64,
     shfs_volume: 64,
     snapshot_coordinator: 64,

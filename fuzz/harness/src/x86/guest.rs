@@ -83,6 +83,7 @@ impl Guest {
             memory: Image::zeroed(RAM_BYTES),
             devices: Devices::default(),
             ticks: 300,
+            rewrites: Vec::new(),
         };
         let mut guest = Self {
             mode,

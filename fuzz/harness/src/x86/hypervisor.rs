@@ -53,6 +53,7 @@ pub(crate) fn new(
     let mut state = initial_state(model, Mode::Long, 0);
     (state.cr3, state.registers.rip, state.idtr.limit) = (ROOT, CODE, 0);
     Ok(Start {
+        rewrites: Vec::new(),
         state,
         memory,
         devices: guest.devices.clone(),

@@ -9,6 +9,7 @@ use x86_dbt::nested::NestedWalks;
 use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, SavedCpu, State, Vendor};
 
 use super::Devices;
+use super::rewrite::{Rewrite, Writer};
 use crate::image::Image;
 use crate::memory::keep_heap;
 
@@ -27,7 +28,7 @@ pub(crate) enum Model {
 }
 
 /// Settings that the guest must not notice.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Settings {
     translate_after: Option<u32>,
     budget: u64,
@@ -61,6 +62,7 @@ pub(crate) struct Start {
     pub(crate) memory: Image,
     pub(crate) devices: Devices,
     pub(crate) ticks: u64,
+    pub(crate) rewrites: Vec<Rewrite>,
 }
 
 pub(crate) struct Outcome {
@@ -90,6 +92,8 @@ impl Outcome {
 
 pub(crate) struct Vcpu {
     pub(crate) cpu: Cpu,
+    /// Rewrites the code of `cpu`.
+    second: Cpu,
     memory: GuestMemoryMmap,
     reset: SavedCpu,
 }
@@ -137,6 +141,8 @@ impl Vcpu {
     pub(crate) fn new(model: Model, memory: GuestMemoryMmap) -> Self {
         keep_heap();
         let ram = Ram::new(memory.clone()).expect("whole pages");
+        let second = Cpu::new(model.cpuid(), ram).expect("executable memory");
+        let ram = Ram::new(memory.clone()).expect("whole pages");
         let mut cpu = Cpu::new(model.cpuid(), ram).expect("executable memory");
         match model {
             Model::SvmTwoDimensional => cpu.nested_mut().measure_walks(NestedWalks::TwoDimensional),
@@ -149,6 +155,7 @@ impl Vcpu {
         }
         Self {
             reset: cpu.save(),
+            second,
             cpu,
             memory,
         }
@@ -161,18 +168,43 @@ impl Vcpu {
         settings: Settings,
         execute: &mut dyn FnMut(&mut Cpu, &mut Devices, u64) -> ExitReason,
     ) -> Outcome {
-        let Self { cpu, memory, reset } = self;
+        let Self {
+            cpu,
+            second,
+            memory,
+            reset,
+        } = self;
         memory
             .write_slice(&start.memory.0, GuestAddress(0))
             .expect("inside RAM");
         // A new `Ram` empties the code caches, so that a failure needs no earlier input.
-        cpu.set_ram(Ram::new(memory.clone()).expect("whole pages"));
+        let mut ram = Ram::new(memory.clone()).expect("whole pages");
+        let has = |writer| start.rewrites.iter().any(|it| it.writer == writer);
+        if has(Writer::UnreportedDma) {
+            ram = ram.with_outside_writes();
+        }
+        if has(Writer::SecondVcpu) {
+            second.set_ram(ram.clone());
+            second.jit_mut().set_threshold(settings.translate_after);
+        }
+        cpu.set_ram(ram);
         cpu.restore(reset).expect("the state after reset");
         cpu.set_state(&start.state);
         cpu.jit_mut().set_threshold(settings.translate_after);
         let (mut devices, mut exit, mut calls) = (start.devices.clone(), ExitReason::Deadline, 0);
+        let mut rewrites = start.rewrites.iter().peekable();
         while exit.is_runnable() && cpu.ticks() < start.ticks {
-            let budget = settings.budget.min(start.ticks - cpu.ticks());
+            while let Some(rewrite) = rewrites.next_if(|it| it.ticks <= cpu.ticks()) {
+                rewrite.apply(cpu, second, memory);
+                // The reference run does not depend on the vCPU noticing the change.
+                if settings == Settings::INTERPRETED {
+                    cpu.memory_written(0, RAM_BYTES as u64);
+                }
+            }
+            let end = rewrites
+                .peek()
+                .map_or(start.ticks, |it| it.ticks.min(start.ticks));
+            let budget = settings.budget.min(end - cpu.ticks());
             exit = execute(cpu, &mut devices, budget);
             if settings.restore_after == Some(calls) {
                 let saved = cpu.save();
