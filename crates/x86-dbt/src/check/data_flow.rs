@@ -46,7 +46,7 @@ fn header_location(offset: usize) -> Option<usize> {
     field(offset_of!(Header, spill_slots), SPILLED, TEMPORARY)
         .or_else(|| field(offset_of!(Header, shares), SHARED, LOCATIONS))
         .or_else(|| field(offset_of!(Header, temporary), TEMPORARY, PINNED))
-        .or_else(|| field(offset_of!(Header, stretch), MISSED, SHARED))
+        .or_else(|| field(offset_of!(Header, missed_address), MISSED, SHARED))
 }
 
 #[derive(Clone)]
@@ -86,7 +86,8 @@ impl State {
             if *own == new {
                 continue;
             }
-            // Invariant 16 is assumed: a slow path leaves the guest's registers as the fast one does.
+            // Invariant 16 is assumed: a slow path leaves the guest's registers as the fast one
+            // does.
             let is_guest = matches!(location, ..R14 | SPILLED..TEMPORARY);
             match (self.is_interpreted, other.is_interpreted) {
                 (false, true) if is_guest => {}

@@ -8,7 +8,7 @@ use crate::codegen::unit::Mode;
 use crate::memory::layout::{
     EDGE_COUNTS, Entry, FETCH_PAGES, FETCH_PAGES_MAX, FILLED_PINS, Header, JUMP_CACHE_BYTES,
     JUMP_CACHES, Jump, PIN_COUNT, PIN_GROUP, PINS, PINS_EACH, Pin, RETURN_CACHE_BYTES,
-    RETURN_CACHES, RETURNS, Reach, Returns, SHARES, STACK_PIN_COUNT, STACK_PINS, StackPin,
+    RETURN_CACHES, RETURNS, Returns, SHARES, STACK_PIN_COUNT, STACK_PINS, SegmentCache, StackPin,
     call_cache, table,
 };
 
@@ -57,7 +57,7 @@ pub(super) enum PinField {
 impl PinField {
     fn at(offset: usize) -> Self {
         const {
-            assert!(offset_of!(Pin, host) == 8 && offset_of!(StackPin, distance) == 8);
+            assert!(offset_of!(Pin, host) == 8 && offset_of!(StackPin, addend) == 8);
             assert!(offset_of!(Pin, limit) == 16 && offset_of!(StackPin, limit) == 16);
             assert!(offset_of!(Pin, wide_limit) == 24 && offset_of!(StackPin, wide_limit) == 24);
         }
@@ -176,17 +176,17 @@ static HEADER: [u8; size_of::<Header>() / 8] = {
     permit!(READ | WRITE; flags, operand, spill_slots[3], budget, shares[SHARES], temporary[2]);
     permit!(READ | WRITE; fs_base, gs_base, kernel_gs_base, system, count, edge);
     permit!(WRITE; ring, system_calls, site, link, fop, fip, fdp);
-    permit!(READ; quiet, passes_pauses, reads_bases, fast_calls, lstar, kept_system, kept_flags);
-    permit!(READ; ring_selectors[4], stretch, xmm_live, x87_live, ymm_live, code_base);
-    permit!(READ; tsc_end, tsc_rate, tsc_aux, segments[6 * size_of::<Reach>() / 8]);
-    permit!(CALL; simulate, load_xmm, load_x87, load_ymm, second_ways[16], stack_pins[4]);
+    permit!(READ; quiet, ignores_pause, has_fsgsbase, fast_calls, lstar, kept_system, kept_flags);
+    permit!(READ; ring_selectors[4], missed_address, xmm_live, x87_live, ymm_live, code_base);
+    permit!(READ; tsc_end, tsc_rate, tsc_aux, segments[6 * size_of::<SegmentCache>() / 8]);
+    permit!(CALL; interpret, load_xmm, load_x87, load_ymm, tlb_miss_handlers[16], stack_pins[4]);
     permit!(CALL; block_hook);
     permit!(JUMP; exit);
     // Holds an indirect target while the return address is pushed. Level 2 follows its value.
     permit!(READ | WRITE | CALL | JUMP; temporary);
     // SYSCALL and SYSRET load CS and SS.
-    let selectors = offset_of!(Header, segments) + offset_of!(Reach, selector);
-    table[(selectors + size_of::<Reach>()) / 8] |= WRITE;
-    table[(selectors + 2 * size_of::<Reach>()) / 8] |= WRITE;
+    let selectors = offset_of!(Header, segments) + offset_of!(SegmentCache, selector);
+    table[(selectors + size_of::<SegmentCache>()) / 8] |= WRITE;
+    table[(selectors + 2 * size_of::<SegmentCache>()) / 8] |= WRITE;
     table
 };

@@ -18,7 +18,7 @@ use super::stack_pin::RepinStack;
 use super::written::Written;
 use crate::memory::layout::{
     Bank, Entry, FILLED_PINS, Header, Jump, LAST_JUMP, LAST_SET, PIN_GROUP, PINS, PINS_EACH, Pin,
-    REACH, table,
+    SPAN_MAX, table,
 };
 use crate::memory::pages::PAGE;
 
@@ -58,13 +58,13 @@ enum LookupTarget {
 /// Out-of-line slow path for a miss in a pin (a one-page TLB entry).
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Repin {
-    Place(RepinPlace),
+    Site(RepinSite),
     Stack(RepinStack),
 }
 
 /// Slow path that refills the pin (a one-page TLB entry) of an access site.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RepinPlace {
+pub(super) struct RepinSite {
     from: Fixup,
     back: usize,
     pin: usize,
@@ -184,16 +184,16 @@ impl Lowering<'_> {
 
     /// Loads the host address of `i`'s memory operand into S0, or exits to the interpreter.
     /// Clobbers S1 and the flags.
-    pub(super) fn reach(&mut self, op: usize, i: &Instruction, access: Access) {
-        if !self.reach_shared(op, Operand::Memory, access) {
-            self.reach_alone(op, i, access);
+    pub(super) fn host_address(&mut self, op: usize, i: &Instruction, access: Access) {
+        if !self.host_address_shared(op, Operand::Memory, access) {
+            self.host_address_unshared(op, i, access);
         }
     }
 
-    /// Like `reach`, but never shares its TLB check with another access.
-    pub(super) fn reach_alone(&mut self, op: usize, i: &Instruction, access: Access) {
+    /// Like `host_address`, but never shares its TLB check with another access.
+    pub(super) fn host_address_unshared(&mut self, op: usize, i: &Instruction, access: Access) {
         self.offset(op, i);
-        self.enter_segment(i.memory_segment(), access);
+        self.apply_segment(i.memory_segment(), access);
         self.check(access);
     }
 
@@ -210,6 +210,7 @@ impl Lowering<'_> {
                 self.code.alu_indexed(Alu::Add, S0, S1, host);
             }
         }
+        // Host pages are aligned like the guest's, and #GP on the host is fatal (invariant 11).
         if access.aligned {
             self.code
                 .test8_imm(S0, if access.span > 16 { 31 } else { 15 });
@@ -232,7 +233,8 @@ impl Lowering<'_> {
         self.code.alu_imm(Alu::And, false, S1, LAST_SET);
         self.code
             .alu_indexed(Alu::Xor, S0, S1, self.table() + access.tag());
-        // If the TLB tag matches, the remaining value is the page offset.
+        // If the TLB tag matches, the remaining value is the page offset. Otherwise a higher bit is
+        // set, so one unsigned comparison covers the page, the permission and the span.
         self.code.alu_imm(Alu::Cmp, true, S0, access.last_offset());
         let from = self.code.jcc(ABOVE);
         let back = self.code.here();
@@ -262,9 +264,9 @@ impl Lowering<'_> {
         let found = match miss.what {
             LookupTarget::Page(access) => {
                 let kind = usize::from(self.mode.bank()) * 2 + usize::from(access.write);
-                let keeps_page = access.keeps_page || u64::from(access.span) > REACH;
+                let keeps_page = access.keeps_page || u64::from(access.span) > SPAN_MAX;
                 let kind = kind + 8 * usize::from(keeps_page);
-                let routine = offset_of!(Header, second_ways) + kind * size_of::<usize>();
+                let routine = offset_of!(Header, tlb_miss_handlers) + kind * size_of::<usize>();
                 self.code.call_frame(routine);
                 self.code.alu_imm(Alu::Cmp, true, S0, access.last_offset());
                 self.code.jcc(BELOW_EQUAL)
@@ -286,7 +288,7 @@ impl Lowering<'_> {
             .alu_frame(Alu::Xor, S0, pin + offset_of!(Pin, page));
         self.code.alu_frame(Alu::Cmp, S0, pin + access.pin_limit());
         let from = self.code.jcc(ABOVE_EQUAL);
-        self.repins.push(Repin::Place(RepinPlace {
+        self.repins.push(Repin::Site(RepinSite {
             from,
             back: self.code.here(),
             pin,
@@ -297,8 +299,8 @@ impl Lowering<'_> {
     }
 
     /// Loads the page from the TLB into the pin, and jumps back to the access.
-    pub(super) fn repin(&mut self, repin: RepinPlace) -> Miss {
-        let RepinPlace {
+    pub(super) fn repin(&mut self, repin: RepinSite) -> Miss {
+        let RepinSite {
             from,
             back,
             pin,
@@ -323,6 +325,7 @@ impl Lowering<'_> {
             .store_imm(pin + offset_of!(Pin, limit), Pin::LIMIT);
         self.code
             .store_imm(pin + offset_of!(Pin, wide_limit), Pin::WIDE_LIMIT);
+        // A flush skips groups without this mark, and would leave the pin stale (invariant 9).
         let group = (pin - PINS) / size_of::<Pin>() / PIN_GROUP;
         self.code.store8_imm(FILLED_PINS + group, 1);
         self.code.load(S0, offset);

@@ -20,22 +20,22 @@ impl Lowering<'_> {
             write: i.mnemonic() != Mnemonic::Bt,
             ..Access::read(size as u16, i)
         };
-        let reach = offset_of!(Header, temporary);
+        let word_offset = offset_of!(Header, temporary);
         self.release_flags();
         self.signed_index(i.op_register(1));
         let log = u8::try_from(size.trailing_zeros()).expect("at most 3");
         self.code.sar(true, S0, log + 3);
         self.code.shl(S0, log);
-        self.code.store(S0, reach);
+        self.code.store(S0, word_offset);
         self.offset(op, i);
-        self.code.alu_frame(Alu::Add, S0, reach);
+        self.code.alu_frame(Alu::Add, S0, word_offset);
         self.wrap_address(op);
-        self.enter_segment(i.memory_segment(), access);
+        self.apply_segment(i.memory_segment(), access);
         self.check(access);
-        self.code.alu_frame(Alu::Sub, S0, reach);
+        self.code.alu_frame(Alu::Sub, S0, word_offset);
         self.prepare_flags(op, i);
         self.encode_moved(i, &[S1]);
-        self.settle_flags(op, i);
+        self.update_flags(op, i);
     }
 
     /// Sign-extends `register` into S0.

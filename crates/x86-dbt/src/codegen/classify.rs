@@ -7,7 +7,7 @@ use x86_native::{NativeClass, NativeMemory, NativeOp};
 
 use super::forms::is_moved;
 use super::guest_code::Detail;
-use super::ident::is_high_store;
+use super::passthrough::is_high_store;
 use super::stack::stack_word;
 use super::system::{System, system};
 use super::unit::Mode;
@@ -20,8 +20,8 @@ pub(super) enum Class {
     /// No code is generated.
     Nothing,
     /// The host executes the instruction with its registers and memory operand remapped; see
-    /// [`Ident`].
-    Ident(Ident),
+    /// [`Passthrough`].
+    Passthrough(Passthrough),
     /// LEA.
     Lea,
     /// DIV or IDIV, guarded against #DE.
@@ -39,7 +39,7 @@ pub(super) enum Class {
     JumpIndirect,
     CallIndirect,
     /// REP STOS or REP MOVS.
-    Text(Text),
+    RepString(RepString),
     /// BT, BTS, BTR or BTC on memory, with the bit index in a register.
     BitString,
     /// RDTSC, and RDTSCP (`aux`).
@@ -49,7 +49,7 @@ pub(super) enum Class {
     /// MOV from a segment register to a general one.
     Selector,
     /// The interpreter executes the instruction.
-    Simulate,
+    Interpret,
     System(System),
 }
 
@@ -64,7 +64,7 @@ pub(super) enum Counted {
 
 /// A repeated string instruction without a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Text {
+pub(super) struct RepString {
     /// True for MOVS, false for STOS.
     pub(super) moves: bool,
     /// Element size in bytes.
@@ -75,7 +75,7 @@ pub(super) struct Text {
 
 /// Properties of an instruction that the host executes with only its operands remapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Ident {
+pub(super) struct Passthrough {
     /// Bytes of the memory operand; 0 without one.
     pub(super) span: u16,
     pub(super) writes_memory: bool,
@@ -85,7 +85,7 @@ pub(super) struct Ident {
 }
 
 /// An instruction that only orders memory accesses, as other processors see them.
-pub(super) const FENCE: Class = Class::Ident(Ident {
+pub(super) const FENCE: Class = Class::Passthrough(Passthrough {
     span: 0,
     writes_memory: false,
     aligned: false,
@@ -133,10 +133,10 @@ pub(super) fn classify(i: &Instruction, detail: &Detail<'_>, mode: Mode) -> Clas
     match i.encoding() {
         EncodingKind::Legacy if !has_invalid_target(i, mode) => {}
         EncodingKind::VEX => return vex_class(i, detail.native, mode),
-        _ => return Class::Simulate,
+        _ => return Class::Interpret,
     }
-    if let Some(text) = text(i) {
-        return Class::Text(text);
+    if let Some(rep_string) = rep_string(i) {
+        return Class::RepString(rep_string);
     }
     if let Some(system) = system(i, mode) {
         return Class::System(system);
@@ -163,7 +163,7 @@ pub(super) fn classify(i: &Instruction, detail: &Detail<'_>, mode: Mode) -> Clas
         M::Mov if is_mov_from_segment(i) => Class::Selector,
         M::Bt | M::Bts | M::Btr | M::Btc if is_bit_string(i) => Class::BitString,
         M::Push | M::Pop | M::Leave | M::Call | M::Ret if !has_usual_word(i, mode) => {
-            Class::Simulate
+            Class::Interpret
         }
         M::Push => Class::Push,
         M::Pop if is_gpr(i, 0) && i.op_register(0) != Register::SP => Class::Pop,
@@ -179,14 +179,14 @@ pub(super) fn classify(i: &Instruction, detail: &Detail<'_>, mode: Mode) -> Clas
         _ => match detail.native {
             Some(native) => float_class(native, mode),
             None if is_plain(i) => plain(i, detail),
-            None => Class::Simulate,
+            None => Class::Interpret,
         },
     }
 }
 
 /// `i` as a repeated string instruction on 32- or 64-bit addresses, in 64-bit code without a
 /// segment's base.
-fn text(i: &Instruction) -> Option<Text> {
+fn rep_string(i: &Instruction) -> Option<RepString> {
     let (moves, size) = match i.code() {
         Code::Stosb_m8_AL => (false, 1),
         Code::Stosw_m16_AX => (false, 2),
@@ -203,12 +203,12 @@ fn text(i: &Instruction) -> Option<Text> {
         OpKind::MemoryESEDI => i.code_size() != CodeSize::Code64,
         _ => false,
     };
-    let text = Text {
+    let rep_string = RepString {
         moves,
         size,
         from: i.memory_segment(),
     };
-    (is_plain && i.has_rep_prefix()).then_some(text)
+    (is_plain && i.has_rep_prefix()).then_some(rep_string)
 }
 
 /// How `i` uses the flags. Those that it leaves [undefined](super::undefined) count as written.
@@ -262,24 +262,24 @@ pub(super) fn is_constant_shift(i: &Instruction) -> bool {
 
 fn float_class(native: &NativeOp, mode: Mode) -> Class {
     if !mode.floats() {
-        return Class::Simulate;
+        return Class::Interpret;
     }
     let registers = match native.class {
         NativeClass::Sse if native.is_xmm() => Registers::Xmm,
         NativeClass::X87 if native.is_x87() => Registers::X87,
         _ if native.is_mmx() => Registers::Mmx,
-        _ => return Class::Simulate,
+        _ => return Class::Interpret,
     };
     let (span, writes_memory) = match native.memory {
         NativeMemory::None => (0, false),
         NativeMemory::Read(span) => (span, false),
         NativeMemory::Write(span) => (span, true),
-        NativeMemory::Masked(_) | NativeMemory::Touch => return Class::Simulate,
+        NativeMemory::Masked(_) | NativeMemory::Touch => return Class::Interpret,
     };
     if span > 16 {
-        return Class::Simulate;
+        return Class::Interpret;
     }
-    Class::Ident(Ident {
+    Class::Passthrough(Passthrough {
         span,
         writes_memory,
         aligned: native.alignment > 1,
@@ -299,27 +299,27 @@ fn plain(i: &Instruction, detail: &Detail<'_>) -> Class {
     // A remapped address or register needs a REX prefix, which AH to BH cannot have. Instructions
     // that only store such a register get a copy of it.
     if high_byte && !is_high_store(i) && (memory || (0..i.op_count()).any(|n| is_moved(i, n))) {
-        return Class::Simulate;
+        return Class::Interpret;
     }
     let span = if memory { i.memory_size().size() } else { 0 };
     let Ok(span) = u16::try_from(span) else {
-        return Class::Simulate;
+        return Class::Interpret;
     };
     if memory && !(1..=16).contains(&span) {
-        return Class::Simulate;
+        return Class::Interpret;
     }
-    Class::Ident(Ident {
+    Class::Passthrough(Passthrough {
         span,
         writes_memory: memory && writes_memory(i),
         aligned: i.mnemonic() == Mnemonic::Cmpxchg16b,
         registers: Registers::General,
     })
-    .unless(detail.is_repeated && memory && !is_hint(i))
+    .interpret_if_equal(detail.is_repeated && memory && !is_hint(i))
 }
 
 impl Class {
-    fn unless(self, simulate: bool) -> Self {
-        if simulate { Self::Simulate } else { self }
+    fn interpret_if_equal(self, interpret: bool) -> Self {
+        if interpret { Self::Interpret } else { self }
     }
 }
 

@@ -10,9 +10,9 @@ impl Lowering<'_> {
     /// RDTSC, or with `aux` RDTSCP, as the unit's instruction `op`.
     pub(super) fn read_clock(&mut self, op: usize, aux: bool) {
         self.release_flags();
-        self.unless(offset_of!(Header, tsc_rate), 0);
+        self.interpret_if_equal(offset_of!(Header, tsc_rate), 0);
         if aux {
-            self.unless(offset_of!(Header, tsc_aux), -1);
+            self.interpret_if_equal(offset_of!(Header, tsc_aux), -1);
         }
         self.code.load(S0, offset_of!(Header, budget));
         // The whole unit has been charged to the budget.
@@ -30,7 +30,7 @@ impl Lowering<'_> {
     }
 
     /// Exits to the interpreter if the header's word at `offset` is `value`.
-    pub(super) fn unless(&mut self, offset: usize, value: i32) {
+    pub(super) fn interpret_if_equal(&mut self, offset: usize, value: i32) {
         self.code.alu_frame_imm(Alu::Cmp, offset, value);
         let equal = self.code.jcc(EQUAL);
         self.slow.push(equal);

@@ -129,8 +129,8 @@ impl Cluster {
     ) -> Self {
         Self::find(code, (rip, bits), policy, |instruction| {
             let flow = instruction.flow_control();
-            let goes_on = matches!(flow, FlowControl::Next | FlowControl::ConditionalBranch);
-            (role(instruction), goes_on)
+            let continues = matches!(flow, FlowControl::Next | FlowControl::ConditionalBranch);
+            (role(instruction), continues)
         })
     }
 
@@ -154,7 +154,7 @@ impl Cluster {
                 break;
             }
             decoder.decode_out(&mut instruction);
-            let (role, goes_on) = role(&instruction);
+            let (role, continues) = role(&instruction);
             if role == ClusterRole::Ends {
                 break;
             }
@@ -167,7 +167,7 @@ impl Cluster {
             }
             cluster.exits += usize::from(exit);
             cluster.is_loop |= back;
-            if !goes_on || back || count - cluster.instructions > policy.gap {
+            if !continues || back || count - cluster.instructions > policy.gap {
                 break;
             }
         }

@@ -9,7 +9,7 @@ use super::emit::*;
 use super::flags::Flags;
 use super::lower::{LastX87Op, Lowering};
 use super::lowered::LinkKind;
-use super::share::Lead;
+use super::share::Leader;
 use crate::memory::layout::Header;
 
 /// The later iterations of a unit's loop: its instructions once more, beginning with flags that are
@@ -27,7 +27,7 @@ pub(super) struct LoopIteration {
 pub(super) enum Cold {
     /// The interpreter executes instruction `op`; then, if possible, translated code continues at
     /// `resume`.
-    Simulate {
+    Interpret {
         from: Few<Fixup>,
         misses: Few<Miss>,
         repins: Few<Repin>,
@@ -37,9 +37,9 @@ pub(super) enum Cold {
         flags: Flags,
         x87: LastX87Op,
     },
-    /// Like `Simulate`, for an instruction whose TLB check other accesses share.
-    Lead {
-        lead: Lead,
+    /// Like `Interpret`, for an instruction whose TLB check other accesses share.
+    Leader {
+        lead: Leader,
         op: usize,
         resume: usize,
         before: Flags,
@@ -69,8 +69,8 @@ impl Cold {
     /// The instruction that this code belongs to.
     fn op(&self) -> Option<usize> {
         match self {
-            Self::Simulate { op, .. }
-            | Self::Lead { op, .. }
+            Self::Interpret { op, .. }
+            | Self::Leader { op, .. }
             | Self::Unshare { op, .. }
             | Self::Return { op, .. }
             | Self::Leave { op, .. } => Some(*op),
@@ -92,7 +92,7 @@ impl Lowering<'_> {
         self.mark(cold.op());
         let here = self.code.here();
         match cold {
-            Cold::Simulate {
+            Cold::Interpret {
                 mut from,
                 mut misses,
                 repins,
@@ -104,7 +104,7 @@ impl Lowering<'_> {
             } => {
                 for repin in repins {
                     misses.push(match repin {
-                        Repin::Place(repin) => self.repin(repin),
+                        Repin::Site(repin) => self.repin(repin),
                         Repin::Stack(repin) => self.repin_stack(repin),
                     });
                 }
@@ -122,11 +122,11 @@ impl Lowering<'_> {
                     self.code.bind(fixup, here);
                 }
                 self.spill_checked(before);
-                self.settle_x87(x87);
-                self.call_simulate(op);
+                self.store_x87_pointers(x87);
+                self.call_interpreter(op);
                 self.resume(op, flags, resume);
             }
-            Cold::Lead {
+            Cold::Leader {
                 lead,
                 op,
                 resume,
@@ -136,13 +136,13 @@ impl Lowering<'_> {
             } => {
                 let across = self.handle_leader_miss(lead);
                 self.spill_checked(before);
-                self.settle_x87(x87);
-                self.lead_again(op, lead);
+                self.store_x87_pointers(x87);
+                self.interpret_leader(op, lead);
                 self.resume(op, flags, resume);
                 let here = self.code.here();
                 self.code.bind(across, here);
                 self.spill_checked(before);
-                self.settle_x87(x87);
+                self.store_x87_pointers(x87);
                 self.unshare(op);
             }
             Cold::Unshare { miss, op } => {
@@ -151,7 +151,7 @@ impl Lowering<'_> {
             }
             Cold::Return { from, op } => {
                 self.code.bind(from, here);
-                self.return_elsewhere(op);
+                self.return_cache_miss(op);
             }
             Cold::Leave {
                 from,
@@ -167,7 +167,7 @@ impl Lowering<'_> {
             Cold::Unchained { from, link } => {
                 self.code.bind(from, here);
                 if self.links[link].kind == LinkKind::Call {
-                    self.code.take_return(self.mode);
+                    self.code.pop_return_address(self.mode);
                 }
                 self.code.mov_exit(S0, self.links[link].target);
                 self.code.store_imm(offset_of!(Header, link), 0);
@@ -211,34 +211,37 @@ impl Lowering<'_> {
 
     /// The state of the flags in later iterations of the unit's loop, if one can start from the
     /// present state.
-    pub(super) fn turn_flags(&self) -> Option<Flags> {
-        let here = Flags::left_to(self.flags.source?);
-        let fits = self.turn.as_ref().is_none_or(|turn| turn.flags == here);
+    pub(super) fn back_edge_flags(&self) -> Option<Flags> {
+        let here = Flags::lazy(self.flags.source?);
+        let fits = self
+            .back_edge
+            .as_ref()
+            .is_none_or(|back_edge| back_edge.flags == here);
         // A hook reads the flags from the header.
         (fits && self.registers != Registers::X87 && !self.guest.is_hooked).then_some(here)
     }
 
     /// Jumps back to the start of the unit, with the flags to be recomputed on demand, or exits if
     /// the budget is used up.
-    pub(super) fn turn(&mut self, executed: usize, flags: Flags) {
+    pub(super) fn back_edge(&mut self, executed: usize, flags: Flags) {
         // The budget of the next iteration has already been charged.
         self.change_budget(Alu::Sub, executed);
         let from = self.code.jcc(GREATER_EQUAL);
-        let turn = self.turn.get_or_insert_with(|| LoopIteration {
+        let back_edge = self.back_edge.get_or_insert_with(|| LoopIteration {
             flags,
             start: None,
             from: Vec::new(),
         });
-        match turn.start {
+        match back_edge.start {
             Some(start) => self.code.bind(from, start),
-            None => turn.from.push(from),
+            None => back_edge.from.push(from),
         }
         self.flags.host = false;
         self.exit_loop();
     }
 
-    /// Like `turn`, but with the guest's flags saved in the header.
-    pub(super) fn turn_to_top(&mut self, executed: usize) {
+    /// Like `back_edge`, but with the guest's flags saved in the header.
+    pub(super) fn back_edge_to_top(&mut self, executed: usize) {
         self.change_budget(Alu::Sub, executed);
         // No entry check is needed: a unit stays valid while it runs.
         let from = self.code.jcc(GREATER_EQUAL);

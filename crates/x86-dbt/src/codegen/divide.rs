@@ -12,7 +12,7 @@ impl Lowering<'_> {
         let memory = i.op_kind(0) == OpKind::Memory;
         let size = if is_wide(i) { 8 } else { 4 };
         if memory {
-            self.reach_alone(op, i, Access::read(size.into(), i));
+            self.host_address_unshared(op, i, Access::read(size.into(), i));
             self.code.load_at(size, S0, S0);
         } else {
             self.spill_flags();

@@ -51,7 +51,8 @@ pub(crate) struct Code {
     pub(crate) bytes: Vec<u8>,
     /// Resolved jumps: the offset of the displacement, and the target.
     pub(super) bound: Vec<(usize, usize)>,
-    /// Relocations: words that hold addresses relative to the guest's RIP: see [`super::moved`].
+    /// Relocations: words that hold addresses relative to the guest's RIP: see
+    /// [`super::relocation`].
     pub(super) addresses: PerOp<usize>,
     /// Like `addresses`, but in exits that also pass the number of their link or unit: the handler
     /// adds the distance by which the unit has moved.

@@ -8,7 +8,7 @@ use super::Few;
 use super::emit::*;
 use super::split::Split;
 use super::unit::{Mode, UnitId};
-use crate::memory::layout::{AWAY, FETCH_PAGES, Header, PRESENT, UnitPages};
+use crate::memory::layout::{ENTRY_CHECK_FAILED, FETCH_PAGES, Header, PRESENT, UnitPages};
 
 /// Where code is entered, as offsets from its start.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ pub(crate) fn with_entry_check(
 ) -> (Split, Entries) {
     let mut code = Code::with_capacity(body.here() + 128);
     if let Some(mode) = called {
-        code.take_return(mode);
+        code.pop_return_address(mode);
     }
     let checked = code.here();
     let mut absent = Few::new();
@@ -46,7 +46,7 @@ pub(crate) fn with_entry_check(
     for fixup in absent {
         code.bind(fixup, here);
     }
-    code.store_imm(offset_of!(Header, link), AWAY + unit.0);
+    code.store_imm(offset_of!(Header, link), ENTRY_CHECK_FAILED + unit.0);
     code.mov_exit(S0, rip);
     code.jump_frame(offset_of!(Header, exit));
     let cold = cold.into_iter();

@@ -7,8 +7,8 @@ use iced_x86::{Instruction, Register};
 use super::Few;
 use super::classify::{Class, FlagUse, flag_use};
 use super::emit::RCX;
+use super::lazy_flags::{flag_inputs, is_recomputable, needs_header, needs_operand};
 use super::lower::Lowering;
-use super::remake::{is_remade, needs_header, needs_operand, remade_from};
 use super::undefined::{Undefined, is_by_cl};
 use super::written::Written;
 use crate::memory::layout::Header;
@@ -53,7 +53,7 @@ impl Flags {
     };
 
     /// The location of the flags at the second iteration of a loop.
-    pub(super) fn left_to(source: Source) -> Self {
+    pub(super) fn lazy(source: Source) -> Self {
         Self {
             host: false,
             header: false,
@@ -90,7 +90,7 @@ impl Lowering<'_> {
         if flags.host {
             return self.code.save_flags(flags.undefined);
         }
-        let undefined = self.remake_flags(flags.source.expect("the flags are somewhere"));
+        let undefined = self.recompute_flags(flags.source.expect("the flags are somewhere"));
         self.code.save_flags(undefined);
     }
 
@@ -107,7 +107,7 @@ impl Lowering<'_> {
         if self.flags.host {
             return;
         }
-        match self.flags.source.map(|source| self.remake_flags(source)) {
+        match self.flags.source.map(|source| self.recompute_flags(source)) {
             Some(Undefined::NONE) => {}
             Some(undefined) => {
                 self.code.save_flags(undefined);
@@ -151,7 +151,7 @@ impl Lowering<'_> {
         for (i, class) in self.guest.translated().iter().zip(&self.classes).skip(op) {
             match class {
                 Class::Nothing | Class::Lea => continue,
-                Class::Ident(ident) if ident.span == 0 => {}
+                Class::Passthrough(passthrough) if passthrough.span == 0 => {}
                 _ => return false,
             }
             match flag_use(i) {
@@ -179,7 +179,7 @@ impl Lowering<'_> {
         for (i, class) in self.guest.translated().iter().zip(&self.classes).skip(op) {
             match class {
                 Class::Nothing | Class::Lea | Class::Branch => {}
-                Class::Ident(ident) if ident.span == 0 => match flag_use(i) {
+                Class::Passthrough(passthrough) if passthrough.span == 0 => match flag_use(i) {
                     FlagUse::None | FlagUse::Reads => {}
                     FlagUse::Overwrites | FlagUse::Changes { .. } => return false,
                 },
@@ -190,9 +190,9 @@ impl Lowering<'_> {
     }
 
     /// Updates the tracked location of the flags after instruction `op`.
-    pub(super) fn settle_flags(&mut self, op: usize, i: &Instruction) {
+    pub(super) fn update_flags(&mut self, op: usize, i: &Instruction) {
         if matches!(flag_use(i), FlagUse::Overwrites | FlagUse::Changes { .. }) {
-            let is_kept = is_remade(i)
+            let is_kept = is_recomputable(i)
                 && (!needs_header(i) || self.are_flags_live_at_clobber(op + 1))
                 // Otherwise the interpreter could not return into the middle of the unit.
                 && !(needs_operand(i) && self.counts_edges);
@@ -218,7 +218,7 @@ impl Lowering<'_> {
             return false;
         }
         let has_checks = match self.classes[op] {
-            Class::Ident(ident) => ident.span > 0,
+            Class::Passthrough(passthrough) => passthrough.span > 0,
             class => matches!(
                 class,
                 Class::Push | Class::Pop | Class::Call | Class::Return
@@ -231,12 +231,12 @@ impl Lowering<'_> {
                 _ => {}
             }
         }
-        self.lose(op, source, &changed);
+        self.preserve_flag_inputs(op, source, &changed);
         false
     }
 
     /// Call before instruction `op`, which changes registers from which the flags are recomputed.
-    fn lose(&mut self, op: usize, source: Source, changed: &[Register]) {
+    fn preserve_flag_inputs(&mut self, op: usize, source: Source, changed: &[Register]) {
         let is_wanted = match self.flags {
             Flags { header: true, .. } => false,
             Flags { host: true, .. } => self.are_flags_live_at_clobber(op),
@@ -265,7 +265,7 @@ impl Lowering<'_> {
     /// The registers that instruction `op` changes and that are needed to recompute the flags.
     fn changed(&mut self, op: usize, source: Source) -> Few<Register> {
         let written = Written::by(&self.guest.instructions[op], &mut self.factory);
-        let mut changed: Few<_> = remade_from(&self.guest.instructions[source.op])
+        let mut changed: Few<_> = flag_inputs(&self.guest.instructions[source.op])
             .filter(|&register| source.moved != Some(register))
             .filter(|&register| written.has(register))
             .collect();

@@ -2,12 +2,12 @@
 
 use iced_x86::{Code as Opcode, Instruction, Mnemonic, OpKind, Register};
 
-use super::either::takes_memory;
 use super::emit::{Reg, is_spilled};
+use super::rm_operand::takes_memory;
 
 /// Rewrites `i` so that register operand `n` is in an r/m position; also returns its new operand
 /// index.
-pub(super) fn with_either_operand(i: &Instruction, n: u32) -> Option<(Instruction, u32)> {
+pub(super) fn with_rm_operand(i: &Instruction, n: u32) -> Option<(Instruction, u32)> {
     let mut swapped = *i;
     if takes_memory(i, n) {
         return Some((swapped, n));

@@ -13,10 +13,10 @@ use super::site::Site;
 use crate::memory::layout::Header;
 
 impl Lowering<'_> {
-    pub(super) fn simulate(&mut self, op: usize) {
+    pub(super) fn interpret(&mut self, op: usize) {
         self.spill_flags();
-        self.settle_x87(self.x87);
-        self.call_simulate(op);
+        self.store_x87_pointers(self.x87);
+        self.call_interpreter(op);
         self.flags = Flags::ENTRY;
     }
 
@@ -32,12 +32,12 @@ impl Lowering<'_> {
         }
     }
 
-    pub(super) fn call_simulate(&mut self, op: usize) {
+    pub(super) fn call_interpreter(&mut self, op: usize) {
         let end = usize::from(self.ends[op]);
         let site = Site::new(self.unit, op, end, self.untranslated[op]);
         self.exchange();
         self.code.store_site(site);
-        self.code.call_frame(offset_of!(Header, simulate));
+        self.code.call_frame(offset_of!(Header, interpret));
         // After a unit's last instruction, the interpreter continues at the entry of another.
         if end == self.guest.instructions.len() {
             return self.code.trap();
@@ -49,14 +49,14 @@ impl Lowering<'_> {
 
 /// For each instruction, where an interpreter call that starts there ends: after the instruction,
 /// or after its cluster.
-pub(super) fn ends(simulated: &[bool], details: &[Detail]) -> PerOp<u8> {
+pub(super) fn ends(interpreted: &[bool], details: &[Detail]) -> PerOp<u8> {
     let after = |op: usize| u8::try_from(op + 1).expect("a block is short");
-    let mut ends: PerOp<_> = (0..simulated.len()).map(after).collect();
+    let mut ends: PerOp<_> = (0..interpreted.len()).map(after).collect();
     let mut first = 0;
     // An interpreter call ends at a guest jump.
     for part in details.split_inclusive(|detail| detail.is_joint) {
         let end = first + part.len();
-        for cluster in clusters(&simulated[first..end], CLUSTERS) {
+        for cluster in clusters(&interpreted[first..end], CLUSTERS) {
             ends[first + cluster.start] = after(first + cluster.end - 1);
         }
         first = end;
@@ -71,7 +71,7 @@ pub(super) fn as_executed(classes: &[Class], ends: &[u8]) -> PerOp<Class> {
     while let Some(&end) = ends.get(op) {
         let end = usize::from(end);
         if end > op + 1 {
-            executed[op..end].fill(Class::Simulate);
+            executed[op..end].fill(Class::Interpret);
         }
         op = end;
     }

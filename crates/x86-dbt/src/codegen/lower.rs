@@ -19,7 +19,7 @@ use super::flags::Flags;
 use super::guest_code::GuestCode;
 use super::interpret::{as_executed, ends};
 use super::lowered::{Link, Lowered, Mark};
-use super::share::{Lead, Shares};
+use super::share::{Leader, Shares};
 use super::system::System;
 use super::treatment::Treatment;
 use super::unit::{Mode, UnitId};
@@ -48,7 +48,7 @@ pub(crate) struct Lowering<'a> {
     pub(super) factory: InstructionInfoFactory,
     /// Where an iteration starts whose budget is charged and whose flags are in the header.
     pub(super) top: usize,
-    pub(super) turn: Option<LoopIteration>,
+    pub(super) back_edge: Option<LoopIteration>,
     pub(super) cold: Vec<Cold>,
     /// Ranges of the code out of line.
     pub(super) cold_ranges: Few<Range<usize>>,
@@ -61,7 +61,7 @@ pub(crate) struct Lowering<'a> {
     pub(super) repins: Few<Repin>,
     pub(super) shares: Shares,
     /// The current instruction's TLB check, if later accesses share it.
-    pub(super) lead: Option<Lead>,
+    pub(super) lead: Option<Leader>,
     /// The shared-check slot whose guest-to-host address offset is left in S0 by the current
     /// instruction. `previous_slot_in_s0` is the same for the previous instruction.
     pub(super) slot_in_s0: Option<usize>,
@@ -69,7 +69,7 @@ pub(crate) struct Lowering<'a> {
     /// The unit branches back to its own start.
     pub(super) is_loop: bool,
     /// The encoder cannot encode the current instruction with its operands remapped.
-    pub(super) refused: bool,
+    pub(super) is_unencodable: bool,
     /// The unit counts coverage edges, and so may only be left in the middle if the interpreter
     /// completes it.
     pub(super) counts_edges: bool,
@@ -79,7 +79,7 @@ pub(crate) struct Lowering<'a> {
     marks: Option<Vec<Mark>>,
 }
 
-/// Translation settings for a unit. All but `checks_alone` are configured by the user.
+/// Translation settings for a unit. All but `is_unshared` are configured by the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Policy {
     /// PAUSE may end a run, or be intercepted.
@@ -89,7 +89,7 @@ pub(crate) struct Policy {
     /// Other processors run at the same time.
     pub(crate) is_parallel: bool,
     /// Every memory access has its own TLB check.
-    pub(crate) checks_alone: bool,
+    pub(crate) is_unshared: bool,
 }
 
 impl<'a> Lowering<'a> {
@@ -105,8 +105,8 @@ impl<'a> Lowering<'a> {
                 _ => classify(i, detail, mode),
             })
             .collect();
-        let is_simulated = |class: &Class| *class == Class::Simulate;
-        let untranslated = classes.iter().map(is_simulated).collect();
+        let is_interpreted = |class: &Class| *class == Class::Interpret;
+        let untranslated = classes.iter().map(is_interpreted).collect();
         for (class, detail) in classes.iter_mut().zip(&guest.details) {
             // In a joined block the branch target comes next: the interpreter would continue there
             // even if the branch was not taken.
@@ -115,14 +115,14 @@ impl<'a> Lowering<'a> {
                     *class = Class::Nothing;
                 }
             } else if detail.is_trapping {
-                *class = Class::Simulate;
+                *class = Class::Interpret;
             }
         }
-        let simulated = classes.iter().map(is_simulated).collect::<PerOp<_>>();
-        let ends = ends(&simulated, &guest.details);
+        let interpreted = classes.iter().map(is_interpreted).collect::<PerOp<_>>();
+        let ends = ends(&interpreted, &guest.details);
         let mut factory = InstructionInfoFactory::new();
         // Where a shared check fails, the unit is left in the middle and would be counted twice.
-        let shares = if policy.checks_alone || mode.is_narrow() || policy.counts_edges {
+        let shares = if policy.is_unshared || mode.is_narrow() || policy.counts_edges {
             Shares::default()
         } else {
             Shares::of(
@@ -132,10 +132,10 @@ impl<'a> Lowering<'a> {
             )
         };
         let registers = classes.iter().map(|class| match class {
-            Class::Ident(ident) => ident.registers,
+            Class::Passthrough(passthrough) => passthrough.registers,
             _ => Registers::General,
         });
-        let is_on_ymm = |class: &Class| matches!(class, Class::Ident(ident) if ident.registers == Registers::Ymm);
+        let is_on_ymm = |class: &Class| matches!(class, Class::Passthrough(it) if it.registers == Registers::Ymm);
         Self {
             uses_ymm: classes.iter().any(is_on_ymm),
             guest,
@@ -151,7 +151,7 @@ impl<'a> Lowering<'a> {
             flags: Flags::ENTRY,
             factory,
             top: 0,
-            turn: None,
+            back_edge: None,
             cold: Vec::with_capacity(instructions.len() + 2),
             cold_ranges: Few::new(),
             links: Vec::new(),
@@ -163,7 +163,7 @@ impl<'a> Lowering<'a> {
             slot_in_s0: None,
             previous_slot_in_s0: None,
             is_loop: instructions.iter().any(|i| is_branch_to(i, guest.rip)),
-            refused: false,
+            is_unencodable: false,
             counts_edges: policy.counts_edges,
             is_parallel: policy.is_parallel,
             marks: None,
@@ -181,7 +181,11 @@ impl<'a> Lowering<'a> {
         let treatments = treatments.collect();
         self.lower();
         let mut marks = self.marks.take().unwrap_or_default();
-        if let Some(start) = self.turn.as_ref().and_then(|turn| turn.start) {
+        if let Some(start) = self
+            .back_edge
+            .as_ref()
+            .and_then(|back_edge| back_edge.start)
+        {
             marks
                 .iter_mut()
                 .for_each(|mark| mark.is_later = mark.at >= start);
@@ -204,10 +208,10 @@ impl<'a> Lowering<'a> {
         self.call_block_hook();
         self.body();
         self.out_of_line();
-        if let Some(turn) = &mut self.turn {
-            turn.start = Some(self.code.here());
-            self.flags = turn.flags;
-            for fixup in std::mem::take(&mut turn.from) {
+        if let Some(back_edge) = &mut self.back_edge {
+            back_edge.start = Some(self.code.here());
+            self.flags = back_edge.flags;
+            for fixup in std::mem::take(&mut back_edge.from) {
                 let here = self.code.here();
                 self.code.bind(fixup, here);
             }
@@ -280,7 +284,7 @@ impl<'a> Lowering<'a> {
 
     /// Refunds the instructions that the unit has not executed, when it is left. Clobbers the
     /// flags.
-    pub(super) fn settle_budget(&mut self, executed: usize) {
+    pub(super) fn refund_budget(&mut self, executed: usize) {
         let left = self.guest.instructions.len() - executed;
         if left > 0 {
             self.change_budget(Alu::Add, left);
@@ -318,7 +322,7 @@ impl<'a> Lowering<'a> {
 
     /// Call before translated code is left: updates the x87 pointers for the instructions executed
     /// so far.
-    pub(super) fn settle_x87(&mut self, latest: LastX87Op) {
+    pub(super) fn store_x87_pointers(&mut self, latest: LastX87Op) {
         let Some((rip, opcode)) = latest else {
             return;
         };
@@ -342,10 +346,10 @@ impl<'a> Lowering<'a> {
         let x87 = self.x87;
         self.previous_slot_in_s0 = self.slot_in_s0.take();
         self.template(op, i, class);
-        if self.leaves_s0(i, class) {
+        if self.preserves_s0(i, class) {
             self.slot_in_s0 = self.previous_slot_in_s0;
         }
-        if std::mem::take(&mut self.refused) {
+        if std::mem::take(&mut self.is_unencodable) {
             self.slot_in_s0 = None;
             self.code.truncate(start);
             self.flags = flags;
@@ -353,12 +357,12 @@ impl<'a> Lowering<'a> {
             self.slow.clear();
             self.misses.clear();
             self.repins.clear();
-            self.simulate_refused(op);
+            self.interpret_unencodable(op);
         } else if dies {
             self.drop_flags();
         }
         if let Some(lead) = self.lead.take() {
-            self.cold.push(Cold::Lead {
+            self.cold.push(Cold::Leader {
                 lead,
                 op,
                 resume: self.code.here(),
@@ -371,7 +375,7 @@ impl<'a> Lowering<'a> {
             let from = std::mem::take(&mut self.slow);
             let misses = std::mem::take(&mut self.misses);
             let repins = std::mem::take(&mut self.repins);
-            self.cold.push(Cold::Simulate {
+            self.cold.push(Cold::Interpret {
                 from,
                 misses,
                 repins,
@@ -383,21 +387,26 @@ impl<'a> Lowering<'a> {
             });
         }
         match class {
-            Class::Ident(ident) if ident.registers == Registers::X87 => {
+            Class::Passthrough(passthrough) if passthrough.registers == Registers::X87 => {
                 self.x87 = Some((i.ip(), self.guest.details[op].x87_opcode));
             }
             // The interpreter has updated the x87 pointers.
-            Class::Simulate => self.x87 = None,
+            Class::Interpret => self.x87 = None,
             _ => {}
         }
     }
 
     /// Whether the code for `i` clobbers no more than S1, and is never resumed from out of line.
-    fn leaves_s0(&self, i: &Instruction, class: Class) -> bool {
+    ///
+    /// The next access then uses S0 as its addend without reloading it, so a wrong `true` lets the
+    /// guest choose a host address (invariant 8).
+    fn preserves_s0(&self, i: &Instruction, class: Class) -> bool {
         let spilled = || named(i).filter(|&number| is_spilled(number)).count();
         match class {
             Class::Nothing | Class::Branch => true,
-            Class::Ident(ident) => ident.span == 0 && self.is_wide() && spilled() < 2,
+            Class::Passthrough(passthrough) => {
+                passthrough.span == 0 && self.is_wide() && spilled() < 2
+            }
             Class::Lea => self.is_wide() && spilled() == 0,
             _ => false,
         }
@@ -406,15 +415,15 @@ impl<'a> Lowering<'a> {
     pub(super) fn template(&mut self, op: usize, i: &Instruction, class: Class) {
         match class {
             Class::Nothing => {}
-            Class::Ident(ident) => {
-                if ident.span == 0 {
-                    self.ident_registers(op, i);
+            Class::Passthrough(passthrough) => {
+                if passthrough.span == 0 {
+                    self.passthrough_registers(op, i);
                 } else {
-                    self.ident_memory(op, i, ident);
+                    self.passthrough_memory(op, i, passthrough);
                 }
             }
             Class::Lea => self.lea(op, i),
-            Class::Text(text) => self.text(text),
+            Class::RepString(rep_string) => self.rep_string(rep_string),
             Class::BitString => self.bit_string(op, i),
             Class::Clock { aux } => self.read_clock(op, aux),
             Class::Selector => self.move_selector(i),
@@ -429,7 +438,7 @@ impl<'a> Lowering<'a> {
             Class::Return => self.ret(op, i),
             Class::JumpIndirect => self.jump_indirect(op, i),
             Class::CallIndirect => self.call_indirect(op, i),
-            Class::Simulate => self.simulate(op),
+            Class::Interpret => self.interpret(op),
             Class::System(system) => self.system(op, i, system),
         }
     }

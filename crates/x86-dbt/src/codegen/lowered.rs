@@ -49,7 +49,7 @@ pub(crate) enum LinkKind {
     /// The return address of a call, entered from any page.
     Return,
     /// The variant of a unit in which every access has its own TLB check.
-    Alone,
+    Unshared,
 }
 
 /// A unit's host code, not yet trusted. Offsets count from the start of the code cache.

@@ -3,6 +3,8 @@
 //! This module depends on neither processor nor memory, only on
 //! [`GuestCode`](guest_code::GuestCode) and on the offsets from RSP
 //! ([`layout`](crate::memory::layout)), so that it can be tested alone. Start reading at [`lower`].
+//!
+//! Comments refer to the numbered invariants of `doc/invariants.md`.
 
 mod access;
 mod bits;
@@ -11,21 +13,21 @@ mod clock;
 pub(crate) mod cluster;
 mod cold;
 mod divide;
-mod either;
 pub(crate) mod emit;
 pub(crate) mod entry_check;
 pub(crate) mod exchange;
 mod flags;
 mod forms;
 pub(crate) mod guest_code;
-mod ident;
 mod interpret;
+mod lazy_flags;
 pub(crate) mod lower;
 pub(crate) mod lowered;
-pub(crate) mod moved;
 mod operands;
-mod remake;
+mod passthrough;
+pub(crate) mod relocation;
 mod ring;
+mod rm_operand;
 mod segments;
 mod share;
 pub(crate) mod site;

@@ -167,7 +167,7 @@ impl Code {
 
     /// Stores the return address of a host call in `mode`'s return cache, at the slot whose number
     /// is in S1.
-    pub(super) fn take_return(&mut self, mode: Mode) {
+    pub(super) fn pop_return_address(&mut self, mode: Mode) {
         // `pop` addresses memory with the value of RSP after the pop.
         let code = return_cache(mode) + offset_of!(Returns, code);
         self.scaled(0x8f, 0, (S1, 3), code);
@@ -231,18 +231,18 @@ impl Code {
     }
 
     /// `mov [base + S0 + displacement], from`, of 8 bytes.
-    pub(super) fn store_beside(&mut self, from: Reg, base: Reg, displacement: i32) {
+    pub(super) fn store_with_addend(&mut self, from: Reg, base: Reg, displacement: i32) {
         self.indexed_by(0x89, from, base, S0, displacement);
     }
 
     /// `mov [base + S0 + displacement], value`, sign-extended to 8 bytes.
-    pub(super) fn store_imm_beside(&mut self, base: Reg, displacement: i32, value: i32) {
+    pub(super) fn store_imm_with_addend(&mut self, base: Reg, displacement: i32, value: i32) {
         self.indexed_by(0xc7, 0, base, S0, displacement);
         self.put_i32(value);
     }
 
     /// `mov to, [base + S0 + displacement]`, of 8 bytes.
-    pub(super) fn load_beside(&mut self, to: Reg, base: Reg, displacement: i32) {
+    pub(super) fn load_with_addend(&mut self, to: Reg, base: Reg, displacement: i32) {
         self.indexed_by(0x8b, to, base, S0, displacement);
     }
 

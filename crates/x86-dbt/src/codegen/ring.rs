@@ -1,7 +1,7 @@
 //! SYSCALL from 64-bit user code, and SYSRET back to it: jumps to the other ring's units.
 //!
-//! The change of CS, SS and the privilege is only recorded in the header. `Cpu::take_ring` applies
-//! it before any other code reads them.
+//! The change of CS, SS and the privilege is only recorded in the header.
+//! `Cpu::sync_ring_from_frame` applies it before any other code reads them.
 
 use core::mem::offset_of;
 
@@ -9,10 +9,10 @@ use iced_x86::{Instruction, Register};
 
 use super::emit::*;
 use super::lower::Lowering;
-use super::segments::reach;
+use super::segments::segment_offset;
 use super::transfer::jump_cache;
 use crate::flags::{DF, FIXED, ID, IF, IOPL, NT, STATUS};
-use crate::memory::layout::{Header, Jump, Reach};
+use crate::memory::layout::{Header, Jump, SegmentCache};
 
 const FLAGS: usize = offset_of!(Header, flags);
 const SYSTEM: usize = offset_of!(Header, system);
@@ -25,8 +25,8 @@ impl Lowering<'_> {
     /// SYSCALL, the unit's last instruction.
     pub(super) fn system_call(&mut self, i: &Instruction) {
         self.spill_flags();
-        self.settle_x87(self.x87);
-        self.unless(offset_of!(Header, fast_calls), 0);
+        self.store_x87_pointers(self.x87);
+        self.interpret_if_equal(offset_of!(Header, fast_calls), 0);
         self.code.load(S0, offset_of!(Header, lstar));
         let cache = self.look_up_in_other_ring();
         self.load_rflags(R11, S0);
@@ -48,8 +48,8 @@ impl Lowering<'_> {
     /// SYSRET, the unit's last instruction.
     pub(super) fn system_return(&mut self) {
         self.spill_flags();
-        self.settle_x87(self.x87);
-        self.unless(offset_of!(Header, fast_calls), 0);
+        self.store_x87_pointers(self.x87);
+        self.interpret_if_equal(offset_of!(Header, fast_calls), 0);
         self.code.mov(S0, R11);
         self.code.alu_imm(Alu::And, true, S0, !low(PLAIN));
         let special = self.code.jcc(NOT_EQUAL);
@@ -81,8 +81,10 @@ impl Lowering<'_> {
         let from = offset_of!(Header, ring_selectors) + usize::from(ring > 0) * 16;
         for (from, segment) in [(from, Register::CS), (from + 8, Register::SS)] {
             self.code.load(S0, from);
-            self.code
-                .store(S0, reach(segment) + offset_of!(Reach, selector));
+            self.code.store(
+                S0,
+                segment_offset(segment) + offset_of!(SegmentCache, selector),
+            );
         }
     }
 

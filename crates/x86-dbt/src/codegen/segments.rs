@@ -11,35 +11,37 @@ use super::access::Access;
 use super::emit::*;
 use super::lower::Lowering;
 use super::unit::Shape;
-use crate::memory::layout::{Header, Reach};
+use crate::memory::layout::{Header, SegmentCache};
 
 impl Lowering<'_> {
     /// Converts the segment offset in S0 to the linear address, or exits to the interpreter.
     /// Clobbers S1, and outside 64-bit code the flags.
-    pub(super) fn enter_segment(&mut self, segment: Register, access: Access) {
+    pub(super) fn apply_segment(&mut self, segment: Register, access: Access) {
         match self.mode.shape() {
             Shape::Long => self.add_base(segment),
             _ if self.is_flat(segment) => {}
             _ => {
                 self.release_flags();
                 self.code.lea(S1, S0, access.span.into());
-                self.enter_below(segment, access.write);
+                self.check_segment_limit(segment, access.write);
             }
         }
     }
 
-    /// Like `enter_segment`, if S1 already holds the offset after the last byte and `release_flags`
+    /// Like `apply_segment`, if S1 already holds the offset after the last byte and `release_flags`
     /// was called.
-    pub(super) fn enter_below(&mut self, segment: Register, write: bool) {
+    pub(super) fn check_segment_limit(&mut self, segment: Register, write: bool) {
         let end = if write {
-            offset_of!(Reach, write_end)
+            offset_of!(SegmentCache, write_end)
         } else {
-            offset_of!(Reach, read_end)
+            offset_of!(SegmentCache, read_end)
         };
-        self.code.alu_frame(Alu::Cmp, S1, reach(segment) + end);
+        self.code
+            .alu_frame(Alu::Cmp, S1, segment_offset(segment) + end);
         let outside = self.code.jcc(ABOVE);
         self.slow.push(outside);
-        self.code.load(S1, reach(segment) + offset_of!(Reach, base));
+        self.code
+            .load(S1, segment_offset(segment) + offset_of!(SegmentCache, base));
         self.code.alu(Alu::Add, false, S0, S1);
     }
 
@@ -68,21 +70,21 @@ impl Lowering<'_> {
 
     /// The selector in `segment`, zero-extended.
     pub(super) fn load_selector(&mut self, to: Reg, segment: Register) {
-        let upper_half = offset_of!(Reach, selector) + 4;
-        self.code.load32(to, reach(segment) + upper_half);
+        let upper_half = offset_of!(SegmentCache, selector) + 4;
+        self.code.load32(to, segment_offset(segment) + upper_half);
     }
 
     /// Adds the selector, which x87 pointers have above the offset, to the offset in `register`.
     /// Clobbers the flags.
     pub(super) fn add_selector(&mut self, register: Reg, segment: Register) {
         if self.mode.is_narrow() {
-            let selector = reach(segment) + offset_of!(Reach, selector);
+            let selector = segment_offset(segment) + offset_of!(SegmentCache, selector);
             self.code.alu_frame(Alu::Add, register, selector);
         }
     }
 }
 
 /// Offset in the header of the data for `segment`.
-pub(super) fn reach(segment: Register) -> usize {
-    offset_of!(Header, segments) + segment.number() * size_of::<Reach>()
+pub(super) fn segment_offset(segment: Register) -> usize {
+    offset_of!(Header, segments) + segment.number() * size_of::<SegmentCache>()
 }

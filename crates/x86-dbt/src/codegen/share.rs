@@ -1,8 +1,8 @@
 //! Check sharing: of several accesses near each other through one register, only one looks up the
 //! TLB.
 //!
-//! The first access, the leader, checks the whole range, and saves the distance from guest to host
-//! addresses in a slot of the header. The followers add that distance. If the range crosses a page
+//! The first access, the leader, checks the whole range, and saves the addend (host minus guest
+//! address) in a slot of the header. The followers add it to theirs. If the range crosses a page
 //! boundary, the unit is left for one in which each access is checked alone. If the page is not in
 //! the TLB, the leader is interpreted first.
 
@@ -20,7 +20,7 @@ use super::lower::Lowering;
 use super::lowered::LinkKind;
 use super::stack_pin::RepinStack;
 use super::values::{Place, Values};
-use crate::memory::layout::{Entry, Header, REACH, SHARES};
+use crate::memory::layout::{Entry, Header, SHARES, SPAN_MAX};
 
 /// Selects one of an instruction's memory accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,9 +32,9 @@ pub(super) enum Operand {
 /// How an access that shares its check finds its page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Share {
-    Lead(CheckedRange),
+    Leader(CheckedRange),
     /// Adds the guest-to-host address offset that the leader saved in this slot.
-    Follow(usize),
+    Follower(usize),
 }
 
 /// The address range that a leader checks for itself and its followers.
@@ -61,16 +61,16 @@ struct RelativeAccess {
     write: bool,
     /// Number of branches that precede the access in the unit.
     branches: usize,
-    /// This is the instruction's first check. If an earlier one failed, the interpreter would execute
-    /// the instruction, and the unit would resume without the slot being filled.
+    /// This is the instruction's first check. If an earlier one failed, the interpreter would
+    /// execute the instruction, and the unit would resume without the slot being filled.
     may_lead: bool,
 }
 
 /// A TLB check whose result later accesses reuse.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Lead {
+pub(super) struct Leader {
     way: PageLookup,
-    stretch: CheckedRange,
+    range: CheckedRange,
 }
 
 /// How the first access of a shared TLB check finds its page.
@@ -118,12 +118,17 @@ impl Lowering<'_> {
     /// Loads the host address of an access that shares its check or uses the pinned stack into S0,
     /// and returns whether it is one. Clobbers S1, and the flags unless the access follows a
     /// leader.
-    pub(super) fn reach_shared(&mut self, op: usize, operand: Operand, access: Access) -> bool {
+    pub(super) fn host_address_shared(
+        &mut self,
+        op: usize,
+        operand: Operand,
+        access: Access,
+    ) -> bool {
         // The code of the instruction so far may have clobbered S0.
         self.previous_slot_in_s0 = None;
-        let is_shared = self.find_distance(op, operand, access);
+        let is_shared = self.load_addend(op, operand, access);
         if is_shared {
-            self.near(access, 0, true);
+            self.linear_address(access, 0, true);
             self.slot_in_s0 = None;
         }
         is_shared
@@ -132,7 +137,7 @@ impl Lowering<'_> {
     /// For an access with a shared check or a pin: loads the offset from guest to host address into
     /// S0, to be the index of an operand with the returned host register and displacement. Returns
     /// `None` and emits nothing if the access is neither, or if its register is not available.
-    pub(super) fn reach_beside(
+    pub(super) fn addend_operand(
         &mut self,
         op: usize,
         operand: Operand,
@@ -147,43 +152,43 @@ impl Lowering<'_> {
             number if is_spilled(number) => return None,
             number => number,
         };
-        self.find_distance(op, operand, access)
+        self.load_addend(op, operand, access)
             .then_some((base, displacement))
     }
 
     /// Loads the distance from guest to host address into S0, if the access shares its check or
     /// uses the pinned stack. Otherwise emits nothing.
-    fn find_distance(&mut self, op: usize, operand: Operand, access: Access) -> bool {
+    fn load_addend(&mut self, op: usize, operand: Operand, access: Access) -> bool {
         let pin = self.stack_pin(access);
         match self.shares.get(op, operand) {
             None => {
                 let Some(pin) = pin else {
                     return false;
                 };
-                self.near(access, 0, false);
+                self.linear_address(access, 0, false);
                 self.release_flags();
-                let repin = self.reach_pinned(pin, access);
+                let repin = self.check_stack_pin(pin, access);
                 self.repins.push(Repin::Stack(repin));
             }
-            Some(Share::Follow(slot)) => {
+            Some(Share::Follower(slot)) => {
                 if self.previous_slot_in_s0 != Some(slot) {
-                    self.code.load(S0, place_of(slot));
+                    self.code.load(S0, addend_slot(slot));
                 }
                 self.slot_in_s0 = Some(slot);
             }
-            Some(Share::Lead(stretch)) => {
-                self.near(access, stretch.below, false);
+            Some(Share::Leader(range)) => {
+                self.linear_address(access, range.below, false);
                 self.release_flags();
                 let way = if let Some(pin) = pin {
-                    let repin = self.reach_pinned(pin, stretch.access());
-                    self.code.store(S0, place_of(stretch.slot));
+                    let repin = self.check_stack_pin(pin, range.access());
+                    self.code.store(S0, addend_slot(range.slot));
                     PageLookup::Stack(repin)
                 } else {
-                    PageLookup::Tlb(self.fill_slot(stretch))
+                    PageLookup::Tlb(self.fill_slot(range))
                 };
                 // The slow path also returns with the guest-to-host offset in S0.
-                self.slot_in_s0 = Some(stretch.slot);
-                self.lead = Some(Lead { way, stretch });
+                self.slot_in_s0 = Some(range.slot);
+                self.lead = Some(Leader { way, range });
             }
         }
         true
@@ -192,7 +197,7 @@ impl Lowering<'_> {
     /// Loads into S0, or adds to it, the linear address of an access without an index, or the
     /// address `below` bytes before that. Both are a 32-bit displacement from the register, which
     /// [`Values`] guarantees. Clobbers S1.
-    pub(super) fn near(&mut self, access: Access, below: u64, add: bool) {
+    pub(super) fn linear_address(&mut self, access: Access, below: u64, add: bool) {
         let displacement = access.displacement.wrapping_sub(below);
         let (base, displacement) = if access.base == Register::RIP {
             self.code.mov_address(S1, displacement);
@@ -217,29 +222,29 @@ impl Lowering<'_> {
 
     /// Looks up the page of the range that starts at the address in S0, and saves the guest-to-host
     /// offset in the range's slot. The offset also stays in S0.
-    fn fill_slot(&mut self, stretch: CheckedRange) -> Miss {
-        let access = stretch.access();
+    fn fill_slot(&mut self, range: CheckedRange) -> Miss {
+        let access = range.access();
         let miss = self.look_up_page(access);
         let (host, tag) = (offset_of!(Entry, host), access.tag());
         self.code.load_indexed(S0, S1, self.table() + host);
         self.code.alu_indexed(Alu::Sub, S0, S1, self.table() + tag);
-        self.code.store(S0, place_of(stretch.slot));
+        self.code.store(S0, addend_slot(range.slot));
         miss
     }
 
     /// Lets the interpreter execute the leader `op`, because its check has failed, and fills the
     /// slot afterwards. Clobbers the flags, which are in the header.
-    pub(super) fn lead_again(&mut self, op: usize, lead: Lead) {
-        self.call_simulate(op);
-        self.code.load(S0, offset_of!(Header, stretch));
-        let miss = self.fill_slot(lead.stretch);
+    pub(super) fn interpret_leader(&mut self, op: usize, lead: Leader) {
+        self.call_interpreter(op);
+        self.code.load(S0, offset_of!(Header, missed_address));
+        let miss = self.fill_slot(lead.range);
         self.cold.push(Cold::Unshare { miss, op });
     }
 
     /// Lets the interpreter execute `op`, which the encoder has rejected.
-    pub(super) fn simulate_refused(&mut self, op: usize) {
+    pub(super) fn interpret_unencodable(&mut self, op: usize) {
         self.lead = None;
-        self.simulate(op);
+        self.interpret(op);
         // Shared checks were planned with the effect of `op` on the registers, which the checker
         // cannot see in a call of the interpreter.
         if !self.shares.0.is_empty() && op + 1 < self.guest.instructions.len() {
@@ -249,7 +254,7 @@ impl Lowering<'_> {
 
     /// Handles the failed check of a leader: returns the jump taken if the range crosses a page
     /// boundary. Otherwise the header holds the start of the range.
-    pub(super) fn handle_leader_miss(&mut self, lead: Lead) -> Fixup {
+    pub(super) fn handle_leader_miss(&mut self, lead: Leader) -> Fixup {
         let miss = match lead.way {
             PageLookup::Tlb(miss) => miss,
             PageLookup::Stack(repin) => self.repin_stack(repin),
@@ -263,10 +268,10 @@ impl Lowering<'_> {
     /// Leaves the unit after `executed` instructions, for one without shared checks. The flags are
     /// in the header.
     pub(super) fn unshare(&mut self, executed: usize) {
-        self.settle_budget(executed);
+        self.refund_budget(executed);
         self.exchange();
         let next = self.guest.instructions[executed].ip();
-        self.link_as(next, LinkKind::Alone);
+        self.link_as(next, LinkKind::Unshared);
     }
 }
 
@@ -282,7 +287,7 @@ impl CheckedRange {
 }
 
 /// Offset of a slot in the frame.
-fn place_of(slot: usize) -> usize {
+fn addend_slot(slot: usize) -> usize {
     offset_of!(Header, shares) + slot * size_of::<u64>()
 }
 
@@ -300,7 +305,7 @@ fn share(seen: &[RelativeAccess]) -> PerOp<(usize, Operand, Share)> {
         if followers.members.is_empty() {
             continue;
         }
-        let lead = Share::Lead(CheckedRange {
+        let lead = Share::Leader(CheckedRange {
             slot,
             below: u64::try_from(-followers.low).expect("within reach"),
             length: u16::try_from(followers.high - followers.low).expect("within reach"),
@@ -310,7 +315,7 @@ fn share(seen: &[RelativeAccess]) -> PerOp<(usize, Operand, Share)> {
         for follower in followers.members {
             taken[follower] = true;
             let RelativeAccess { op, operand, .. } = seen[follower];
-            shares.push((op, operand, Share::Follow(slot)));
+            shares.push((op, operand, Share::Follower(slot)));
         }
         slot += 1;
     }
@@ -333,7 +338,7 @@ fn followers(seen: &[RelativeAccess], taken: &[bool], at: usize) -> Followers {
         let distance = other.place.offset.wrapping_sub(leader.place.offset);
         let near = other.place.value == leader.place.value && other.op != leader.op;
         near.then_some(distance.cast_signed())
-            .filter(|distance| distance.unsigned_abs() < REACH)
+            .filter(|distance| distance.unsigned_abs() < SPAN_MAX)
     };
     let is_written = |other: &RelativeAccess| {
         other.write && other.branches == leader.branches && distance(other).is_some()
@@ -352,7 +357,7 @@ fn followers(seen: &[RelativeAccess], taken: &[bool], at: usize) -> Followers {
             found.low.min(distance),
             found.high.max(distance + i64::from(other.span)),
         );
-        if high - low <= REACH.cast_signed() && (found.write || !other.write) {
+        if high - low <= SPAN_MAX.cast_signed() && (found.write || !other.write) {
             found.members.push(number);
             (found.low, found.high) = (low, high);
         }

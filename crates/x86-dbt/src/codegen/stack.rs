@@ -26,13 +26,13 @@ pub(super) fn stack_word(i: &Instruction) -> u8 {
 impl Lowering<'_> {
     /// Loads the host address of the word that `op` pushes or pops into S0, or exits to the
     /// interpreter. Clobbers S1 and the flags.
-    pub(super) fn reach_stack(&mut self, op: usize, access: Access) {
-        if !self.reach_shared(op, Operand::Stack, access) {
-            self.near(access, 0, false);
+    pub(super) fn stack_host_address(&mut self, op: usize, access: Access) {
+        if !self.host_address_shared(op, Operand::Stack, access) {
+            self.linear_address(access, 0, false);
             if self.mode.shape() == Shape::Word {
                 self.code.movzx16(S0, S0);
             }
-            self.enter_segment(Register::SS, access);
+            self.apply_segment(Register::SS, access);
             self.check(access);
         }
     }
@@ -53,23 +53,23 @@ impl Lowering<'_> {
     pub(super) fn push(&mut self, op: usize, i: &Instruction) {
         let word = stack_word(i);
         if i.op_kind(0) == OpKind::Memory {
-            self.reach(op, i, Access::read(word.into(), i));
+            self.host_address(op, i, Access::read(word.into(), i));
             self.code.load_at(word, S0, S0);
             self.code.store(S0, offset_of!(Header, temporary));
-            self.reach_stack(op, Access::push(word));
+            self.stack_host_address(op, Access::push(word));
             self.code.load(S1, offset_of!(Header, temporary));
             self.code.store_at(word, S1, S0);
         } else if i.op_kind(0) == OpKind::Register {
-            if let Some((base, below)) = self.reach_word_beside(op, Access::push(word)) {
+            if let Some((base, below)) = self.stack_addend_operand(op, Access::push(word)) {
                 let from = self.pushed(i.op_register(0));
-                self.code.store_beside(from, base, below);
+                self.code.store_with_addend(from, base, below);
                 return self.move_stack(STACK, -i32::from(word));
             }
-            self.reach_stack(op, Access::push(word));
+            self.stack_host_address(op, Access::push(word));
             let from = self.pushed(i.op_register(0));
             self.code.store_at(word, from, S0);
         } else {
-            self.reach_stack(op, Access::push(word));
+            self.stack_host_address(op, Access::push(word));
             let value = (i.immediate(0) as u32).cast_signed();
             self.code.store_imm_at(word, S0, value);
         }
@@ -96,17 +96,17 @@ impl Lowering<'_> {
         let word = stack_word(i);
         let number = gpr_number(i.op_register(0));
         if number != 4
-            && let Some((base, above)) = self.reach_word_beside(op, Access::pop(word))
+            && let Some((base, above)) = self.stack_addend_operand(op, Access::pop(word))
         {
             if is_spilled(number) {
-                self.code.load_beside(S1, base, above);
+                self.code.load_with_addend(S1, base, above);
                 self.code.store(S1, spill_slot(number));
             } else {
-                self.code.load_beside(number, base, above);
+                self.code.load_with_addend(number, base, above);
             }
             return self.move_stack(STACK, word.into());
         }
-        self.reach_stack(op, Access::pop(word));
+        self.stack_host_address(op, Access::pop(word));
         if number == 4 {
             return self.code.load_at(word, STACK, S0);
         }
@@ -128,7 +128,7 @@ impl Lowering<'_> {
     pub(super) fn leave(&mut self, op: usize, i: &Instruction) {
         const RBP: Reg = 5;
         let word = stack_word(i);
-        self.reach_stack(op, Access::leave(word));
+        self.stack_host_address(op, Access::leave(word));
         self.move_stack(RBP, word.into());
         let register = if word == 2 {
             Register::BP
@@ -141,34 +141,34 @@ impl Lowering<'_> {
     /// Pushes the return address `to` for call `op`; returns whether it is also in S1. The flags
     /// are in the header then.
     pub(super) fn push_return(&mut self, op: usize, word: u8, to: u64) -> bool {
-        let beside = self.reach_word_beside(op, Access::push(word));
-        if beside.is_none() {
-            self.reach_stack(op, Access::push(word));
+        let operand = self.stack_addend_operand(op, Access::push(word));
+        if operand.is_none() {
+            self.stack_host_address(op, Access::push(word));
         }
         self.spill_flags();
         let short = (to as u32).cast_signed();
-        let at_hand = word == 8 && i64::from(short) != to.cast_signed();
-        if at_hand {
+        let is_in_s1 = word == 8 && i64::from(short) != to.cast_signed();
+        if is_in_s1 {
             self.code.mov_address(S1, to);
         } else if word == 8 {
             self.code.is_fixed = true;
         }
-        match (beside, at_hand) {
-            (Some((base, below)), true) => self.code.store_beside(S1, base, below),
-            (Some((base, below)), false) => self.code.store_imm_beside(base, below, short),
+        match (operand, is_in_s1) {
+            (Some((base, below)), true) => self.code.store_with_addend(S1, base, below),
+            (Some((base, below)), false) => self.code.store_imm_with_addend(base, below, short),
             (None, true) => self.code.store_at(word, S1, S0),
             (None, false) => self.code.store_imm_at(word, S0, short),
         }
         self.move_stack(STACK, -i32::from(word));
-        at_hand
+        is_in_s1
     }
 
-    /// [`reach_beside`](Self::reach_beside) for the word that is pushed or popped, if that has 8
-    /// bytes.
-    pub(super) fn reach_word_beside(&mut self, op: usize, access: Access) -> Option<(Reg, i32)> {
+    /// [`addend_operand`](Self::addend_operand) for the word that is pushed or popped, if that has
+    /// 8 bytes.
+    pub(super) fn stack_addend_operand(&mut self, op: usize, access: Access) -> Option<(Reg, i32)> {
         if access.span != 8 {
             return None;
         }
-        self.reach_beside(op, Operand::Stack, access)
+        self.addend_operand(op, Operand::Stack, access)
     }
 }

@@ -8,7 +8,7 @@ use super::access::{Access, Miss};
 use super::emit::*;
 use super::lower::Lowering;
 use super::unit::Shape;
-use crate::memory::layout::{Bank, Header, REACH, STACK_PINS, StackPin};
+use crate::memory::layout::{Bank, Header, SPAN_MAX, STACK_PINS, StackPin};
 
 const SUPERVISOR: u8 = Bank::Supervisor as u8;
 const USER: u8 = Bank::User as u8;
@@ -33,7 +33,7 @@ impl Lowering<'_> {
     pub(super) fn stack_pin(&self, access: Access) -> Option<Bank> {
         let is_one = access.is_on_stack
             && !access.aligned
-            && u64::from(access.span) <= REACH
+            && u64::from(access.span) <= SPAN_MAX
             && self.mode.shape() == Shape::Long;
         match self.mode.bank() {
             SUPERVISOR if is_one => Some(Bank::Supervisor),
@@ -44,7 +44,7 @@ impl Lowering<'_> {
 
     /// Replaces the linear address in S0 by the offset from it to the host address. Clobbers the
     /// flags.
-    pub(super) fn reach_pinned(&mut self, pin: Bank, access: Access) -> RepinStack {
+    pub(super) fn check_stack_pin(&mut self, pin: Bank, access: Access) -> RepinStack {
         let limit = if access.span > 16 {
             offset_of!(StackPin, wide_limit)
         } else {
@@ -55,7 +55,7 @@ impl Lowering<'_> {
         self.code.alu_below(Alu::Cmp, S0, place(pin, limit));
         let from = self.code.jcc(ABOVE_EQUAL);
         self.code
-            .load_below(S0, place(pin, offset_of!(StackPin, distance)));
+            .load_below(S0, place(pin, offset_of!(StackPin, addend)));
         RepinStack {
             from,
             back: self.code.here(),

@@ -6,7 +6,7 @@ use core::mem::offset_of;
 use iced_x86::Register;
 
 use super::access::Access;
-use super::classify::Text;
+use super::classify::RepString;
 use super::emit::*;
 use super::lower::Lowering;
 use super::unit::SLICE;
@@ -24,21 +24,22 @@ impl Lowering<'_> {
     /// Exits to the interpreter for strings that run downwards, leave their page, or take more than
     /// one slice; outside 64-bit code also for a count of zero, which leaves the upper halves of
     /// the registers unchanged.
-    pub(super) fn text(&mut self, text: Text) {
+    pub(super) fn rep_string(&mut self, rep_string: RepString) {
         self.release_flags();
-        self.text_bytes(text);
-        self.text_at(RDI, (Register::RDI, Register::ES), true);
-        if text.moves {
+        self.save_string_length(rep_string);
+        self.string_address(RDI, (Register::RDI, Register::ES), true);
+        if rep_string.moves {
             self.code.store(S0, KEPT);
-            self.text_bytes(text);
-            self.text_at(RSI, (Register::RSI, text.from), false);
+            self.save_string_length(rep_string);
+            self.string_address(RSI, (Register::RSI, rep_string.from), false);
         }
         const DIRECTION: u8 = (DF >> 8) as u8;
         self.code
             .test8_frame(offset_of!(Header, system) + 1, DIRECTION);
         let downwards = self.code.jcc(NOT_EQUAL);
         self.slow.push(downwards);
-        if text.moves {
+        // No exit may follow: RSI and RDI hold host addresses until they are restored below.
+        if rep_string.moves {
             self.code.mov(S1, RSI);
             self.code.mov(RSI, S0);
             self.code.load(S0, KEPT);
@@ -49,11 +50,11 @@ impl Lowering<'_> {
         if !self.is_wide() {
             self.code.mov32(RCX, RCX);
         }
-        self.code.scale(S0, RCX, text.size);
-        self.code.rep(text.moves, text.size);
+        self.code.scale(S0, RCX, rep_string.size);
+        self.code.rep(rep_string.moves, rep_string.size);
         self.code.mov(RDI, S1);
         self.advance(RDI);
-        if text.moves {
+        if rep_string.moves {
             self.code.load(RSI, KEPT);
             self.advance(RSI);
         }
@@ -68,7 +69,7 @@ impl Lowering<'_> {
     }
 
     /// Saves the number of accessed bytes to the header.
-    fn text_bytes(&mut self, text: Text) {
+    fn save_string_length(&mut self, rep_string: RepString) {
         let slice = i32::try_from(SLICE).expect("4096");
         if self.is_wide() {
             self.code.mov(S1, RCX);
@@ -82,12 +83,17 @@ impl Lowering<'_> {
         if !self.is_wide() {
             self.code.mov32(S1, RCX);
         }
-        self.code.scale(S1, S1, text.size);
+        self.code.scale(S1, S1, rep_string.size);
         self.code.store(S1, BYTES);
     }
 
     /// Loads the host address of the source or destination into S0, if all of it is in one page.
-    fn text_at(&mut self, pointer: Reg, (register, segment): (Register, Register), write: bool) {
+    fn string_address(
+        &mut self,
+        pointer: Reg,
+        (register, segment): (Register, Register),
+        write: bool,
+    ) {
         if self.is_wide() {
             self.code.mov(S0, pointer);
         } else {
@@ -96,7 +102,7 @@ impl Lowering<'_> {
         if !self.is_wide() && !self.is_flat(segment) {
             self.code.mov(S1, S0);
             self.code.alu_frame(Alu::Add, S1, BYTES);
-            self.enter_below(segment, write);
+            self.check_segment_limit(segment, write);
         }
         self.code.mov(S1, S0);
         self.code.alu_imm(Alu::And, false, S1, PAGE - 1);

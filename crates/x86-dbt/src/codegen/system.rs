@@ -75,7 +75,7 @@ impl Lowering<'_> {
             }
             System::EnableInterrupts => self.enable_interrupts(op),
             System::PushFlags => self.push_flags(op, stack_word(i)),
-            System::Pause => self.require(offset_of!(Header, passes_pauses)),
+            System::Pause => self.require(offset_of!(Header, ignores_pause)),
             System::SwapGs => {
                 let (gs, other) = (
                     offset_of!(Header, gs_base),
@@ -87,7 +87,7 @@ impl Lowering<'_> {
                 self.code.store(S1, gs);
             }
             System::ReadBase(base) => {
-                self.require(offset_of!(Header, reads_bases));
+                self.require(offset_of!(Header, has_fsgsbase));
                 if i.op_register(0).is_gpr32() {
                     self.code.load32(S0, base);
                 } else {
@@ -104,12 +104,12 @@ impl Lowering<'_> {
     /// Exits to the interpreter where the header's word at `offset` is 0.
     fn require(&mut self, offset: usize) {
         self.release_flags();
-        self.unless(offset, 0);
+        self.interpret_if_equal(offset, 0);
     }
 
     /// The interpreter handles addresses of more than 48 bits, which may be canonical.
     fn write_base(&mut self, register: Register, base: usize) {
-        self.require(offset_of!(Header, reads_bases));
+        self.require(offset_of!(Header, has_fsgsbase));
         self.take_register(register);
         self.code.mov(S1, S0);
         self.code.shl(S1, 16);
@@ -124,7 +124,7 @@ impl Lowering<'_> {
     /// beyond the next instruction.
     fn enable_interrupts(&mut self, op: usize) {
         if op + 1 == self.guest.instructions.len() {
-            return self.simulate(op);
+            return self.interpret(op);
         }
         self.require(offset_of!(Header, quiet));
         self.code
@@ -147,7 +147,7 @@ impl Lowering<'_> {
         self.spill_flags();
         self.load_rflags(S0, S1);
         self.code.store(S0, offset_of!(Header, temporary));
-        self.reach_stack(op, Access::push(word));
+        self.stack_host_address(op, Access::push(word));
         self.code.load(S1, offset_of!(Header, temporary));
         self.code.store_at(word, S1, S0);
         self.move_stack(STACK, -i32::from(word));

@@ -50,7 +50,7 @@ fn lower(bytes: &[u8]) -> Lowered {
         has_waits: false,
         counts_edges: false,
         is_parallel: false,
-        checks_alone: false,
+        is_unshared: false,
     };
     Lowering::new(&guest, mode, UnitId(0), policy).run()
 }
@@ -85,7 +85,7 @@ fn missing_template_calls_interpreter() {
     let calls: Vec<_> = calls
         .map(|i| (i.memory_base(), i.memory_displacement64() as usize))
         .collect();
-    assert_eq!(calls, [(Register::RSP, offset_of!(Header, simulate))]);
+    assert_eq!(calls, [(Register::RSP, offset_of!(Header, interpret))]);
     assert_eq!(lowered.untranslated, 1);
 }
 

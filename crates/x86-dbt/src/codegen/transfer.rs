@@ -108,21 +108,21 @@ impl Lowering<'_> {
             self.push_return(op, word, back);
             return self.exit(self.guest.instructions.len(), i.near_branch_target());
         }
-        self.settle_x87(self.x87);
-        let at_hand = self.push_return(op, word, back);
-        let slot = self.expect_return(back, at_hand);
-        // `take_return` stores the host's return address in this return cache slot.
+        self.store_x87_pointers(self.x87);
+        let is_in_s1 = self.push_return(op, word, back);
+        let slot = self.expect_return(back, is_in_s1);
+        // `pop_return_address` stores the host's return address in this return cache slot.
         self.code.mov_imm(S1, slot as u64);
         self.link_as(i.near_branch_target(), LinkKind::Call);
         self.link_as(back, LinkKind::Return);
     }
 
     /// Records `rip` in its slot of the return cache, and returns the slot's number. `rip` may be
-    /// `at_hand` in S1. Clobbers S1.
-    fn expect_return(&mut self, rip: u64, at_hand: bool) -> usize {
+    /// `is_in_s1` in S1. Clobbers S1.
+    fn expect_return(&mut self, rip: u64, is_in_s1: bool) -> usize {
         let slot = rip as usize & (RETURNS - 1);
         let linear = self.return_cache() + offset_of!(Returns, linear) + slot * size_of::<u64>();
-        if at_hand {
+        if is_in_s1 {
             self.code.store(S1, linear);
         } else {
             self.code.store_address(linear, rip);
@@ -154,16 +154,16 @@ impl Lowering<'_> {
     pub(super) fn ret(&mut self, op: usize, i: &Instruction) {
         let word = stack_word(i);
         self.spill_flags();
-        self.settle_x87(self.x87);
-        if let Some((base, above)) = self.reach_word_beside(op, Access::pop(word)) {
-            self.code.load_beside(S0, base, above);
+        self.store_x87_pointers(self.x87);
+        if let Some((base, above)) = self.stack_addend_operand(op, Access::pop(word)) {
+            self.code.load_with_addend(S0, base, above);
         } else {
-            self.reach_stack(op, Access::pop(word));
+            self.stack_host_address(op, Access::pop(word));
             self.code.load_at(word, S0, S0);
         }
         if !self.keeps_returns() || self.is_retpoline(op) {
             self.look_up();
-            self.settle_budget(self.guest.instructions.len());
+            self.refund_budget(self.guest.instructions.len());
             self.release_parameters(i);
             return (self.code).jump_indexed(S1, self.jump_cache() + offset_of!(Jump, code));
         }
@@ -175,13 +175,13 @@ impl Lowering<'_> {
     }
 
     /// The slow path of RET, for a return that does not match the latest call.
-    pub(super) fn return_elsewhere(&mut self, op: usize) {
+    pub(super) fn return_cache_miss(&mut self, op: usize) {
         self.flags = Flags::ENTRY;
         self.look_up();
         self.release_parameters(&self.guest.instructions[op]);
         let code = self.jump_cache() + offset_of!(Jump, code);
         self.code.return_indexed(S1, code);
-        self.cold.push(Cold::Simulate {
+        self.cold.push(Cold::Interpret {
             from: Few::new(),
             misses: std::mem::take(&mut self.misses),
             repins: Few::new(),
@@ -228,18 +228,20 @@ impl Lowering<'_> {
 
     pub(super) fn jump_indirect(&mut self, op: usize, i: &Instruction) {
         self.spill_flags();
-        self.settle_x87(self.x87);
+        self.store_x87_pointers(self.x87);
         self.indirect_target(op, i);
         self.look_up();
-        self.settle_budget(self.guest.instructions.len());
+        self.refund_budget(self.guest.instructions.len());
         self.code
             .jump_indexed(S1, self.jump_cache() + offset_of!(Jump, code));
     }
 
     pub(super) fn call_indirect(&mut self, op: usize, i: &Instruction) {
         self.spill_flags();
-        self.settle_x87(self.x87);
+        self.store_x87_pointers(self.x87);
         self.indirect_target(op, i);
+        // The lookup precedes the push: after a miss, the interpreter executes the whole CALL. Only
+        // 64-bit code enters its target by a host call, and needs a call entry (invariant 10).
         let cache = if self.is_wide() {
             JUMP_CACHES + call_cache(self.mode.index()) * JUMP_CACHE_BYTES
         } else {
@@ -251,9 +253,9 @@ impl Lowering<'_> {
         self.code.store(S1, offset_of!(Header, temporary));
         let (word, back) = (stack_word(i), self.after(i));
         self.previous_slot_in_s0 = None;
-        let at_hand = self.push_return(op, word, back);
+        let is_in_s1 = self.push_return(op, word, back);
         if self.is_wide() {
-            let slot = self.expect_return(back, at_hand);
+            let slot = self.expect_return(back, is_in_s1);
             self.code.mov_imm(S1, slot as u64);
             self.code.call_frame(offset_of!(Header, temporary));
             return self.link_as(back, LinkKind::Return);
@@ -268,7 +270,7 @@ impl Lowering<'_> {
     pub(super) fn indirect_target(&mut self, op: usize, i: &Instruction) {
         if i.op_kind(0) == OpKind::Memory {
             let size = i.memory_size().size() as u8;
-            self.reach(op, i, Access::read(size.into(), i));
+            self.host_address(op, i, Access::read(size.into(), i));
             return self.code.load_at(size, S0, S0);
         }
         self.take_register(i.op_register(0));
@@ -320,16 +322,16 @@ impl Lowering<'_> {
 
     /// Leaves the unit for `target`, after `executed` instructions.
     pub(super) fn exit(&mut self, executed: usize, target: u64) {
-        let turns = target == self.guest.rip;
-        if let Some(flags) = self.turn_flags().filter(|_| turns) {
-            return self.turn(executed, flags);
+        let is_back_edge = target == self.guest.rip;
+        if let Some(flags) = self.back_edge_flags().filter(|_| is_back_edge) {
+            return self.back_edge(executed, flags);
         }
         self.spill_flags();
-        self.settle_x87(self.x87);
-        if turns {
-            return self.turn_to_top(executed);
+        self.store_x87_pointers(self.x87);
+        if is_back_edge {
+            return self.back_edge_to_top(executed);
         }
-        self.settle_budget(executed);
+        self.refund_budget(executed);
         self.exchange();
         self.link(target);
     }

@@ -33,12 +33,12 @@ pub enum Treatment {
 impl Treatment {
     pub(super) fn of(class: Class, untranslated: bool, guest: &GuestCode<'_>, op: usize) -> Self {
         match class {
-            Class::Simulate if guest.details[op].is_trapping && !untranslated => Self::Adapted,
-            Class::Simulate => Self::Interpreted,
+            Class::Interpret if guest.details[op].is_trapping && !untranslated => Self::Adapted,
+            Class::Interpret => Self::Interpreted,
             Class::Nothing => Self::Dropped,
-            Class::Ident(ident) if ident.span > 0 => Self::Checked,
-            Class::Ident(_) if guest.has_moved(op) => Self::Moved,
-            Class::Ident(_) => Self::Same,
+            Class::Passthrough(passthrough) if passthrough.span > 0 => Self::Checked,
+            Class::Passthrough(_) if guest.has_moved(op) => Self::Moved,
+            Class::Passthrough(_) => Self::Same,
             Class::Jump
             | Class::Branch
             | Class::Counted(_)
@@ -52,7 +52,7 @@ impl Treatment {
             | Class::Push
             | Class::Pop
             | Class::Leave
-            | Class::Text(_)
+            | Class::RepString(_)
             | Class::BitString
             | Class::Clock { .. }
             | Class::Selector

@@ -2,7 +2,7 @@
 
 use iced_x86::{Instruction, InstructionInfoFactory, Mnemonic, OpKind, Register};
 
-use super::classify::{Class, Ident, Registers};
+use super::classify::{Class, Passthrough, Registers};
 use super::share::Operand;
 use super::system::System;
 use super::written::Written;
@@ -52,8 +52,8 @@ impl Values {
             self.registers[RSP].moved(8u64.wrapping_neg()),
         );
         match class {
-            Class::Ident(ident) if may_share(ident) => {
-                [memory(ident.span, ident.writes_memory), None]
+            Class::Passthrough(passthrough) if may_share(passthrough) => {
+                [memory(passthrough.span, passthrough.writes_memory), None]
             }
             Class::Push | Class::CallIndirect => [read(), stack(below, true)],
             Class::Call | Class::System(System::PushFlags) => [None, stack(below, true)],
@@ -86,6 +86,9 @@ impl Values {
     }
 
     /// Updates the tracked register values for `i`.
+    ///
+    /// Followers have no check of their own. Every register that `i` may change by an unknown
+    /// amount must be forgotten, or a follower could leave the checked range (invariant 8).
     pub(super) fn step(
         &mut self,
         i: &Instruction,
@@ -105,7 +108,7 @@ impl Values {
                 self.registers[RSP] = self.registers[RBP].moved(8);
                 self.forget(Register::RBP);
             }
-            Class::Lea | Class::Ident(_) => {
+            Class::Lea | Class::Passthrough(_) => {
                 if let Some(place) = self.result(i) {
                     self.registers[i.op_register(0).number()] = place;
                 } else {
@@ -167,8 +170,8 @@ impl Place {
 }
 
 /// An x87 instruction records its address, and alignment is checked together with the page.
-fn may_share(ident: Ident) -> bool {
-    ident.span > 0 && !ident.aligned && ident.registers != Registers::X87
+fn may_share(passthrough: Passthrough) -> bool {
+    passthrough.span > 0 && !passthrough.aligned && passthrough.registers != Registers::X87
 }
 
 fn is_immediate(kind: OpKind) -> bool {

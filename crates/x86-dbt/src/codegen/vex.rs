@@ -3,7 +3,7 @@
 use iced_x86::Instruction;
 use x86_native::{NativeMemory, NativeOp, Vex};
 
-use super::classify::{Class, Ident, Registers, is_gpr};
+use super::classify::{Class, Passthrough, Registers, is_gpr};
 use super::emit::is_spilled;
 use super::forms::gpr_number;
 use super::unit::Mode;
@@ -12,23 +12,23 @@ use super::unit::Mode;
 /// so that only 64-bit code is certain to support them.
 pub(super) fn vex_class(i: &Instruction, native: Option<&NativeOp>, mode: Mode) -> Class {
     let Some(native) = native.filter(|_| !mode.is_narrow()) else {
-        return Class::Simulate;
+        return Class::Interpret;
     };
     let registers = match native.vex {
         Some(Vex::General) => Registers::General,
         Some(Vex::Vector) if mode.floats() && native.is_kept_with_vex() => Registers::Ymm,
-        _ => return Class::Simulate,
+        _ => return Class::Interpret,
     };
     let (span, writes_memory) = match native.memory {
         NativeMemory::None => (0, false),
         NativeMemory::Read(span) => (span, false),
         NativeMemory::Write(span) => (span, true),
-        NativeMemory::Masked(_) | NativeMemory::Touch => return Class::Simulate,
+        NativeMemory::Masked(_) | NativeMemory::Touch => return Class::Interpret,
     };
     if has_too_many_moved(i, if span == 0 { 2 } else { 1 }) {
-        return Class::Simulate;
+        return Class::Interpret;
     }
-    Class::Ident(Ident {
+    Class::Passthrough(Passthrough {
         span,
         writes_memory,
         aligned: native.alignment > 1,

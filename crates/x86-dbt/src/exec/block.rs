@@ -20,7 +20,7 @@ use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 
 use super::op::Op;
-use crate::codegen::moved::Pattern;
+use crate::codegen::relocation::Relocatable;
 use crate::codegen::unit::{Mode, UnitId, VARIANTS};
 use crate::cpu::segment::CS;
 use crate::exec::Cpu;
@@ -75,7 +75,7 @@ pub(crate) struct Block {
     /// The block's translations by [`crate::codegen::unit::Mode`].
     units: [UnitCell; VARIANTS],
     /// The translation for places where accesses cannot share a check.
-    alone: UnitCell,
+    unshared: UnitCell,
     /// The block ends at its first branch, as it has hardly run: see [`longer`].
     is_short: Cell<bool>,
     /// The block has been the target of a call.
@@ -85,7 +85,7 @@ pub(crate) struct Block {
     /// Whether the block's bytes were at another linear address before.
     is_moved: bool,
     /// The pattern from which translations of these bytes at other linear addresses are made.
-    pattern: OnceCell<Rc<Pattern>>,
+    relocatable: OnceCell<Rc<Relocatable>>,
 }
 
 /// A unit's number in four bytes, or [`NO_UNIT`].
@@ -178,12 +178,12 @@ impl Block {
             left_after: Cell::new(0),
             reached: Cell::new(0),
             units: [const { UnitCell::new() }; VARIANTS],
-            alone: UnitCell::new(),
+            unshared: UnitCell::new(),
             is_short: Cell::new(false),
             is_called: Cell::new(false),
             is_rejected: Cell::new(false),
             is_moved: false,
-            pattern: OnceCell::new(),
+            relocatable: OnceCell::new(),
         }
     }
 
@@ -197,7 +197,7 @@ impl Block {
             is_short: self.is_short.clone(),
             is_called: self.is_called.clone(),
             is_moved: true,
-            pattern: self.pattern.clone(),
+            relocatable: self.relocatable.clone(),
             ..Self::new((page, self.offset), Rc::clone(&self.ops), &self.bytes, None)
         }
     }
@@ -357,32 +357,32 @@ impl Block {
     }
 
     /// The block's relocatable host code, if it was translated at another linear address.
-    pub(crate) fn pattern(&self) -> Option<&Pattern> {
-        self.pattern.get().map(Rc::as_ref)
+    pub(crate) fn relocatable(&self) -> Option<&Relocatable> {
+        self.relocatable.get().map(Rc::as_ref)
     }
 
     /// Stores relocatable host code for the block, unless it already has some.
-    pub(crate) fn keep_pattern(&self, pattern: Pattern) {
-        self.pattern.get_or_init(|| Rc::new(pattern));
+    pub(crate) fn set_relocatable(&self, pattern: Relocatable) {
+        self.relocatable.get_or_init(|| Rc::new(pattern));
     }
 
-    /// The translation for `mode`; or, if it `is_alone`, the one in which each access has a check
-    /// of its own, which may be for any mode.
-    pub(crate) fn unit_of_kind(&self, mode: Mode, is_alone: bool) -> Option<UnitId> {
-        match is_alone {
-            true => self.alone.get(),
+    /// The translation for `mode`; or, if it `is_unshared`, the one in which each access has a
+    /// check of its own, which may be for any mode.
+    pub(crate) fn unit_of_kind(&self, mode: Mode, is_unshared: bool) -> Option<UnitId> {
+        match is_unshared {
+            true => self.unshared.get(),
             false => self.unit(mode),
         }
     }
 
-    pub(crate) fn set_unit_alone(&self, unit: Option<UnitId>) {
-        self.alone.set(unit);
+    pub(crate) fn set_unshared_unit(&self, unit: Option<UnitId>) {
+        self.unshared.set(unit);
     }
 
     pub(crate) fn units(&self) -> impl Iterator<Item = UnitId> {
         self.units
             .iter()
-            .chain([&self.alone])
+            .chain([&self.unshared])
             .filter_map(UnitCell::get)
     }
 

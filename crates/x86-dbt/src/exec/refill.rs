@@ -1,7 +1,7 @@
 //! Misses of translated code in the soft TLB that do not need the interpreter.
 
 use crate::exec::Cpu;
-use crate::memory::layout::{Bank, Entry, REACH};
+use crate::memory::layout::{Bank, Entry, SPAN_MAX};
 use crate::memory::pages::PAGE;
 use crate::memory::target::Kind;
 use crate::memory::translations::Translation;
@@ -73,7 +73,7 @@ impl Cpu {
     fn passes(&mut self, linear: u64, kind: Kind, known: Translation) -> bool {
         let bank = self.derived.bank;
         let (page, offset) = (linear & !(PAGE - 1), linear & (PAGE - 1));
-        let (gpa, length) = (known.gpa() | offset, REACH.min(PAGE - offset));
+        let (gpa, length) = (known.gpa() | offset, SPAN_MAX.min(PAGE - offset));
         let watches = &self.observers.stops.watches;
         let is_written = kind == Kind::Write;
         let is_hit = watches.hit(linear, gpa, length, Kind::Read)
@@ -87,7 +87,7 @@ impl Cpu {
             && known.allows(Kind::Read)
             && !self.tlb.frame.has_part(bank, page, is_written)
         {
-            let open = self.observers.stops.watches.open(linear, gpa, REACH);
+            let open = self.observers.stops.watches.open(linear, gpa, SPAN_MAX);
             let frame = &mut self.tlb.frame;
             frame.open_part(bank, page, is_written, (host, open));
         }

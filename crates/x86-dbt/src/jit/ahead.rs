@@ -74,7 +74,7 @@ impl Jit {
         let made = pages.map(|blocks| self.0.translate_page(blocks)).sum();
         if code.is_empty() {
             self.0.translator.chain_all();
-            self.0.translator.settling.begin();
+            self.0.translator.steady_state.begin();
             if code.has_spaces {
                 self.0.tlb.expect_spaces();
             }

@@ -12,7 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use x86_native::FxState;
 
 use super::hooks;
-use super::second_way::{KEEPS_PAGE, WRITES};
+use super::tlb_miss::{KEEPS_PAGE, WRITES};
 use super::vectors::load_ymm;
 use crate::exec::Cpu;
 use crate::memory::entry_point::JumpEntry;
@@ -25,7 +25,7 @@ pub(super) const LEAVE: u64 = 1;
 /// Continue after the instruction.
 pub(super) const RESUME: u64 = 0;
 
-/// The callee of `simulate_entry`, found through [`Header::call`].
+/// The callee of `interpret_entry`, found through [`Header::call`].
 #[repr(C)]
 pub(super) struct Call<'a, 'p> {
     /// Receives this value's address.
@@ -141,7 +141,7 @@ pub(super) unsafe extern "sysv64" fn exit() {
 
 /// Called by translated code to have an instruction interpreted: [`Header::site`] identifies it.
 #[unsafe(naked)]
-pub(super) unsafe extern "sysv64" fn simulate_entry() {
+pub(super) unsafe extern "sysv64" fn interpret_entry() {
     naked_asm!(
         // POP to memory computes its address with RSP as it is afterwards.
         "pop qword ptr [rsp + {resume}]",
@@ -177,7 +177,7 @@ pub(super) unsafe extern "sysv64" fn simulate_entry() {
 }
 
 /// Called by translated code for a page that is in neither way of the soft TLB: its address is in
-/// S0, and S1 describes the access, in the format of [`second_way`](super::second_way). Returns
+/// S0, and S1 describes the access, in the format of [`tlb_miss`](super::tlb_miss). Returns
 /// with S0 unchanged, and the flags of a comparison: below if the page cannot be accessed, equal if
 /// it is now in the first way, above if it is in [`Header::passing`]. Clobbers S1 and the flags.
 #[unsafe(naked)]
@@ -288,7 +288,7 @@ pub(super) unsafe extern "sysv64" fn load_xmm() {
 /// unwinding from here.
 pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: JumpEntry) {
     let mut call = Call {
-        function: simulate,
+        function: interpret,
         cpu,
         platform,
         panic: None,
@@ -305,7 +305,7 @@ pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: JumpEntry) {
     header.fx = fx;
     header.call = at.cast();
     header.exit = exit as *const () as usize;
-    header.simulate = simulate_entry as *const () as usize;
+    header.interpret = interpret_entry as *const () as usize;
     header.load_xmm = load_xmm as *const () as usize;
     header.load_x87 = load_x87 as *const () as usize;
     header.load_ymm = load_ymm as *const () as usize;
@@ -313,7 +313,7 @@ pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: JumpEntry) {
     header.refill = refill_entry as *const () as usize;
     let header = cpu.tlb.frame.base().cast::<Header>();
     // SAFETY: the caller took `code` from the arena's present generation, and code of it is not
-    // resumed after a flush: every flush sets an event, at which `Cpu::simulate` leaves, or is
+    // resumed after a flush: every flush sets an event, at which `Cpu::interpret` leaves, or is
     // `Cpu::host_code`, after which it resumes in new code. The header's pointers were set just
     // above.
     unsafe { enter(header, code.address()) };
@@ -323,7 +323,7 @@ pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: JumpEntry) {
 }
 
 /// Interprets one instruction for translated code; panics must not unwind through that.
-unsafe extern "sysv64" fn simulate(call: *mut Call<'_, '_>) -> u64 {
+unsafe extern "sysv64" fn interpret(call: *mut Call<'_, '_>) -> u64 {
     // SAFETY: `run` put the address of its own `Call` into the header, and waits in `enter`.
     let call = unsafe { &mut *call };
     // A panic in `refill`, after which translated code calls this function.
@@ -334,7 +334,7 @@ unsafe extern "sysv64" fn simulate(call: *mut Call<'_, '_>) -> u64 {
     // `enter`.
     let cpu = unsafe { &mut *call.cpu };
     let platform = &mut *call.platform;
-    match catch_unwind(AssertUnwindSafe(|| cpu.simulate(platform))) {
+    match catch_unwind(AssertUnwindSafe(|| cpu.interpret(platform))) {
         Ok(leave) => {
             if leave {
                 LEAVE
@@ -362,7 +362,7 @@ unsafe extern "sysv64" fn refill(call: *mut Call<'_, '_>, linear: u64, access: u
     };
     let keeps_page = access & KEEPS_PAGE != 0;
     match catch_unwind(AssertUnwindSafe(|| {
-        cpu.take_ring();
+        cpu.sync_ring_from_frame();
         cpu.refill(linear, kind, keeps_page)
     })) {
         Ok(refilled) => refilled as u64,

@@ -4,7 +4,7 @@
 use core::arch::naked_asm;
 use core::mem::offset_of;
 
-use super::enter::simulate_entry;
+use super::enter::interpret_entry;
 use crate::alu::status;
 use crate::codegen::site::Site;
 use crate::exec::Cpu;
@@ -13,7 +13,7 @@ use crate::memory::layout::Header;
 
 /// Called at the top of a unit, with its RIP in S0, its size in S1, and [`Header::site`] set.
 ///
-/// It continues in [`Header::simulate`] if vector registers must be saved first, or if the run
+/// It continues in [`Header::interpret`] if vector registers must be saved first, or if the run
 /// must end. So it has that routine's calling convention.
 #[unsafe(naked)]
 unsafe extern "sysv64" fn block_hook_entry() {
@@ -42,14 +42,14 @@ unsafe extern "sysv64" fn block_hook_entry() {
         "jne 2f",
         "ret",
         "2:",
-        "jmp [rsp + {simulate}]",
+        "jmp [rsp + {interpret}]",
         // The return address is below the header.
         xmm_live = const offset_of!(Header, xmm_live) + 8,
         regs = const offset_of!(Header, hook_registers) + 8,
         thunk = const offset_of!(Header, block_thunk) + 8,
         arguments = const offset_of!(Header, thunk_arguments) + 8,
         host_rsp = const offset_of!(Header, host_rsp) + 8,
-        simulate = const offset_of!(Header, simulate) + 8,
+        interpret = const offset_of!(Header, interpret) + 8,
     )
 }
 
@@ -58,7 +58,7 @@ unsafe extern "sysv64" fn block_hook_entry() {
 #[inline]
 pub(super) fn install(header: &mut Header, callback: Option<(BlockThunk, *mut u8)>, cpu: *mut Cpu) {
     // Without a callback, that of an earlier run must not stay reachable.
-    header.block_hook = simulate_entry as *const () as usize;
+    header.block_hook = interpret_entry as *const () as usize;
     if let Some((thunk, callback)) = callback {
         header.block_hook = block_hook_entry as *const () as usize;
         (header.block_thunk, header.thunk_arguments) = (thunk as usize, [callback, cpu.cast()]);

@@ -77,7 +77,7 @@ const WORDS: [(usize, &str); 19] = [
     (offset_of!(Header, fs_base), "fs_base"),
     (offset_of!(Header, gs_base), "gs_base"),
     (offset_of!(Header, site), "instruction_to_interpret"),
-    (offset_of!(Header, simulate), "interpreter"),
+    (offset_of!(Header, interpret), "interpreter"),
     (offset_of!(Header, link), "link"),
     (offset_of!(Header, exit), "leave"),
     (offset_of!(Header, xmm_live), "xmm_loaded"),
@@ -126,8 +126,8 @@ impl Jit {
         })
     }
 
-    /// How many translations the checker of emitted code has rejected. Their blocks are interpreted.
-    /// Any number but 0 indicates a bug in this crate.
+    /// How many translations the checker of emitted code has rejected. Their blocks are
+    /// interpreted. Any number but 0 indicates a bug in this crate.
     #[must_use]
     pub fn rejected_units(&self) -> u64 {
         self.0.translator.rejected

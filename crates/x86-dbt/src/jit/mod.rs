@@ -11,15 +11,15 @@
 mod ahead;
 #[expect(unsafe_code, reason = "enters translated code, which calls back")]
 mod enter;
-mod expected;
 mod hooks;
+mod interpret;
 mod listing;
-mod onward;
+mod preallocate;
 mod recent;
 mod run;
+mod successors;
 #[expect(unsafe_code, reason = "called by translated code")]
-mod second_way;
-mod simulate;
+mod tlb_miss;
 mod vectors;
 
 use std::rc::Rc;
@@ -93,7 +93,7 @@ impl Cpu {
     /// Runs the host code for RIP, if it is known and no link waits to be chained to it; returns
     /// whether it ran.
     pub(crate) fn run_known(&mut self, p: &mut dyn Platform) -> bool {
-        if self.translator.pending.is_some() || self.translator.settling.is_due(self.ticks) {
+        if self.translator.pending.is_some() || self.translator.steady_state.is_due(self.ticks) {
             return false;
         }
         let code = self.known_code();
@@ -109,8 +109,8 @@ impl Cpu {
         if self.run.deadline - self.ticks < block.ops.len() as u64 {
             return None;
         }
-        self.settle();
-        let is_alone = self.translator.has_pending_link(block, LinkKind::Alone);
+        self.retranslate_if_steady();
+        let is_unshared = self.translator.has_pending_link(block, LinkKind::Unshared);
         let call = match self.translator.has_pending_link(block, LinkKind::Call) {
             true => Call::Direct,
             false => std::mem::take(&mut self.run.call),
@@ -118,20 +118,20 @@ impl Cpu {
         if call != Call::None {
             block.note_call();
         }
-        let known = self.translator.find(block, mode, is_alone);
+        let known = self.translator.find(block, mode, is_unshared);
         let suits =
             |unit: &UnitId| call == Call::None || self.translator.code.call_entry(*unit).is_some();
         let unit = match known.filter(suits) {
             Some(unit) => unit,
             None => self
-                .translate(block, mode, is_alone)
+                .translate(block, mode, is_unshared)
                 // The unit without an entry for calls, if it still exists.
-                .or_else(|| self.translator.find(block, mode, is_alone))?,
+                .or_else(|| self.translator.find(block, mode, is_unshared))?,
         };
         self.translator.units[unit.0 as usize].is_recent = true;
         self.allow_fetch(unit, block.linear());
         self.translator.chain(unit);
-        if !is_alone {
+        if !is_unshared {
             let checked_entry = self.translator.code.checked_entry(unit);
             let frame = &mut self.tlb.frame;
             frame.remember_jump(mode.index(), block.entry(), checked_entry);
@@ -173,22 +173,22 @@ impl Cpu {
         frame.jump(mode, entry)
     }
 
-    fn translate(&mut self, block: &Rc<Block>, mode: Mode, is_alone: bool) -> Option<UnitId> {
+    fn translate(&mut self, block: &Rc<Block>, mode: Mode, is_unshared: bool) -> Option<UnitId> {
         let threshold = self.translator.threshold?;
         self.lengthen(block);
         let is_due = block.runs() == threshold;
         let shorter = is_due.then(|| self.shorten(block)).flatten();
         let block = shorter.as_ref().unwrap_or(block);
-        let joined = (is_due && !is_alone).then(|| self.join_next(block, mode, threshold / 2));
+        let joined = (is_due && !is_unshared).then(|| self.join_next(block, mode, threshold / 2));
         let joined = joined.flatten();
         let block = joined.as_ref().unwrap_or(block);
         if block.warm() < threshold || !self.can_translate(block, mode) {
             return None;
         }
-        if let Some(other) = block.unit_of_kind(mode, is_alone) {
+        if let Some(other) = block.unit_of_kind(mode, is_unshared) {
             self.translator.detach(&mut self.tlb.frame, other);
         }
-        let (kind, bank) = ((mode, is_alone), self.fetch_bank());
+        let (kind, bank) = ((mode, is_unshared), self.fetch_bank());
         let placed = self.place(block, kind, bank);
         let unit = placed.or_else(|| {
             if block.is_rejected.get() {
@@ -197,7 +197,7 @@ impl Cpu {
             self.forget_translations();
             self.place(block, kind, bank)
         })?;
-        if is_alone || self.translate_onward(unit, mode, threshold) {
+        if is_unshared || self.translate_successors(unit, mode, threshold) {
             return Some(unit);
         }
         None
@@ -236,7 +236,7 @@ impl Cpu {
         self.run.call = Call::None;
         self.translator.end = self.ticks + budget;
         self.translator.simulated = false;
-        self.lend(budget);
+        self.sync_to_frame(budget);
         let header = self.tlb.frame.header();
         header.link = NO_LINK;
         self.translator.code.publish();
@@ -246,9 +246,9 @@ impl Cpu {
         if self.translator.simulated {
             return;
         }
-        self.take_ring();
-        self.take_x87();
-        self.take_system();
+        self.sync_ring_from_frame();
+        self.sync_x87_from_frame();
+        self.sync_system_from_frame();
         let budget = self.tlb.frame.kicker().take_budget();
         self.ticks = self.translator.end.wrapping_add_signed(-budget);
         let header = self.tlb.frame.header();

@@ -36,6 +36,6 @@ impl Translator {
         frame.forget_returns(u32::MAX);
         // New units can be chained immediately.
         self.all_chained = 0;
-        self.settling.postpone();
+        self.steady_state.postpone();
     }
 }

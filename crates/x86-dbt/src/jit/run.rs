@@ -1,6 +1,6 @@
 //! The run loop: chooses between translated code and the interpreter for each block.
 
-use super::second_way::{second_ways, stack_pins};
+use super::tlb_miss::{stack_pins, tlb_miss_handlers};
 use crate::cpu::cpuid::Cpuid;
 use crate::cpu::exception::Origin;
 use crate::exec::Cpu;
@@ -21,7 +21,7 @@ impl Cpu {
     /// When 64 processors already use this RAM.
     pub fn new(cpuid: Cpuid, ram: Ram) -> std::io::Result<Self> {
         let mut cpu = Self::interpreter(cpuid, ram)?;
-        cpu.tlb.frame.header().second_ways = second_ways();
+        cpu.tlb.frame.header().tlb_miss_handlers = tlb_miss_handlers();
         cpu.tlb.frame.header().stack_pins = stack_pins();
         Ok(cpu)
     }

@@ -10,7 +10,7 @@ use core::mem::offset_of;
 
 use x86_native::FxState;
 
-use super::enter::{exit, refill_entry, simulate_entry};
+use super::enter::{exit, interpret_entry, refill_entry};
 use crate::memory::layout::Header;
 
 macro_rules! save_upper {
@@ -29,7 +29,7 @@ macro_rules! save_upper {
             "vzeroupper\n",
             "mov qword ptr [rsp + {ymm_live}], 0\n",
             "lea r15, [rip + {leave}]\n mov [rsp + {exit}], r15\n",
-            "lea r15, [rip + {call}]\n mov [rsp + {simulate}], r15\n",
+            "lea r15, [rip + {call}]\n mov [rsp + {interpret}], r15\n",
             "lea r15, [rip + {fill}]\n mov [rsp + {refill}], r15\n",
         )
     };
@@ -65,11 +65,11 @@ pub(super) unsafe extern "sysv64" fn load_ymm() {
         "vinsertf128 ymm14, ymm14, [r15 + {upper} + 224], 1", "vinsertf128 ymm15, ymm15, [r15 + {upper} + 240], 1",
         "mov qword ptr [rsp + {ymm_live} + 8], 1",
         "lea r15, [rip + {leave}]", "mov [rsp + {exit} + 8], r15",
-        "lea r15, [rip + {call}]", "mov [rsp + {simulate} + 8], r15",
+        "lea r15, [rip + {call}]", "mov [rsp + {interpret} + 8], r15",
         "lea r15, [rip + {fill}]", "mov [rsp + {refill} + 8], r15",
         "ret",
         leave = sym exit_ymm,
-        call = sym simulate_ymm,
+        call = sym interpret_ymm,
         fill = sym refill_ymm,
         fx = const offset_of!(Header, fx),
         xmm = const FxState::XMM0,
@@ -79,7 +79,7 @@ pub(super) unsafe extern "sysv64" fn load_ymm() {
         ymm_live = const offset_of!(Header, ymm_live),
         host_mxcsr = const offset_of!(Header, host_mxcsr),
         exit = const offset_of!(Header, exit),
-        simulate = const offset_of!(Header, simulate),
+        interpret = const offset_of!(Header, interpret),
         refill = const offset_of!(Header, refill),
     )
 }
@@ -91,32 +91,32 @@ unsafe extern "sysv64" fn exit_ymm() {
         save_upper!(),
         "jmp {leave}",
         leave = sym exit,
-        call = sym simulate_entry,
+        call = sym interpret_entry,
         fill = sym refill_entry,
         fx = const offset_of!(Header, fx),
         upper = const FxState::UPPER_OFFSET,
         ymm_live = const offset_of!(Header, ymm_live),
         exit = const offset_of!(Header, exit),
-        simulate = const offset_of!(Header, simulate),
+        interpret = const offset_of!(Header, interpret),
         refill = const offset_of!(Header, refill),
     )
 }
 
-/// [`simulate_entry`] while the guest's YMM registers are loaded. Its return address is below the
+/// [`interpret_entry`] while the guest's YMM registers are loaded. Its return address is below the
 /// header.
 #[unsafe(naked)]
-unsafe extern "sysv64" fn simulate_ymm() {
+unsafe extern "sysv64" fn interpret_ymm() {
     naked_asm!(
         save_upper!(),
         "jmp {call}",
         leave = sym exit,
-        call = sym simulate_entry,
+        call = sym interpret_entry,
         fill = sym refill_entry,
         fx = const offset_of!(Header, fx) + 8,
         upper = const FxState::UPPER_OFFSET,
         ymm_live = const offset_of!(Header, ymm_live) + 8,
         exit = const offset_of!(Header, exit) + 8,
-        simulate = const offset_of!(Header, simulate) + 8,
+        interpret = const offset_of!(Header, interpret) + 8,
         refill = const offset_of!(Header, refill) + 8,
     )
 }

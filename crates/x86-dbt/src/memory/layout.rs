@@ -128,9 +128,9 @@ pub(crate) struct Header {
     /// 1 while no interrupt is pending that setting RFLAGS.IF would permit.
     pub(crate) quiet: u64,
     /// 1 while PAUSE has no effect.
-    pub(crate) passes_pauses: u64,
+    pub(crate) ignores_pause: u64,
     /// 1 while RDFSBASE and the like are permitted.
-    pub(crate) reads_bases: u64,
+    pub(crate) has_fsgsbase: u64,
     /// The base that SWAPGS exchanges with that of GS.
     pub(crate) kernel_gs_base: u64,
     /// 1 while SYSCALL and SYSRET have no effects beyond those of their templates.
@@ -145,11 +145,11 @@ pub(crate) struct Header {
     pub(crate) kept_system: u64,
     pub(crate) kept_flags: u64,
     /// The selectors that SYSCALL loads into CS and SS, then those of SYSRET, in the format of a
-    /// [`Reach`].
+    /// [`SegmentCache`].
     pub(crate) ring_selectors: [[u64; 2]; 2],
     pub(crate) temporary: [u64; 2],
     /// The start of the checked range whose shared check has failed.
-    pub(crate) stretch: u64,
+    pub(crate) missed_address: u64,
     /// The return address of the routine that searches the second way.
     pub(crate) back: u64,
     /// Number of remaining hits in the TLB's second way before its entry moves to the first.
@@ -187,17 +187,17 @@ pub(crate) struct Header {
     /// `Cpu::regs` and the FXSAVE image.
     pub(crate) regs: *mut u64,
     pub(crate) fx: *mut u8,
-    /// The argument of `simulate`.
+    /// The argument of `interpret`.
     pub(crate) call: *mut u8,
     /// Entry points of the assembly code around translated code.
     pub(crate) exit: usize,
-    pub(crate) simulate: usize,
+    pub(crate) interpret: usize,
     pub(crate) load_xmm: usize,
     pub(crate) load_x87: usize,
     pub(crate) load_ymm: usize,
     pub(crate) refill: usize,
-    /// See `jit::second_way::second_ways`: constant.
-    pub(crate) second_ways: [usize; 16],
+    /// See `jit::second_way::tlb_miss_handlers`: constant.
+    pub(crate) tlb_miss_handlers: [usize; 16],
     /// See `jit::second_way::stack_pins`: constant.
     pub(crate) stack_pins: [usize; 4],
     /// The page of the latest access that was permitted next to watched memory; other accesses do
@@ -216,7 +216,7 @@ pub(crate) struct Header {
     /// The base of 16- or 32-bit code's segment, in bits 32 to 63: see
     /// [`crate::exec::block::entry`].
     pub(crate) code_base: u64,
-    pub(crate) segments: [Reach; 6],
+    pub(crate) segments: [SegmentCache; 6],
     /// Not 0 if the run must end: see [`super::kick`].
     pub(crate) kicked: u64,
     /// The entry point that calls block hooks, and guest RAX to R12 during such a call.
@@ -232,7 +232,7 @@ const _: () = assert!(size_of::<Header>() <= FETCH_PAGES);
 /// A segment in the form that translated code uses. In 64-bit code only the selector is maintained.
 #[derive(Clone, Copy, Default)]
 #[repr(C)]
-pub(crate) struct Reach {
+pub(crate) struct SegmentCache {
     pub(crate) base: u64,
     /// All bytes below this offset may be read; those beyond need a check.
     pub(crate) read_end: u64,
@@ -246,7 +246,7 @@ pub(crate) struct Reach {
 pub(crate) const SHARES: usize = 8;
 /// Maximum number of bytes that one check covers, which also suffices for any single access: longer
 /// ranges cross page boundaries more often.
-pub(crate) const REACH: u64 = 256;
+pub(crate) const SPAN_MAX: u64 = 256;
 
 /// [`Header::ring`]: translated code has not changed CS, SS or the privilege level.
 pub(crate) const SAME_RING: u64 = u64::MAX;
@@ -255,7 +255,7 @@ pub(crate) const SAME_RING: u64 = u64::MAX;
 pub(crate) const NO_LINK: u64 = u64::MAX;
 /// [`Header::link`]: left by the entry check of the unit whose number is added to this, as its page
 /// is absent. All link IDs are below this value.
-pub(crate) const AWAY: u32 = 1 << 30;
+pub(crate) const ENTRY_CHECK_FAILED: u32 = 1 << 30;
 
 /// A one-page TLB entry: the page last used by one access site. All zeros is an empty pin.
 #[derive(Clone, Copy)]
@@ -284,16 +284,16 @@ pub(crate) struct StackPin {
     /// Linear address of the pinned page.
     pub(crate) page: u64,
     /// Offset from the page's linear address to its host address.
-    pub(crate) distance: u64,
+    pub(crate) addend: u64,
     /// From offsets below this, 16 bytes are in the page; 0 for an empty pin.
     pub(crate) limit: u64,
-    /// Like `limit`, for [`REACH`] bytes.
+    /// Like `limit`, for [`SPAN_MAX`] bytes.
     pub(crate) wide_limit: u64,
 }
 
 impl StackPin {
     pub(crate) const LIMIT: u32 = Pin::LIMIT;
-    pub(crate) const WIDE_LIMIT: u32 = 4097 - REACH as u32;
+    pub(crate) const WIDE_LIMIT: u32 = 4097 - SPAN_MAX as u32;
 }
 
 /// Index of the jump cache for indirect calls in `mode`. Its entries pop a host return address, so

@@ -11,7 +11,7 @@ use crate::check::values::{Meaning, Role, Tag};
 use crate::memory::layout::Header;
 
 const EXIT: usize = offset_of!(Header, exit);
-const INTERPRET: usize = offset_of!(Header, simulate);
+const INTERPRET: usize = offset_of!(Header, interpret);
 const BLOCK_HOOK: usize = offset_of!(Header, block_hook);
 const LOAD_XMM: usize = offset_of!(Header, load_xmm);
 const LOAD_YMM: usize = offset_of!(Header, load_ymm);
@@ -99,7 +99,7 @@ impl Path<'_> {
             *self.values.meaning(self.get(R14))
         {
             // The second half of the table differs only for partly watched pages.
-            let first = routine(offset_of!(Header, second_ways), write);
+            let first = routine(offset_of!(Header, tlb_miss_handlers), write);
             let is_matching = offset == first || offset == first + 8 * 8;
             Invariant::Table.require(is_matching && self.has_probed_entry())?;
             self.set_probe(address, Tag::SecondWay { write });

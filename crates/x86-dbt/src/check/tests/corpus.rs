@@ -83,7 +83,7 @@ pub(super) fn random_bytes(rng: &mut Rng) -> Vec<u8> {
                 0xc4,
                 pick(rng, &[0xe1, 0x41, 0xe2, 0x42, 0x43]),
                 vex | pick(rng, &[0, 0x78]),
-            ]
+            ];
         }
         _ => {}
     }
@@ -207,7 +207,7 @@ impl Generator {
             has_waits: self.rng.below(2) == 0,
             counts_edges: self.rng.below(8) == 7,
             is_parallel: self.rng.below(2) == 0,
-            checks_alone: self.rng.below(8) == 7,
+            is_unshared: self.rng.below(8) == 7,
         };
         let lowered = Lowering::new(&guest, mode, UnitId(0), policy).run();
         let pages = UnitPages {

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use super::image::{Image, User};
 use super::{Block, Key, MappedPage};
-use crate::codegen::moved;
+use crate::codegen::relocation;
 use crate::exec::Cpu;
 use crate::memory::pages::PAGE_MASK;
 
@@ -51,7 +51,9 @@ impl Cpu {
         };
         let is_free = |page: &Rc<MappedPage>| {
             let there = there(page);
-            moved::reaches(there.linear) && there.can_move() && !mapped.contains_key(&there)
+            relocation::is_in_range(there.linear)
+                && there.can_move()
+                && !mapped.contains_key(&there)
         };
         if !pages.iter().all(is_free) {
             return false;
@@ -62,7 +64,7 @@ impl Cpu {
         let mut modes = 0;
         for page in &pages {
             let (frame, units) = (&mut self.tlb.frame, page.units());
-            modes |= self.translator.move_units(frame, units, by);
+            modes |= self.translator.relocate_units(frame, units, by);
         }
         self.tlb.frame.forget_returns(modes);
         let places = pages.iter().map(|page| (page.gpa(), page.linear()));
@@ -70,7 +72,7 @@ impl Cpu {
         for page in pages {
             page.set_linear(page.linear().wrapping_add(by));
             #[cfg(debug_assertions)]
-            self.check_moved(&page);
+            self.check_relocated(&page);
             self.blocks.number(&page);
         }
         image.clear_users();

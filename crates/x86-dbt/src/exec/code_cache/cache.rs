@@ -6,10 +6,10 @@ use std::rc::Rc;
 use smallvec::SmallVec;
 
 use super::links::Link;
-#[cfg(debug_assertions)]
-use super::moved_check::Origin;
 use super::profiling;
-use super::settled::Settling;
+#[cfg(debug_assertions)]
+use super::relocation_check::Origin;
+use super::steady_state::SteadyState;
 use super::unit::Unit;
 use super::{THRESHOLD, THRESHOLD_ELSEWHERE, TranslatorCounters};
 use crate::arena::Arena;
@@ -17,7 +17,7 @@ use crate::check::{CodeCache, Level2, Violation};
 use crate::codegen::entry_check::{Entries, with_entry_check};
 use crate::codegen::lower::{Lowering, Policy};
 use crate::codegen::lowered::{Lowered, Mark};
-use crate::codegen::moved::{self, Conditions, Pattern};
+use crate::codegen::relocation::{self, Conditions, Relocatable};
 use crate::codegen::site::Site;
 use crate::codegen::split::Split;
 use crate::codegen::treatment::Treatment;
@@ -58,14 +58,14 @@ pub(crate) struct Translator {
     pub(crate) has_moved: bool,
     /// Number of units at the latest [`chain_all`](Self::chain_all).
     pub(crate) all_chained: usize,
-    /// The link through which translated code last exited, or [`AWAY`] plus the unit whose entry
-    /// check was closed.
+    /// The link through which translated code last exited, or [`ENTRY_CHECK_FAILED`] plus the unit
+    /// whose entry check was closed.
     pub(crate) pending: Option<u32>,
     /// The tick at which the budget ends.
     pub(crate) end: u64,
     /// Translated code was left by a simulated instruction: the whole state is in the `Cpu`.
     pub(crate) simulated: bool,
-    pub(crate) settling: Settling,
+    pub(crate) steady_state: SteadyState,
     pub(crate) stats: TranslatorCounters,
     /// Number of units that the checker has rejected.
     pub(crate) rejected: u64,
@@ -101,7 +101,7 @@ impl Translator {
             pending: None,
             end: 0,
             simulated: false,
-            settling: Settling::default(),
+            steady_state: SteadyState::default(),
             stats: TranslatorCounters::default(),
             by_width: [0; 3],
         })
@@ -178,19 +178,19 @@ impl Translator {
         self.stats.resets += 1;
     }
 
-    fn policy(&self, checks_alone: bool) -> Policy {
+    fn policy(&self, is_unshared: bool) -> Policy {
         Policy {
             has_waits: self.has_waits,
             counts_edges: self.counts_edges,
             is_parallel: self.is_parallel,
-            checks_alone,
+            is_unshared,
         }
     }
 
     /// `block`'s translation for `mode`, if it has one.
-    pub(crate) fn find(&self, block: &Block, mode: Mode, is_alone: bool) -> Option<UnitId> {
-        let unit = block.unit_of_kind(mode, is_alone);
-        unit.filter(|unit| !is_alone || self.units[unit.0 as usize].mode == mode)
+    pub(crate) fn find(&self, block: &Block, mode: Mode, is_unshared: bool) -> Option<UnitId> {
+        let unit = block.unit_of_kind(mode, is_unshared);
+        unit.filter(|unit| !is_unshared || self.units[unit.0 as usize].mode == mode)
     }
 
     pub(crate) fn pages(&self, unit: UnitId) -> UnitPages {
@@ -202,25 +202,30 @@ impl Translator {
     pub(crate) fn lower_uncached(
         &self,
         block: &Block,
-        (mode, is_alone): (Mode, bool),
+        (mode, is_unshared): (Mode, bool),
         id: UnitId,
         taken: u64,
     ) -> Lowered {
         let guest = self.guest_code(block, mode, taken);
-        Lowering::new(&guest, mode, id, self.policy(is_alone)).run()
+        Lowering::new(&guest, mode, id, self.policy(is_unshared)).run()
     }
 
     /// As [`Self::lower_uncached`] for the branches that were taken so far, which are also
     /// returned. If these bytes were translated at another address, that translation is copied.
-    fn lower(&self, block: &Block, (mode, is_alone): (Mode, bool), id: UnitId) -> (Lowered, u64) {
-        let policy = self.policy(is_alone);
+    fn lower(
+        &self,
+        block: &Block,
+        (mode, is_unshared): (Mode, bool),
+        id: UnitId,
+    ) -> (Lowered, u64) {
+        let policy = self.policy(is_unshared);
         let conditions = Conditions {
             mode,
             policy,
             trapping: block.trapping(),
         };
-        let new = |taken| self.lower_uncached(block, (mode, is_alone), id, taken);
-        if let Some(pattern) = block.pattern()
+        let new = |taken| self.lower_uncached(block, (mode, is_unshared), id, taken);
+        if let Some(pattern) = block.relocatable()
             && let Some(moved) = pattern.at(block.linear(), id, conditions)
         {
             debug_assert!(moved == new(pattern.taken), "{:#x}", block.linear());
@@ -229,10 +234,10 @@ impl Translator {
         let taken = block.taken();
         let lowered = new(taken);
         if block.is_moved()
-            && block.pattern().is_none()
-            && let Some(pattern) = Pattern::new(&lowered, block.linear(), conditions, taken)
+            && block.relocatable().is_none()
+            && let Some(pattern) = Relocatable::new(&lowered, block.linear(), conditions, taken)
         {
-            block.keep_pattern(pattern);
+            block.set_relocatable(pattern);
         }
         (lowered, taken)
     }
@@ -242,19 +247,19 @@ impl Translator {
         let Unit {
             block,
             mode,
-            is_alone,
+            is_unshared,
             ..
         } = &self.units[unit];
         let id = UnitId(unit as u32);
         let guest = self.guest_code(block, *mode, block.taken());
-        Lowering::new(&guest, *mode, id, self.policy(*is_alone)).list()
+        Lowering::new(&guest, *mode, id, self.policy(*is_unshared)).list()
     }
 
     /// Places host code for `block`; `None` if the code cache is full or the code is rejected.
     pub(crate) fn place(
         &mut self,
         block: &Rc<Block>,
-        (mode, is_alone): (Mode, bool),
+        (mode, is_unshared): (Mode, bool),
         pages: UnitPages,
     ) -> Option<UnitId> {
         let id = UnitId(u32::try_from(self.units.len()).ok()?);
@@ -265,18 +270,18 @@ impl Translator {
             not(debug_assertions),
             expect(unused_variables, reason = "for comparison")
         )]
-        let (mut lowered, taken) = self.lower(block, (mode, is_alone), id);
+        let (mut lowered, taken) = self.lower(block, (mode, is_unshared), id);
         if self.links.len() + lowered.links.len() > LINKS_MAX {
             return None;
         }
         let first_link = self.links.len();
-        let called = (block.is_called() && !is_alone).then_some(mode);
+        let called = (block.is_called() && !is_unshared).then_some(mode);
         let (split, entries) = with_numbers(&mut lowered, (id, called), first_link, pages, block);
         let (hot, cold) = split.lengths();
         let at = self.code.room(hot, cold)?;
         // Coverage uses linear addresses.
         let is_relocatable = block.page.can_move()
-            && moved::reaches(block.linear())
+            && relocation::is_in_range(block.linear())
             && !self.counts_edges
             && !split.is_fixed();
         let unchecked = split.into_unit(at, mode, entries, &lowered.links, is_relocatable);
@@ -296,12 +301,12 @@ impl Translator {
         self.units.push(Unit {
             block: Rc::clone(block),
             mode,
-            is_alone,
+            is_unshared,
             pages,
             moved_by: 0,
             incoming: SmallVec::new(),
             is_recent: true,
-            strays: 0,
+            wrong_targets: 0,
             heat: Vec::new(),
             is_relocatable,
             #[cfg(debug_assertions)]
@@ -315,8 +320,8 @@ impl Translator {
         let code = self.code.address(id);
         profiling::report(code, hot, block.linear());
         profiling::report(code + (at.cold - at.hot) as usize, cold, block.linear());
-        if is_alone {
-            block.set_unit_alone(Some(id));
+        if is_unshared {
+            block.set_unshared_unit(Some(id));
         } else {
             block.set_unit(mode, Some(id));
         }

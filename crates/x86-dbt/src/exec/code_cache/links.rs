@@ -8,10 +8,10 @@ use super::unit::Unit;
 use crate::codegen::lowered::LinkKind;
 use crate::codegen::unit::UnitId;
 use crate::exec::block::Block;
-use crate::memory::layout::AWAY;
+use crate::memory::layout::ENTRY_CHECK_FAILED;
 
 /// Number of times that links may lead to the wrong unit.
-const STRAYS_MAX: u8 = 32;
+const WRONG_TARGETS_MAX: u8 = 32;
 
 /// A direct jump out of a unit.
 #[derive(Clone, Copy)]
@@ -63,10 +63,12 @@ impl Translator {
         if !self.has_moved {
             return rip;
         }
-        let unit = self.pending.map(|number| match number.checked_sub(AWAY) {
-            Some(absent) => UnitId(absent),
-            None => self.links[number as usize].from,
-        });
+        let unit = self
+            .pending
+            .map(|number| match number.checked_sub(ENTRY_CHECK_FAILED) {
+                Some(absent) => UnitId(absent),
+                None => self.links[number as usize].from,
+            });
         let by = unit.map_or(0, |unit| self.units[unit.0 as usize].moved_by);
         rip.wrapping_add(by)
     }
@@ -76,14 +78,14 @@ impl Translator {
         let Some(number) = self.pending.take() else {
             return;
         };
-        if let Some(absent) = number.checked_sub(AWAY) {
-            return self.stray(UnitId(absent), unit);
+        if let Some(absent) = number.checked_sub(ENTRY_CHECK_FAILED) {
+            return self.count_wrong_target(UnitId(absent), unit);
         }
-        self.lead(number, unit);
+        self.chain_link(number, unit);
     }
 
     /// Chains this link to `unit`, if that is its target.
-    pub(crate) fn lead(&mut self, number: u32, unit: UnitId) {
+    pub(crate) fn chain_link(&mut self, number: u32, unit: UnitId) {
         let link = self.links[number as usize];
         let (from, to) = (
             &self.units[link.from.0 as usize],
@@ -91,7 +93,7 @@ impl Translator {
         );
         if from.target(&link) != to.block.entry()
             || from.mode != to.mode
-            || (link.kind == LinkKind::Alone) != to.is_alone
+            || (link.kind == LinkKind::Unshared) != to.is_unshared
         {
             return;
         }
@@ -128,7 +130,7 @@ impl Translator {
             let from = &self.units[link.from.0 as usize];
             let to = (from.mode.index(), from.target(link));
             if let Some(&unit) = known.get(&to) {
-                self.lead(number, unit);
+                self.chain_link(number, unit);
             }
         }
     }
@@ -136,15 +138,15 @@ impl Translator {
     /// Execution that reached the entry check of `absent` continues in `found`. If that is
     /// repeatedly another unit, as after one of two pages was replaced, the links are redirected to
     /// it.
-    fn stray(&mut self, absent: UnitId, found: UnitId) {
+    fn count_wrong_target(&mut self, absent: UnitId, found: UnitId) {
         let entry = |unit: UnitId| self.units[unit.0 as usize].block.entry();
         if absent == found || entry(absent) != entry(found) {
             return;
         }
-        let strays = &mut self.units[absent.0 as usize].strays;
-        *strays += 1;
-        if *strays == STRAYS_MAX {
-            *strays = 0;
+        let wrong_targets = &mut self.units[absent.0 as usize].wrong_targets;
+        *wrong_targets += 1;
+        if *wrong_targets == WRONG_TARGETS_MAX {
+            *wrong_targets = 0;
             self.unchain(absent);
         }
     }

@@ -2,14 +2,14 @@
 //! interpreter invalidates both; `jit` fills the cache and runs its code.
 
 pub(crate) mod cache;
+mod frame_sync;
 mod input;
-mod lend;
 pub(crate) mod links;
-#[cfg(debug_assertions)]
-mod moved_check;
-mod moving;
 pub(crate) mod profiling;
-mod settled;
+mod relocation;
+#[cfg(debug_assertions)]
+mod relocation_check;
+mod steady_state;
 pub(crate) mod unit;
 
 use std::ops::AddAssign;

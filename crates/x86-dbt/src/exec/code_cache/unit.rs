@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use super::links::Link;
 #[cfg(debug_assertions)]
-use super::moved_check::Origin;
+use super::relocation_check::Origin;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::exec::block::Block;
 use crate::memory::frame::Frame;
@@ -16,7 +16,7 @@ pub(crate) struct Unit {
     pub(crate) block: Rc<Block>,
     pub(crate) mode: Mode,
     /// Every access has its own TLB check. Only reached through links from failed shared checks.
-    pub(crate) is_alone: bool,
+    pub(crate) is_unshared: bool,
     pub(crate) pages: UnitPages,
     /// The distance by which the unit's block has moved since the translation was made.
     pub(crate) moved_by: u64,
@@ -25,7 +25,7 @@ pub(crate) struct Unit {
     /// Whether the unit has run since the [watch](crate::jit::Jit::record_recent_code) began.
     pub(crate) is_recent: bool,
     /// How often this unit's entry check was reached while another unit was at its address.
-    pub(crate) strays: u8,
+    pub(crate) wrong_targets: u8,
     /// For each instruction the number of recent traps, or of recent runs without a trap if it is
     /// left to the interpreter.
     pub(crate) heat: Vec<u8>,
@@ -38,13 +38,13 @@ pub(crate) struct Unit {
 impl Unit {
     /// Whether this unit is the current translation of its block.
     pub(crate) fn is_current(&self, id: UnitId) -> bool {
-        self.block.unit_of_kind(self.mode, self.is_alone) == Some(id)
+        self.block.unit_of_kind(self.mode, self.is_unshared) == Some(id)
     }
 
     /// Removes the unit from all lookups.
     pub(crate) fn forget(&self, frame: &mut Frame) {
-        if self.is_alone {
-            self.block.set_unit_alone(None);
+        if self.is_unshared {
+            self.block.set_unshared_unit(None);
         } else {
             self.block.set_unit(self.mode, None);
             frame.forget_jump(self.mode.index(), self.block.entry());

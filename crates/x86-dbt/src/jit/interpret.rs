@@ -12,10 +12,10 @@ use crate::platform::Platform;
 impl Cpu {
     /// Interprets the instruction that translated code has reached, and its cluster; returns
     /// whether translated code must be left.
-    pub(super) fn simulate(&mut self, p: &mut dyn Platform) -> bool {
-        self.take_ring();
-        self.take_x87();
-        self.take_system();
+    pub(super) fn interpret(&mut self, p: &mut dyn Platform) -> bool {
+        self.sync_ring_from_frame();
+        self.sync_x87_from_frame();
+        self.sync_system_from_frame();
         let budget = self.tlb.frame.kicker().take_budget();
         let site = Site(self.tlb.frame.header().site as u32);
         if site.is_block_hook() {
@@ -31,7 +31,7 @@ impl Cpu {
         self.rip = block.rip().wrapping_add(block.start(first));
         let (epoch, protections) = (self.tlb.epoch, self.tlb.protections);
         let mut at = first;
-        let mut after = self.simulate_one(p, &block, site, at);
+        let mut after = self.interpret_instruction(p, &block, site, at);
         let fetches = (self.derived.code_bits, self.fetch_bank());
         while after.is_straight
             && at + 1 < end
@@ -42,14 +42,15 @@ impl Cpu {
             && (self.derived.code_bits, self.fetch_bank()) == fetches
         {
             at += 1;
-            after = self.simulate_one(p, &block, site, at);
+            after = self.interpret_instruction(p, &block, site, at);
         }
         self.translator.stats.clusters += u64::from(at > first);
         let ahead = (block.ops.len() - at) as u64;
         let is_kicked = self.is_kicked();
-        let goes_on = after.is_straight
+        let continues = after.is_straight
             && !is_kicked
             && at + 1 == end
+            // No code follows the call for a unit's last instruction (invariant 16).
             && ahead > 1
             && block.is_valid()
             // No TLB invalidation or write protection has outdated the unit's address checks.
@@ -58,30 +59,30 @@ impl Cpu {
             && self.translation_mode() == Some(mode)
             && self.run.deadline.saturating_sub(self.ticks) >= ahead - 1;
         // Without devices and a kernel, the deadline and the rest of the header cannot change.
-        if goes_on
+        if continues
             && self.observers.hooks.is_active()
             && !site.is_untranslated()
             && self.translator.units[site.unit().0 as usize].is_current(site.unit())
         {
             self.translator.code.publish();
-            self.lend_user_state();
+            self.sync_user_state_to_frame();
             return false;
         }
-        if !goes_on {
+        if !continues {
             let done = self.ticks.wrapping_sub(start) as usize;
             self.depart(&block, block.ops.len(), done);
         }
         // The instructions that follow are already charged.
-        let charged = if goes_on { whole - end as u64 } else { 0 };
+        let charged = if continues { whole - end as u64 } else { 0 };
         let stays = after.is_settled && !is_kicked && !self.may_exit_to_user();
-        let resumes = goes_on || stays && self.resume_elsewhere(p);
+        let resumes = continues || stays && self.resume_elsewhere(p);
         if resumes {
             self.translator.code.publish();
             // No budget for another iteration: a loop then exits from a replaced unit.
             let unit = site.unit();
-            let is_replaced = goes_on && !self.translator.units[unit.0 as usize].is_current(unit);
+            let is_replaced = continues && !self.translator.units[unit.0 as usize].is_current(unit);
             self.translator.end = self.ticks + if is_replaced { charged } else { self.budget() };
-            self.lend(self.translator.end - self.ticks - charged);
+            self.sync_to_frame(self.translator.end - self.ticks - charged);
         }
         self.translator.simulated = !resumes;
         !resumes
@@ -128,7 +129,7 @@ impl Cpu {
 
     /// Interprets instruction `at` of `block`, at RIP, and records whether it traps.
     #[inline(always)]
-    fn simulate_one(
+    fn interpret_instruction(
         &mut self,
         p: &mut dyn Platform,
         block: &Block,

@@ -14,7 +14,7 @@ use super::unit::{Mode, UnitId};
 const WORDS: Range<u64> = 1 << 33..1 << 47;
 
 /// Whether the host code for `linear` can be copied to other addresses.
-pub(crate) fn reaches(linear: u64) -> bool {
+pub(crate) fn is_in_range(linear: u64) -> bool {
     WORDS.contains(&linear)
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct Conditions {
 
 /// Host code of a block from which copies are made.
 #[derive(Debug)]
-pub(crate) struct Pattern {
+pub(crate) struct Relocatable {
     lowered: Lowered,
     linear: u64,
     conditions: Conditions,
@@ -37,7 +37,7 @@ pub(crate) struct Pattern {
     pub(crate) taken: u64,
 }
 
-impl Pattern {
+impl Relocatable {
     /// Creates a relocatable copy of `lowered`, the translation of the block at `linear`; `None` if
     /// it cannot be moved.
     pub(crate) fn new(

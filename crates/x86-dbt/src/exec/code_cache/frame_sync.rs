@@ -73,24 +73,24 @@ impl Cpu {
     }
 
     /// Copies the state that translated code reads into the header.
-    pub(crate) fn lend(&mut self, budget: u64) {
-        self.lend_user_state();
+    pub(crate) fn sync_to_frame(&mut self, budget: u64) {
+        self.sync_user_state_to_frame();
         self.sync_header_tsc(self.translator.end);
-        let reads_bases = self.system.cr4 & CR4_FSGSBASE != 0;
-        let passes_pauses = !self.run.pause_ends_run && !self.nested().is_in_guest();
+        let has_fsgsbase = self.system.cr4 & CR4_FSGSBASE != 0;
+        let ignores_pause = !self.run.pause_ends_run && !self.nested().is_in_guest();
         let (quiet, kernel_gs_base) = (self.run.quiet.into(), self.system.msr.kernel_gs_base);
         let has_fast_calls = self.has_fast_calls();
         let header: &mut Header = self.tlb.frame.header();
         (header.fast_calls, header.ring) = (has_fast_calls.into(), SAME_RING);
         (header.quiet, header.kernel_gs_base) = (quiet, kernel_gs_base);
-        header.passes_pauses = passes_pauses.into();
-        header.reads_bases = reads_bases.into();
+        header.ignores_pause = ignores_pause.into();
+        header.has_fsgsbase = has_fsgsbase.into();
         header.budget = budget.cast_signed();
     }
 
     /// Copies the part of that state which unprivileged instructions change.
     #[inline(always)]
-    pub(crate) fn lend_user_state(&mut self) {
+    pub(crate) fn sync_user_state_to_frame(&mut self) {
         let header = self.tlb.frame.header();
         (header.flags, header.system) = (image(self.flags), self.flags & !STATUS);
         (header.fs_base, header.gs_base) = (self.derived.base[4], self.derived.base[5]);
@@ -115,14 +115,14 @@ impl Cpu {
     /// Applies the changes of ring that translated code has only recorded. Must come before any use
     /// of the privilege.
     #[inline(always)]
-    pub(crate) fn take_ring(&mut self) {
+    pub(crate) fn sync_ring_from_frame(&mut self) {
         let header = self.tlb.frame.header();
         if header.ring != SAME_RING {
-            self.follow_ring();
+            self.apply_ring_change();
         }
     }
 
-    fn follow_ring(&mut self) {
+    fn apply_ring_change(&mut self) {
         let header = self.tlb.frame.header();
         let is_user = std::mem::replace(&mut header.ring, SAME_RING) != 0;
         self.run.system_calls += std::mem::take(&mut header.system_calls);
@@ -136,7 +136,7 @@ impl Cpu {
         self.check_derived();
     }
 
-    /// Checks that the state which `follow_ring` does not update would be computed the same.
+    /// Checks that the state which `apply_ring_change` does not update would be computed the same.
     #[cfg(debug_assertions)]
     fn check_derived(&mut self) {
         let derived = |cpu: &Self| {
@@ -151,7 +151,7 @@ impl Cpu {
     }
 
     /// Copies back the flags, and the bases that SWAPGS and WRFSBASE change.
-    pub(crate) fn take_system(&mut self) {
+    pub(crate) fn sync_system_from_frame(&mut self) {
         let header = self.tlb.frame.header();
         self.flags = header.system | status(header.flags);
         self.system.msr.kernel_gs_base = header.kernel_gs_base;
@@ -162,7 +162,7 @@ impl Cpu {
     }
 
     /// Copies the x87 pointers to the registers, if translated code has saved those.
-    pub(crate) fn take_x87(&mut self) {
+    pub(crate) fn sync_x87_from_frame(&mut self) {
         let header = self.tlb.frame.header();
         if header.x87_saved != 0 {
             header.x87_saved = 0;

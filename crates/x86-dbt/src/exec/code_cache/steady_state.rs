@@ -6,34 +6,34 @@ use super::cache::Translator;
 use crate::exec::Cpu;
 
 /// Number of instructions between two checks of the number of units.
-const LOOK_AFTER: u64 = 1 << 27;
+const SAMPLE_INTERVAL: u64 = 1 << 27;
 /// The guest has settled when this many checks in a row have found at most one new unit for every
-/// [`OTHERS`]: translating them anew takes between a tenth of a second and a second, and must pay
-/// off.
-const LOOKS: usize = 4;
-const OTHERS: usize = 64;
+/// [`UNITS_PER_NEW_UNIT`]: translating them anew takes between a tenth of a second and a second,
+/// and must pay off.
+const STEADY_SAMPLES: usize = 4;
+const UNITS_PER_NEW_UNIT: usize = 64;
 /// Each steady-state check must also find this many new system calls; servers make a few times
 /// more.
-const CALLS: u64 = LOOK_AFTER / 100_000;
+const CALLS: u64 = SAMPLE_INTERVAL / 100_000;
 /// A CPU-bound guest gains up to 10%, so it waits for one steady-state check per this many units:
 /// by then it would have gained about as much as translating them costs.
-const UNITS_PER_LOOK: usize = 384;
+const UNITS_PER_SAMPLE: usize = 384;
 /// Number of checks that are skipped after a caller has asked which code runs: the guest is about
 /// to migrate, which takes seconds, and its clients would wait while units are translated.
-const REST: u32 = 64;
+const POSTPONED_SAMPLES: u32 = 64;
 /// With fewer units, the code is dense enough without retranslation.
 const UNITS_MIN: usize = 4096;
 
 /// Tracks whether a guest has reached a steady state.
-pub(crate) struct Settling {
+pub(crate) struct SteadyState {
     /// The number of instructions at the latest check.
-    looked: u64,
+    sampled_at: u64,
     /// The number of units at the latest steady-state check.
     units: usize,
     /// The number of system calls at the latest steady-state check.
     calls: u64,
     /// Checks in a row that found hardly any new units.
-    looks: usize,
+    steady_samples: usize,
     /// Number of the latest steady-state checks that also found many system calls.
     serving: usize,
     /// Checks that are still to be skipped.
@@ -43,13 +43,13 @@ pub(crate) struct Settling {
     enough: Option<usize>,
 }
 
-impl Default for Settling {
+impl Default for SteadyState {
     fn default() -> Self {
         Self {
-            looked: 0,
+            sampled_at: 0,
             units: 0,
             calls: 0,
-            looks: 0,
+            steady_samples: 0,
             serving: 0,
             rest: 0,
             enough: Some(UNITS_MIN),
@@ -57,10 +57,10 @@ impl Default for Settling {
     }
 }
 
-impl Settling {
+impl SteadyState {
     /// Whether a check is due after `ticks` instructions.
     pub(crate) fn is_due(&self, ticks: u64) -> bool {
-        ticks.wrapping_sub(self.looked) >= LOOK_AFTER
+        ticks.wrapping_sub(self.sampled_at) >= SAMPLE_INTERVAL
     }
 
     /// Call when the code cache holds only units that the guest currently needs.
@@ -70,25 +70,27 @@ impl Settling {
 
     /// Keeps all units for a while: a caller is about to read their list.
     pub(crate) fn postpone(&mut self) {
-        (self.looks, self.serving, self.rest) = (0, 0, REST);
+        (self.steady_samples, self.serving, self.rest) = (0, 0, POSTPONED_SAMPLES);
     }
 
     /// Checks the number of units; returns whether to translate them again.
-    fn look(&mut self, ticks: u64, units: usize, serves: bool) -> bool {
-        self.looked = ticks;
+    fn sample(&mut self, ticks: u64, units: usize, serves: bool) -> bool {
+        self.sampled_at = ticks;
         let new = units.abs_diff(std::mem::replace(&mut self.units, units));
         if self.rest > 0 {
             self.rest -= 1;
             return false;
         }
-        let is_quiet = new * OTHERS <= units;
-        self.looks = if is_quiet { self.looks + 1 } else { 0 };
+        let is_quiet = new * UNITS_PER_NEW_UNIT <= units;
+        self.steady_samples = if is_quiet { self.steady_samples + 1 } else { 0 };
         self.serving = if is_quiet && serves {
             self.serving + 1
         } else {
             0
         };
-        if self.serving < LOOKS && self.looks < LOOKS.max(units / UNITS_PER_LOOK) {
+        if self.serving < STEADY_SAMPLES
+            && self.steady_samples < STEADY_SAMPLES.max(units / UNITS_PER_SAMPLE)
+        {
             return false;
         }
         let Some(enough) = self.enough else {
@@ -107,16 +109,18 @@ impl Settling {
 impl Cpu {
     /// Drops all translations if the guest has reached a steady state and they are to be made
     /// again.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn retranslate_if_steady(&mut self) {
         let Translator {
-            settling, units, ..
+            steady_state,
+            units,
+            ..
         } = &mut self.translator;
-        if !settling.is_due(self.ticks) {
+        if !steady_state.is_due(self.ticks) {
             return;
         }
         let calls = self.run.system_calls;
-        let serves = calls.wrapping_sub(std::mem::replace(&mut settling.calls, calls)) >= CALLS;
-        if settling.look(self.ticks, units.len(), serves) {
+        let serves = calls.wrapping_sub(std::mem::replace(&mut steady_state.calls, calls)) >= CALLS;
+        if steady_state.sample(self.ticks, units.len(), serves) {
             self.forget_translations();
         }
     }
@@ -128,59 +132,69 @@ mod tests {
 
     /// Passes the number of units at each check, until they are translated again; returns the
     /// number of checks.
-    fn looks(settling: &mut Settling, units: &[usize]) -> Option<usize> {
-        let mut ticks = settling.looked;
+    fn steady_samples(steady_state: &mut SteadyState, units: &[usize]) -> Option<usize> {
+        let mut ticks = steady_state.sampled_at;
         units.iter().position(|&units| {
-            ticks += LOOK_AFTER;
-            settling.look(ticks, units, true)
+            ticks += SAMPLE_INTERVAL;
+            steady_state.sample(ticks, units, true)
         })
     }
 
     #[test]
     fn steady_state_triggers_retranslation() {
-        let settling = &mut Settling::default();
+        let steady_state = &mut SteadyState::default();
         // Measured with Debian and Redis, as it starts and then serves requests.
         let redis = [
             3056, 7605, 9794, 19_058, 19_280, 19_376, 19_714, 19_824, 19_908, 20_034, 20_098,
         ];
-        assert_eq!(looks(settling, &redis), Some(10));
+        assert_eq!(steady_samples(steady_state, &redis), Some(10));
         // Half of the units are in use afterwards.
-        assert_eq!(looks(settling, &[9000, 9600, 9610, 9611]), None);
-        assert_eq!(looks(settling, &[9612; 1000]), None);
+        assert_eq!(
+            steady_samples(steady_state, &[9000, 9600, 9610, 9611]),
+            None
+        );
+        assert_eq!(steady_samples(steady_state, &[9612; 1000]), None);
         // Another program starts.
-        assert_eq!(looks(settling, &[14_000, 14_418, 14_419, 14_420]), None);
-        assert_eq!(looks(settling, &[14_420, 14_420]), Some(1));
+        assert_eq!(
+            steady_samples(steady_state, &[14_000, 14_418, 14_419, 14_420]),
+            None
+        );
+        assert_eq!(steady_samples(steady_state, &[14_420, 14_420]), Some(1));
     }
 
     #[test]
     fn postpone_delays_retranslation() {
-        let settling = &mut Settling::default();
-        assert_eq!(looks(settling, &[5000; 4]), None);
-        settling.postpone();
-        assert_eq!(looks(settling, &[5000; 64]), None);
-        assert_eq!(looks(settling, &[5000; 4]), Some(3));
+        let steady_state = &mut SteadyState::default();
+        assert_eq!(steady_samples(steady_state, &[5000; 4]), None);
+        steady_state.postpone();
+        assert_eq!(steady_samples(steady_state, &[5000; 64]), None);
+        assert_eq!(steady_samples(steady_state, &[5000; 4]), Some(3));
     }
 
     #[test]
     fn compute_bound_guest_retranslates_later() {
         for (units, expected) in [(5000, 13), (100_000, 260)] {
-            let settling = &mut Settling::default();
+            let steady_state = &mut SteadyState::default();
             // Programs make many system calls when they start.
-            let renewed = (0..999).find(|at| settling.look(at * LOOK_AFTER, units, at % 4 != 0));
+            let renewed =
+                (0..999).find(|at| steady_state.sample(at * SAMPLE_INTERVAL, units, at % 4 != 0));
             assert_eq!(renewed, Some(expected));
         }
     }
 
     #[test]
     fn small_cache_is_not_retranslated() {
-        assert_eq!(looks(&mut Settling::default(), &[4000; 1000]), None);
+        assert_eq!(
+            steady_samples(&mut SteadyState::default(), &[4000; 1000]),
+            None
+        );
     }
 
     #[test]
     fn pretranslated_units_do_not_trigger_retranslation() {
-        let settling = &mut Settling::default();
-        settling.begin();
-        assert_eq!(looks(settling, &[10_000; 1000]), None);
-        assert_eq!(looks(settling, &[16_000; 1000]), Some(4));
+        let steady_state = &mut SteadyState::default();
+        steady_state.begin();
+        assert_eq!(steady_samples(steady_state, &[10_000; 1000]), None);
+        assert_eq!(steady_samples(steady_state, &[16_000; 1000]), Some(4));
     }
 }

@@ -12,7 +12,7 @@ impl Translator {
     /// before their blocks are moved. All pages to which links lead without an exit must move, too.
     /// Returns the [modes](crate::codegen::unit::Mode::index) of the units, a bit each: their
     /// return caches must be cleared.
-    pub(crate) fn move_units(
+    pub(crate) fn relocate_units(
         &mut self,
         frame: &mut Frame,
         units: &RefCell<Vec<UnitId>>,
@@ -21,13 +21,13 @@ impl Translator {
         let mut modes = 0;
         units.borrow_mut().retain(|&id| {
             modes |= 1 << self.units[id.0 as usize].mode.index();
-            self.move_unit(frame, id, by)
+            self.relocate_unit(frame, id, by)
         });
         modes
     }
 
     /// Moves one unit; returns whether it still exists.
-    fn move_unit(&mut self, frame: &mut Frame, id: UnitId, by: u64) -> bool {
+    fn relocate_unit(&mut self, frame: &mut Frame, id: UnitId, by: u64) -> bool {
         let unit = &self.units[id.0 as usize];
         // The unit is no longer reachable.
         if !unit.is_current(id) || !unit.block.is_valid() {
@@ -41,7 +41,7 @@ impl Translator {
         self.has_moved = true;
         let unit = &mut self.units[id.0 as usize];
         unit.moved_by = unit.moved_by.wrapping_add(by);
-        if !unit.is_alone {
+        if !unit.is_unshared {
             let (mode, entry) = (unit.mode.index(), unit.block.entry());
             if frame.forget_jump(mode, entry) {
                 let code = self.code.checked_entry(id);

@@ -19,15 +19,15 @@ pub(crate) struct Origin {
 
 impl Cpu {
     /// Compares all translations of a page that has moved with new ones.
-    pub(crate) fn check_moved(&self, page: &MappedPage) {
+    pub(crate) fn check_relocated(&self, page: &MappedPage) {
         for &id in page.units().borrow().iter() {
-            self.translator.check_moved(id);
+            self.translator.check_relocated(id);
         }
     }
 }
 
 impl Translator {
-    fn check_moved(&self, id: UnitId) {
+    fn check_relocated(&self, id: UnitId) {
         let unit = &self.units[id.0 as usize];
         let Origin {
             taken,
@@ -40,7 +40,8 @@ impl Translator {
         if trapping != unit.block.trapping() {
             return;
         }
-        let mut lowered = self.lower_uncached(&unit.block, (unit.mode, unit.is_alone), id, taken);
+        let mut lowered =
+            self.lower_uncached(&unit.block, (unit.mode, unit.is_unshared), id, taken);
         let called = self.code.call_entry(id).map(|_| unit.mode);
         let (mut split, entries) = with_numbers(
             &mut lowered,

@@ -11,22 +11,28 @@ use crate::exec::code_cache::Translator;
 /// Maximum number of units that are translated together: the guest waits for them.
 const UNITS_MAX: usize = 16;
 /// A successor block is translated once it has reached the usual threshold divided by this value.
-const SHARE: u32 = 2;
+const THRESHOLD_DIVISOR: u32 = 2;
 
 impl Cpu {
     /// Call after `unit` was placed: translates the code to which it leads, if that has no
     /// translation and has run often, and places it behind. Returns whether `unit` still exists:
     /// this adds blocks, and if there are too many, all are dropped.
-    pub(super) fn translate_onward(&mut self, unit: UnitId, mode: Mode, threshold: u32) -> bool {
+    pub(super) fn translate_successors(
+        &mut self,
+        unit: UnitId,
+        mode: Mode,
+        threshold: u32,
+    ) -> bool {
         let resets = self.translator.stats.resets;
         let mut latest = Some(unit);
         for _ in 1..UNITS_MAX {
-            latest = latest.and_then(|unit| self.translate_next(unit, mode, threshold / SHARE));
+            latest = latest
+                .and_then(|unit| self.translate_next(unit, mode, threshold / THRESHOLD_DIVISOR));
         }
         self.translator.stats.resets == resets
     }
 
-    /// One step of `translate_onward`: translates a successor of `unit` and returns it.
+    /// One step of `translate_successors`: translates a successor of `unit` and returns it.
     fn translate_next(&mut self, unit: UnitId, mode: Mode, runs: u32) -> Option<UnitId> {
         let resets = self.translator.stats.resets;
         let (link, block) = self.next_block(unit, mode, runs)?;
@@ -34,7 +40,7 @@ impl Cpu {
             return None;
         }
         let next = self.place(&block, (mode, false), self.fetch_bank())?;
-        self.translator.lead(link, next);
+        self.translator.chain_link(link, next);
         Some(next)
     }
 

@@ -12,14 +12,14 @@ use x86_native::undefined_flags;
 use super::classify::{is_constant_shift, is_high_byte};
 use super::emit::*;
 use super::flags::Source;
-use super::forms::{gpr_number, is_wide, same_size, with_either_operand};
-use super::ident::At;
+use super::forms::{gpr_number, is_wide, same_size, with_rm_operand};
 use super::lower::Lowering;
+use super::passthrough::HostOperand;
 use super::undefined::Undefined;
 use crate::memory::layout::Header;
 
 /// The operand that is saved to recompute flags.
-const KEPT_OPERAND: At = At {
+const KEPT_OPERAND: HostOperand = HostOperand {
     base: Register::RSP,
     index: Register::None,
     displacement: offset_of!(Header, operand) as u64,
@@ -27,7 +27,7 @@ const KEPT_OPERAND: At = At {
 
 /// How the flags are recomputed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Remake {
+enum Recompute {
     /// CMP and TEST: repeat the instruction.
     Repeat,
     /// AND, OR and XOR, and TEST of a register with itself: a TEST of the result.
@@ -40,7 +40,7 @@ enum Remake {
     Shift,
 }
 
-impl Remake {
+impl Recompute {
     fn of(i: &Instruction) -> Option<Self> {
         use Mnemonic as M;
         let is_register = |n| i.op_kind(n) == OpKind::Register;
@@ -65,26 +65,26 @@ impl Remake {
 }
 
 /// Whether the flags of `i` can be recomputed.
-pub(super) fn is_remade(i: &Instruction) -> bool {
-    Remake::of(i).is_some()
+pub(super) fn is_recomputable(i: &Instruction) -> bool {
+    Recompute::of(i).is_some()
 }
 
 /// Whether the memory operand that `i` reads must be saved to the header to recompute the flags.
 pub(super) fn needs_operand(i: &Instruction) -> bool {
     let reads = i.op_kinds().any(|kind| kind == OpKind::Memory);
-    reads && matches!(Remake::of(i), Some(Remake::Repeat | Remake::Undo))
+    reads && matches!(Recompute::of(i), Some(Recompute::Repeat | Recompute::Undo))
 }
 
 /// Whether recomputing the flags needs values saved in the frame header.
 pub(super) fn needs_header(i: &Instruction) -> bool {
-    needs_operand(i) || matches!(Remake::of(i), Some(Remake::Count | Remake::Shift))
+    needs_operand(i) || matches!(Recompute::of(i), Some(Recompute::Count | Recompute::Shift))
 }
 
 /// The full registers that must keep the values that `i` left.
-pub(super) fn remade_from(i: &Instruction) -> impl Iterator<Item = Register> {
-    let count = match Remake::of(i) {
-        Some(Remake::Test | Remake::Count) => 1,
-        Some(Remake::Shift) => 0,
+pub(super) fn flag_inputs(i: &Instruction) -> impl Iterator<Item = Register> {
+    let count = match Recompute::of(i) {
+        Some(Recompute::Test | Recompute::Count) => 1,
+        Some(Recompute::Shift) => 0,
         _ => i.op_count(),
     };
     (0..count)
@@ -100,7 +100,7 @@ impl Lowering<'_> {
             let size = u8::try_from(i.memory_size().size()).expect("a word at most");
             self.code.load_at(size, S1, S0);
             self.code.store(S1, offset_of!(Header, operand));
-        } else if Remake::of(i) == Some(Remake::Shift) {
+        } else if Recompute::of(i) == Some(Recompute::Shift) {
             self.save_register(i.op_register(0));
         } else if !self.flags.header {
             self.code.save_carry();
@@ -115,7 +115,7 @@ impl Lowering<'_> {
         let is_free = source.moved.is_none() && !needs_operand(i);
         is_free
             && registers().all(|n| !is_high_byte(i.op_register(n)))
-            && (Remake::of(i) != Some(Remake::Repeat) || in_memory(i, register).is_some())
+            && (Recompute::of(i) != Some(Recompute::Repeat) || in_memory(i, register).is_some())
     }
 
     /// Saves guest `register` to the header. Clobbers S1.
@@ -133,27 +133,27 @@ impl Lowering<'_> {
 
     /// Recomputes the flags of `source` in the host's; returns those that are undefined. Clobbers
     /// S1.
-    pub(super) fn remake_flags(&mut self, source: Source) -> Undefined {
+    pub(super) fn recompute_flags(&mut self, source: Source) -> Undefined {
         let i = self.guest.instructions[source.op];
-        match Remake::of(&i).expect("it was asked before") {
-            Remake::Repeat => self.repeat(source, &i),
-            Remake::Test => self.test(source, i.op_register(0)),
-            Remake::Undo => {
+        match Recompute::of(&i).expect("it was asked before") {
+            Recompute::Repeat => self.repeat(source, &i),
+            Recompute::Test => self.test(source, i.op_register(0)),
+            Recompute::Undo => {
                 let (back, again) = match i.mnemonic() {
                     Mnemonic::Add => (Alu::Sub, Alu::Add),
                     _ => (Alu::Add, Alu::Sub),
                 };
-                self.bring(source, i.op_register(0), 0);
+                self.load_flag_input(source, i.op_register(0), 0);
                 self.apply(back, source, &i);
                 self.apply(again, source, &i);
             }
-            Remake::Count => {
+            Recompute::Count => {
                 let is_dec = i.mnemonic() == Mnemonic::Dec;
-                self.bring(source, i.op_register(0), if is_dec { 1 } else { -1 });
+                self.load_flag_input(source, i.op_register(0), if is_dec { 1 } else { -1 });
                 self.code.restore_carry();
                 self.code.count(is_wide(&i), is_dec, S1);
             }
-            Remake::Shift => {
+            Recompute::Shift => {
                 self.code.load(S1, offset_of!(Header, operand));
                 let mut shift = i;
                 shift.set_op0_register(same_size(i.op0_register(), S1));
@@ -168,7 +168,7 @@ impl Lowering<'_> {
         match moved {
             Some(moved) => self.encode_at(&moved, KEPT_OPERAND, &[S1]),
             None if needs_operand(i) => self.encode_at(i, KEPT_OPERAND, &[S1]),
-            None => self.keep(source.op, &[S1]),
+            None => self.copy_instruction(source.op, &[S1]),
         }
     }
 
@@ -188,7 +188,7 @@ impl Lowering<'_> {
     }
 
     /// Loads the value that guest `register` had after `source`, plus `more`, into S1.
-    fn bring(&mut self, source: Source, register: Register, more: i32) {
+    fn load_flag_input(&mut self, source: Source, register: Register, more: i32) {
         if source.moved == Some(register.full_register()) {
             self.code.load(S1, offset_of!(Header, operand));
             return self.code.lea(S1, S1, more);
@@ -237,11 +237,11 @@ fn in_memory(i: &Instruction, register: Register) -> Option<Instruction> {
     let is_it = |n: &u32| {
         i.op_kind(*n) == OpKind::Register && i.op_register(*n).full_register() == register
     };
-    let mut there = (0..i.op_count()).filter(is_it);
-    let (n, None) = (there.next()?, there.next()) else {
+    let mut operands = (0..i.op_count()).filter(is_it);
+    let (n, None) = (operands.next()?, operands.next()) else {
         return None;
     };
-    let (mut moved, n) = with_either_operand(&general, n)?;
+    let (mut moved, n) = with_rm_operand(&general, n)?;
     moved.set_op_kind(n, OpKind::Memory);
     Some(moved)
 }

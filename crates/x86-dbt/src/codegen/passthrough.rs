@@ -6,11 +6,11 @@ use core::mem::offset_of;
 use iced_x86::{Code as Opcode, Instruction, MemoryOperand, OpAccess, OpKind, Register};
 
 use super::access::Access;
-use super::classify::{Ident, Registers, is_high_byte};
+use super::classify::{Passthrough, Registers, is_high_byte};
 use super::emit::*;
 use super::forms::{
     differs_with_memory_operand, gpr_number, is_gpr_operand, is_moved, long_form, same_size, sized,
-    with_either_operand,
+    with_rm_operand,
 };
 use super::lower::Lowering;
 use super::share::Operand;
@@ -25,13 +25,13 @@ pub(super) fn is_high_store(i: &Instruction) -> bool {
 
 /// The host address of an instruction's memory operand.
 #[derive(Clone, Copy)]
-pub(super) struct At {
+pub(super) struct HostOperand {
     pub(super) base: Register,
     pub(super) index: Register,
     pub(super) displacement: u64,
 }
 
-impl At {
+impl HostOperand {
     /// In the encoder's terms: a displacement that fits takes one byte.
     fn displacement_size(self) -> u32 {
         match i8::try_from(self.displacement.cast_signed()) {
@@ -43,52 +43,58 @@ impl At {
 }
 
 impl Lowering<'_> {
-    pub(super) fn ident_registers(&mut self, op: usize, i: &Instruction) {
+    pub(super) fn passthrough_registers(&mut self, op: usize, i: &Instruction) {
         self.keep_count(op, i);
         self.prepare_flags(op, i);
         // S0 is used last, as it may hold the guest-to-host offset of a shared TLB check.
-        self.keep(op, &[S1, S0]);
-        self.settle_flags(op, i);
+        self.copy_instruction(op, &[S1, S0]);
+        self.update_flags(op, i);
     }
 
     /// Emits instruction `op`, which has no memory operand. Registers that the host keeps elsewhere
     /// are replaced by the `free` ones, or by their slots in memory.
-    pub(super) fn keep(&mut self, op: usize, free: &[Reg]) {
+    pub(super) fn copy_instruction(&mut self, op: usize, free: &[Reg]) {
         if self.is_wide() && !self.guest.has_moved(op) {
+            // The guest's prefixes are harmless only without a memory operand (invariant 2).
             self.code.put(self.guest.bytes_of(op));
         } else {
             self.encode_moved(&self.guest.instructions[op], free);
         }
     }
 
-    pub(super) fn ident_memory(&mut self, op: usize, i: &Instruction, ident: Ident) {
+    pub(super) fn passthrough_memory(
+        &mut self,
+        op: usize,
+        i: &Instruction,
+        passthrough: Passthrough,
+    ) {
         self.keep_count(op, i);
         let access = Access {
-            write: ident.writes_memory,
-            aligned: ident.aligned,
-            ..Access::read(ident.span, i)
+            write: passthrough.writes_memory,
+            aligned: passthrough.aligned,
+            ..Access::read(passthrough.span, i)
         };
-        let is_x87 = ident.registers == Registers::X87;
+        let is_x87 = passthrough.registers == Registers::X87;
         // The excluded instructions need the operand's own address in S0.
         if !(is_x87 || is_high_store(i) || self.copies_operand(op))
-            && let Some((base, displacement)) = self.reach_beside(op, Operand::Memory, access)
+            && let Some((base, displacement)) = self.addend_operand(op, Operand::Memory, access)
         {
-            let at = At {
+            let at = HostOperand {
                 base: Register::RAX + u32::from(base),
                 index: Register::R14,
                 displacement: i64::from(displacement).cast_unsigned(),
             };
             self.prepare_flags(op, i);
             self.encode_at(i, at, &[S1]);
-            return self.settle_flags(op, i);
+            return self.update_flags(op, i);
         }
         if is_x87 {
             self.offset(op, i);
             self.code.store(S0, offset_of!(Header, temporary));
-            self.enter_segment(i.memory_segment(), access);
+            self.apply_segment(i.memory_segment(), access);
             self.check(access);
         } else {
-            self.reach(op, i, access);
+            self.host_address(op, i, access);
         }
         if is_x87 {
             self.code.load(S1, offset_of!(Header, temporary));
@@ -109,13 +115,13 @@ impl Lowering<'_> {
         } else {
             self.encode_moved(i, &[S1]);
         }
-        self.settle_flags(op, i);
+        self.update_flags(op, i);
     }
 
     /// Emits `i` with its memory operand at S0 and registers that have moved in the `free` ones, or
     /// where they live.
     pub(super) fn encode_moved(&mut self, i: &Instruction, free: &[Reg]) {
-        let at = At {
+        let at = HostOperand {
             base: Register::R14,
             index: Register::None,
             displacement: 0,
@@ -124,7 +130,7 @@ impl Lowering<'_> {
     }
 
     /// Like `encode_moved`, but with the memory operand at `at`.
-    pub(super) fn encode_at(&mut self, i: &Instruction, at: At, free: &[Reg]) {
+    pub(super) fn encode_at(&mut self, i: &Instruction, at: HostOperand, free: &[Reg]) {
         self.encode_with(i, free, |moved, _| {
             moved.set_memory_base(at.base);
             moved.set_memory_index(at.index);
@@ -188,13 +194,13 @@ impl Lowering<'_> {
     /// Rewrites `i` to access its one spilled register as a memory operand in the header, if that
     /// is equivalent.
     fn with_slot_operand(&mut self, i: &Instruction) -> Option<Instruction> {
-        let lives_there = |n: &u32| {
+        let is_spilled_operand = |n: &u32| {
             i.op_kind(*n) == OpKind::Register
                 && i.op_register(*n).is_gpr()
                 && is_spilled(gpr_number(i.op_register(*n)))
         };
-        let mut there = (0..i.op_count()).filter(lives_there);
-        let (n, None) = (there.next()?, there.next()) else {
+        let mut operands = (0..i.op_count()).filter(is_spilled_operand);
+        let (n, None) = (operands.next()?, operands.next()) else {
             return None;
         };
         let register = i.op_register(n);
@@ -203,7 +209,7 @@ impl Lowering<'_> {
         if !(access == OpAccess::Read || register.size() == 8) || differs_with_memory_operand(i) {
             return None;
         }
-        let (mut moved, n) = with_either_operand(i, n)?;
+        let (mut moved, n) = with_rm_operand(i, n)?;
         moved.set_op_kind(n, OpKind::Memory);
         moved.set_memory_base(Register::RSP);
         moved.set_memory_displacement64(spill_slot(gpr_number(register)) as u64);
@@ -261,7 +267,7 @@ impl Lowering<'_> {
             .set_buffer(std::mem::take(&mut self.code.bytes));
         let encoded = self.encoder.encode(&i, 0);
         self.code.bytes = self.encoder.take_buffer();
-        self.refused |= encoded.is_err();
+        self.is_unencodable |= encoded.is_err();
     }
 
     pub(super) fn lea(&mut self, op: usize, i: &Instruction) {

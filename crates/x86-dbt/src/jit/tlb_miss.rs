@@ -16,9 +16,9 @@ const WRITE: usize = offset_of!(Entry, write);
 pub(super) const WRITES: u64 = 1 << 0;
 pub(super) const KEEPS_PAGE: u64 = 1 << 1;
 
-/// The routines in the order of [`Header::second_ways`]: for reading and for writing of each bank,
-/// then likewise for accesses that keep the page.
-pub(crate) fn second_ways() -> [usize; 16] {
+/// The routines in the order of [`Header::tlb_miss_handlers`]: for reading and for writing of each
+/// bank, then likewise for accesses that keep the page.
+pub(crate) fn tlb_miss_handlers() -> [usize; 16] {
     [
         look_up::<{ table(0) + READ }, 0> as *const () as usize,
         look_up::<{ table(0) + WRITE }, WRITES> as *const () as usize,
@@ -57,8 +57,8 @@ const fn part(tag: usize) -> usize {
 /// values for an entry that holds the page: that of the first way, if only the access extends
 /// beyond the page; that of the second way, which is sometimes exchanged with the first; that of
 /// the first way after filling it; or a [`Part`] or [`Header::passing`], for this access alone. If
-/// the interpreter is needed, S0 is all ones and the address is in [`Header::stretch`]. Clobbers
-/// the flags.
+/// the interpreter is needed, S0 is all ones and the address is in [`Header::missed_address`].
+/// Clobbers the flags.
 #[unsafe(naked)]
 unsafe extern "sysv64" fn look_up<const TAG: usize, const ACCESS: u64>() {
     naked_asm!(
@@ -113,7 +113,7 @@ unsafe extern "sysv64" fn look_up<const TAG: usize, const ACCESS: u64>() {
         "mov r15, {passing}",
         "jmp 3b",
         back = const offset_of!(Header, back),
-        address = const offset_of!(Header, stretch),
+        address = const offset_of!(Header, missed_address),
         promote_after = const offset_of!(Header, promote_after),
         refill = const offset_of!(Header, refill),
         way = const SECOND_WAY,
@@ -168,7 +168,7 @@ unsafe extern "sysv64" fn pin_stack<const BANK: usize, const TAG: usize>() {
         tag = const table(BANK) + TAG + 8,
         host = const table(BANK) + offset_of!(Entry, host) + 8,
         page = const stack_pin(BANK) + offset_of!(StackPin, page).cast_signed(),
-        distance = const stack_pin(BANK) + offset_of!(StackPin, distance).cast_signed(),
+        distance = const stack_pin(BANK) + offset_of!(StackPin, addend).cast_signed(),
         limit = const stack_pin(BANK) + offset_of!(StackPin, limit).cast_signed(),
         wide_limit = const stack_pin(BANK) + offset_of!(StackPin, wide_limit).cast_signed(),
         limit_value = const StackPin::LIMIT,
