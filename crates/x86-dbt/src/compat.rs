@@ -164,17 +164,17 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `mmu_mut().revalidate_code`")]
     pub fn expect_outside_writes(&mut self) {
-        self.mmu_mut().revalidate_code()
+        self.mmu_mut().revalidate_code();
     }
 
     #[deprecated(since = "0.1.0", note = "use `mmu_mut().revalidate_all_code`")]
     pub fn compare_all_code(&mut self) {
-        self.mmu_mut().revalidate_all_code()
+        self.mmu_mut().revalidate_all_code();
     }
 
     #[deprecated(since = "0.1.0", note = "use `native_mut().watch_code_pages`")]
     pub fn watch_user_code(&mut self, pages: &[u64]) {
-        self.native_mut().watch_code_pages(pages)
+        self.native_mut().watch_code_pages(pages);
     }
 
     #[deprecated(since = "0.1.0", note = "use `native_mut().take_written_code`")]
@@ -184,7 +184,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `profile_mut().set_counting`")]
     pub fn set_counting(&mut self, is_on: bool) {
-        self.profile_mut().set_counting(is_on)
+        self.profile_mut().set_counting(is_on);
     }
 
     #[deprecated(since = "0.1.0", note = "use `profile().instruction_counts`")]
@@ -194,22 +194,22 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().catch_cpuid`")]
     pub fn set_marker_stops(&mut self, leaf: Option<u32>) {
-        self.debug_mut().catch_cpuid(leaf)
+        self.debug_mut().catch_cpuid(leaf);
     }
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().catch_user_rdtsc`")]
     pub fn set_clock_stops(&mut self, stops: bool) {
-        self.debug_mut().catch_user_rdtsc(stops)
+        self.debug_mut().catch_user_rdtsc(stops);
     }
 
     #[deprecated(since = "0.1.0", note = "use `profile_mut().set_coverage`")]
     pub fn set_coverage(&mut self, is_on: bool) {
-        self.profile_mut().set_coverage(is_on)
+        self.profile_mut().set_coverage(is_on);
     }
 
     #[deprecated(since = "0.1.0", note = "use `profile_mut().record_new_code`")]
     pub fn note_new_code(&mut self, notes: bool) {
-        self.profile_mut().record_new_code(notes)
+        self.profile_mut().record_new_code(notes);
     }
 
     #[deprecated(since = "0.1.0", note = "use `profile().edges`")]
@@ -219,7 +219,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `profile_mut().clear_edges`")]
     pub fn clear_edges(&mut self) {
-        self.profile_mut().clear_edges()
+        self.profile_mut().clear_edges();
     }
 
     #[deprecated(since = "0.1.0", note = "use `profile_mut().take_new_code`")]
@@ -229,7 +229,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().set_exempt_code`")]
     pub fn set_exempt_code(&mut self, code: &[Range<u64>]) {
-        self.debug_mut().set_exempt_code(code)
+        self.debug_mut().set_exempt_code(code);
     }
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().take_exempt_accesses`")]
@@ -239,32 +239,32 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `mmu_mut().on_first_writes`")]
     pub fn on_first_writes(&mut self, notify: impl FnMut(u64) + Send + 'static) {
-        self.mmu_mut().on_first_writes(notify)
+        self.mmu_mut().on_first_writes(notify);
     }
 
     #[deprecated(since = "0.1.0", note = "use `mmu_mut().set_observer`")]
     pub fn observe_paging(&mut self, observer: Box<dyn PagingObserver>) {
-        self.mmu_mut().set_observer(observer)
+        self.mmu_mut().set_observer(observer);
     }
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().inject_exception`")]
     pub fn inject_exception(&mut self, p: &mut dyn Platform, vector: u8, error: Option<u16>) {
-        self.vmm_mut().inject_exception(p, vector, error)
+        self.vmm_mut().inject_exception(p, vector, error);
     }
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().inject_interrupt`")]
     pub fn inject_interrupt(&mut self, p: &mut dyn Platform, vector: u8) {
-        self.vmm_mut().inject_interrupt(p, vector)
+        self.vmm_mut().inject_interrupt(p, vector);
     }
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().init`")]
     pub fn init(&mut self) {
-        self.vmm_mut().init()
+        self.vmm_mut().init();
     }
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().sipi`")]
     pub fn start_up(&mut self, vector: u8) {
-        self.vmm_mut().sipi(vector)
+        self.vmm_mut().sipi(vector);
     }
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().step`")]
@@ -279,12 +279,12 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().wake`")]
     pub fn wake(&mut self) {
-        self.vmm_mut().wake()
+        self.vmm_mut().wake();
     }
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().set_breakpoints`")]
     pub fn set_stops(&mut self, addresses: &[u64]) {
-        self.debug_mut().set_breakpoints(addresses)
+        self.debug_mut().set_breakpoints(addresses);
     }
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().add_breakpoint`")]
@@ -299,12 +299,12 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().catch_exceptions`")]
     pub fn set_exception_stops(&mut self, vectors: u32) {
-        self.debug_mut().catch_exceptions(vectors)
+        self.debug_mut().catch_exceptions(vectors);
     }
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().catch_system_calls`")]
     pub fn set_system_call_stops(&mut self, stops: bool) {
-        self.debug_mut().catch_system_calls(stops)
+        self.debug_mut().catch_system_calls(stops);
     }
 
     #[deprecated(since = "0.1.0", note = "use `nested().is_in_guest`")]
@@ -314,7 +314,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `nested_mut().measure_walks`")]
     pub fn measure_nested_walks(&mut self, policy: NestedWalks) {
-        self.nested_mut().measure_walks(policy)
+        self.nested_mut().measure_walks(policy);
     }
 
     #[deprecated(since = "0.1.0", note = "use `nested().walk_counters`")]
@@ -339,7 +339,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `native_mut().set_address_spaces`")]
     pub fn set_user_stops(&mut self, stops: UserStops) {
-        self.native_mut().set_address_spaces(stops)
+        self.native_mut().set_address_spaces(stops);
     }
 
     #[deprecated(since = "0.1.0", note = "use `native().initial_user_instructions`")]
@@ -364,17 +364,17 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `native_mut().set_context`")]
     pub fn set_user_context(&mut self, context: &UserContext) {
-        self.native_mut().set_context(context)
+        self.native_mut().set_context(context);
     }
 
     #[deprecated(since = "0.1.0", note = "use `native_mut().enter`")]
     pub fn enter_user(&mut self) {
-        self.native_mut().enter()
+        self.native_mut().enter();
     }
 
     #[deprecated(since = "0.1.0", note = "use `native_mut().leave`")]
     pub fn leave_user(&mut self) {
-        self.native_mut().leave()
+        self.native_mut().leave();
     }
 
     #[deprecated(since = "0.1.0", note = "use `native_mut().tsc`")]
@@ -384,7 +384,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `native_mut().trap_after_step`")]
     pub fn trap_after_step(&mut self) {
-        self.native_mut().trap_after_step()
+        self.native_mut().trap_after_step();
     }
 
     #[deprecated(since = "0.1.0", note = "use `native().next_status_flags`")]
@@ -399,7 +399,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `native().page_table_entries`")]
     pub fn user_entries(&self, linear: u64, entries: &mut [u64; 512]) {
-        self.native().page_table_entries(linear, entries)
+        self.native().page_table_entries(linear, entries);
     }
 
     #[deprecated(since = "0.1.0", note = "use `native().has_code`")]
@@ -409,7 +409,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().set_pause_exit`")]
     pub fn set_pause_exit(&mut self, ends_run: bool) {
-        self.vmm_mut().set_pause_exit(ends_run)
+        self.vmm_mut().set_pause_exit(ends_run);
     }
 
     #[deprecated(since = "0.1.0", note = "use `profile().system_calls`")]
@@ -424,12 +424,12 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `mmu_mut().set_a20`")]
     pub fn set_a20(&mut self, open: bool) {
-        self.mmu_mut().set_a20(open)
+        self.mmu_mut().set_a20(open);
     }
 
     #[deprecated(since = "0.1.0", note = "use `mmu_mut().flush_tlb`")]
     pub fn flush_tlb(&mut self) {
-        self.mmu_mut().flush_tlb()
+        self.mmu_mut().flush_tlb();
     }
 
     #[deprecated(since = "0.1.0", note = "use `vmm().interruptibility`")]
@@ -439,22 +439,22 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().set_interruptibility`")]
     pub fn set_interruptibility(&mut self, state: Interruptibility) {
-        self.vmm_mut().set_interruptibility(state)
+        self.vmm_mut().set_interruptibility(state);
     }
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().halt`")]
     pub fn halt(&mut self) {
-        self.vmm_mut().halt()
+        self.vmm_mut().halt();
     }
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().clear_shutdown`")]
     pub fn clear_shutdown(&mut self) {
-        self.vmm_mut().clear_shutdown()
+        self.vmm_mut().clear_shutdown();
     }
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().set_fx`")]
     pub fn set_fx(&mut self, image: &[u8; 512]) {
-        self.vmm_mut().set_fx(image)
+        self.vmm_mut().set_fx(image);
     }
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().read_msr`")]
@@ -474,12 +474,12 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().set_tsc_offset`")]
     pub fn set_tsc_offset(&mut self, offset: u64) {
-        self.vmm_mut().set_tsc_offset(offset)
+        self.vmm_mut().set_tsc_offset(offset);
     }
 
     #[deprecated(since = "0.1.0", note = "use `vmm_mut().set_tsc_adjust`")]
     pub fn set_tsc_adjust(&mut self, value: u64) {
-        self.vmm_mut().set_tsc_adjust(value)
+        self.vmm_mut().set_tsc_adjust(value);
     }
 
     #[deprecated(since = "0.1.0", note = "use `nested().vmx_state`")]
@@ -489,17 +489,17 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `mmu_mut().set_legacy_invlpg`")]
     pub fn set_legacy_invlpg(&mut self, is_enabled: bool) {
-        self.mmu_mut().set_legacy_invlpg(is_enabled)
+        self.mmu_mut().set_legacy_invlpg(is_enabled);
     }
 
     #[deprecated(since = "0.1.0", note = "use `mmu_mut().set_speculative_walks`")]
     pub fn set_speculative_walks(&mut self, is_enabled: bool) {
-        self.mmu_mut().set_speculative_walks(is_enabled)
+        self.mmu_mut().set_speculative_walks(is_enabled);
     }
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().add_watchpoint`")]
     pub fn watch(&mut self, watchpoint: Watchpoint) {
-        self.debug_mut().add_watchpoint(watchpoint)
+        self.debug_mut().add_watchpoint(watchpoint);
     }
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().remove_watchpoint`")]
@@ -509,7 +509,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `debug_mut().set_watchpoints`")]
     pub fn set_watches(&mut self, watchpoints: &[Watchpoint]) {
-        self.debug_mut().set_watchpoints(watchpoints)
+        self.debug_mut().set_watchpoints(watchpoints);
     }
 
     #[deprecated(since = "0.1.0", note = "use `jit().hot_code`")]
@@ -524,7 +524,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `jit_mut().preallocate`")]
     pub fn expect_guest(&mut self) {
-        self.jit_mut().preallocate()
+        self.jit_mut().preallocate();
     }
 
     #[deprecated(since = "0.1.0", note = "use `jit().translated_block`")]
@@ -544,7 +544,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `jit_mut().set_threshold`")]
     pub fn set_translation(&mut self, after: Option<u32>) {
-        self.jit_mut().set_threshold(after)
+        self.jit_mut().set_threshold(after);
     }
 
     #[deprecated(since = "0.1.0", note = "use `jit().counters`")]
@@ -554,7 +554,7 @@ impl Cpu {
 
     #[deprecated(since = "0.1.0", note = "use `jit_mut().record_recent_code`")]
     pub fn watch_code(&mut self) {
-        self.jit_mut().record_recent_code()
+        self.jit_mut().record_recent_code();
     }
 
     #[deprecated(since = "0.1.0", note = "use `jit().recent_code`")]

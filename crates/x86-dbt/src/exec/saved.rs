@@ -23,6 +23,16 @@ use crate::memory::translations::Translations;
 /// In addition to the registers that programs see, which are in [`State`], it holds pending events,
 /// and the address translations looked up since the guest last flushed them. All fields are public,
 /// so that `restore` validates them.
+///
+/// ```
+/// # let guest = include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/guest.rs"));
+/// # let mut cpu = guest(b"\x40\xeb\xfd");
+/// let saved = cpu.save();
+/// cpu.resume(&mut x86_dbt::Isolated, 100);
+/// cpu.restore(&saved)?;
+/// assert_eq!((cpu.retired(), cpu.state()), (0, saved.state));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]

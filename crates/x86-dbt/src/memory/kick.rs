@@ -20,6 +20,17 @@ const KICK: i64 = 1 << 62;
 /// Usually the processor executes a few more instructions. A kick that arrives while it changes
 /// between interpreted and translated code can be lost until its budget is used up, so repeat it if
 /// you wait.
+///
+/// ```
+/// # let guest = include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/guest.rs"));
+/// # let mut cpu = guest(b"\x40\xeb\xfd");
+/// use x86_dbt::{ExitReason, Isolated};
+///
+/// // The guest is in an endless loop.
+/// let kicker = cpu.kicker();
+/// std::thread::spawn(move || kicker.kick());
+/// assert_eq!(cpu.resume(&mut Isolated, u64::MAX), ExitReason::Kicked);
+/// ```
 #[derive(Clone)]
 pub struct Kicker {
     /// The first view of the processor's frame; all views share the header.

@@ -29,6 +29,20 @@ use regions::advise_huge_pages;
 /// Clones are the same RAM. Give one to each processor of a machine. They are time-sliced, or run
 /// [in parallel](Ram::in_parallel). If one of them, or a device, writes to code that another has
 /// decoded, that one is notified before it runs again.
+///
+/// ```
+/// use x86_dbt::Ram;
+/// use x86_dbt::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
+///
+/// let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), 1 << 20)])?;
+/// let ram = Ram::new(memory.clone())?;
+/// let checkpoint = ram.checkpoint();
+/// // Devices announce their writes; processors need not.
+/// ram.before_write(0x1000, 1);
+/// memory.write_obj(7_u8, GuestAddress(0x1000))?;
+/// assert_eq!(ram.changed_since(checkpoint), Some(vec![0x1000]));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 pub struct Ram {
     regions: Regions,
