@@ -65,7 +65,7 @@ pub enum OpenError {
     /// A file that the image needs is in another directory. This is not allowed by default, since
     /// an image from elsewhere could refer to any file of this host.
     #[error(
-        "{} needs {}, which is not in its folder: move it there, or allow it if you trust the image",
+        "{} needs {}, which is not in its folder: move it there, or if you trust the image, merge both with `qemu-img convert` (in Rust, set `Backing::Anywhere`)",
         path.display(),
         needed.display()
     )]
