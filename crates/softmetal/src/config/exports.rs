@@ -44,6 +44,7 @@ impl Config {
                 exports.set(dir.as_ref(), true);
             }
             exports.hide_private("/etc".as_ref());
+            exports.show_resolver("/etc/resolv.conf".as_ref());
             // A hidden directory is empty, and serves as a mount point.
             let mount_points = self
                 .shared_dirs()?
@@ -79,6 +80,19 @@ impl Exports {
                 self.0.insert(path.to_owned(), true);
             }
             self.0.insert(target, is_shown);
+        }
+    }
+
+    /// Shows the public file that `link` leads to, as on WSL, since the guest mounts its own there.
+    fn show_resolver(&mut self, link: &Path) {
+        let is_public = |file: &PathBuf| {
+            file.metadata()
+                .is_ok_and(|file| file.is_file() && file.mode() & 0o4 != 0)
+        };
+        if let Some(file) = link.canonicalize().ok().filter(is_public)
+            && !file.starts_with("/run")
+        {
+            self.0.insert(file, true);
         }
     }
 
@@ -125,6 +139,21 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     use super::*;
+
+    #[test]
+    fn only_a_public_target_of_resolv_conf_is_shown() {
+        let top = tempfile::tempdir_in("/tmp").unwrap();
+        let [file, link] =
+            ["file", "link"].map(|name| top.path().canonicalize().unwrap().join(name));
+        fs::write(&file, "").unwrap();
+        symlink(&file, &link).unwrap();
+        for (mode, is_shown) in [(0o644, true), (0o600, false)] {
+            fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
+            let mut exports = Exports([("/".into(), false)].into());
+            exports.show_resolver(&link);
+            assert_eq!(exports.shown_trees().contains(&file), is_shown);
+        }
+    }
 
     #[test]
     fn private_files_and_links_to_them_are_not_shown() {
