@@ -44,7 +44,8 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `chown`.
+    /// Those of `chown`. `EMLINK` if the owner of a symbolic link, pipe or socket would have to be
+    /// stored in several directories.
     pub fn set_owner(&self, file: &File, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
         self.check_writable()?;
         let old = self.attributes(file)?;
@@ -52,14 +53,22 @@ impl Export {
         let [uid, gid] = [uid, gid].map(|id| id.filter(|&id| id != u32::MAX));
         let new = (uid.unwrap_or(old.stx_uid), gid.unwrap_or(old.stx_gid));
         match self.set_host_owner(file, new) {
-            Ok(()) => self.update(file, |stored| stored.owner = None),
+            Ok(()) => self.store_owner(file, None),
             // INVAL: the owner does not exist in this process's user namespace.
             Err(Errno::PERM | Errno::INVAL) if self.is_mapped(&host::status(file)?) => {
-                self.update(file, |stored| stored.owner = Some(new))
+                self.store_owner(file, Some(new))
             }
             Err(Errno::PERM) if new == (old.stx_uid, old.stx_gid) => Ok(()),
             result => result,
         }
+    }
+
+    fn store_owner(&self, file: &File, owner: Option<Owner>) -> Result<()> {
+        if self.overrides(file, &host::status(file)?).owner == owner {
+            return Ok(());
+        }
+        self.check_links(file)?;
+        self.update(file, |stored| stored.owner = owner)
     }
 
     fn set_host_owner(&self, file: &File, owner: Owner) -> Result<()> {

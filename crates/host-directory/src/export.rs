@@ -14,6 +14,7 @@ use rustix::process::geteuid;
 use crate::View;
 use crate::host::{self, DESCRIPTORS};
 use crate::overrides::{self, Memory, Owner};
+use crate::widening::Widening;
 
 const WIDENING_RETRIES: usize = 16;
 
@@ -31,6 +32,7 @@ pub struct Export {
     /// An owner on the host, and the owner that the guest sees instead.
     pub(crate) mapping: Option<(Owner, Owner)>,
     pub(crate) memory: Mutex<Memory>,
+    pub(crate) widening: Widening,
 }
 
 /// Translates the entries of one host directory for the guest.
@@ -62,6 +64,7 @@ impl Export {
             user: geteuid().as_raw(),
             mapping: None,
             memory: Mutex::default(),
+            widening: Widening::default(),
         })
     }
 
@@ -172,47 +175,29 @@ impl Export {
     /// denied, their owner gets the missing permissions for a second attempt. The guest's kernel
     /// has checked the rights of its own user.
     pub(crate) fn as_root<T>(&self, files: &[&File], call: impl Fn() -> Result<T>) -> Result<T> {
+        self.with_access(files, false, call)
+    }
+
+    /// Like [`as_root`](Self::as_root). `sets_attributes` if `call` changes those of the files.
+    pub(crate) fn with_access<T>(
+        &self,
+        files: &[&File],
+        sets_attributes: bool,
+        call: impl Fn() -> Result<T>,
+    ) -> Result<T> {
         match call() {
             Err(Errno::ACCESS) if !self.read_only && self.mapping.is_some() => {}
             result => return result,
         }
         // Another server can take back the permissions that this one found or added.
         for _ in 0..WIDENING_RETRIES {
-            match with_owner_access(files, &call) {
+            match self.widening.run(files, sets_attributes, &call) {
                 Err(Errno::ACCESS) => {}
                 result => return result,
             }
         }
         Err(Errno::ACCESS)
     }
-}
-
-fn with_owner_access<T>(files: &[&File], call: impl Fn() -> Result<T>) -> Result<T> {
-    let mut widened = Vec::new();
-    for &file in files {
-        let Ok(status) = host::status(file) else {
-            continue;
-        };
-        let mode = host::mode(&status);
-        let wider = mode
-            | if host::kind(&status).is_dir() {
-                0o700
-            } else {
-                0o600
-            };
-        if wider != mode && host::set_mode(file, wider).is_ok() {
-            widened.push((file, mode, wider));
-        }
-    }
-    widened
-        .into_iter()
-        .fold(call(), |result, (file, mode, wider)| {
-            match host::status(file) {
-                // Another process's `chmod` stays. The kernel itself may clear set-ID bits.
-                Ok(now) if (host::mode(&now) ^ wider) & !overrides::SET_ID != 0 => result,
-                _ => host::set_mode(file, mode).and(result),
-            }
-        })
 }
 
 impl Listing<'_> {
@@ -238,21 +223,5 @@ impl Listing<'_> {
         view.is_none_or(|view| {
             view.contains(&self.path.join(OsStr::from_bytes(name)), is_directory)
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn chmod_during_a_widened_call_is_kept() {
-        let file = tempfile::tempfile().unwrap();
-        let mode = || host::status(&file).map(|status| host::mode(&status));
-        host::set_mode(&file, 0o444).unwrap();
-        assert_eq!(with_owner_access(&[&file], mode), Ok(0o644));
-        assert_eq!(mode(), Ok(0o444));
-        with_owner_access(&[&file], || host::set_mode(&file, 0o400)).unwrap();
-        assert_eq!(mode(), Ok(0o400));
     }
 }

@@ -1,5 +1,5 @@
 #![doc = include_str!("../README.md")]
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 mod attributes;
 mod export;
@@ -7,10 +7,13 @@ pub mod host;
 mod locks;
 mod names;
 mod overrides;
+mod scatter;
 mod view;
+mod widening;
 mod xattr;
 
 pub use export::{Export, Listing};
 pub use locks::{FileLocks, Lock, LockClass, LockKind};
 pub use names::Creator;
+pub use scatter::write_ranges;
 pub use view::View;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::sync::{MutexGuard, PoisonError};
 
-use rustix::fs::{FileType, FlockOperation, OFlags, Statx, XattrFlags, flock, lgetxattr};
+use rustix::fs::{Dir, FileType, FlockOperation, OFlags, Statx, XattrFlags, flock, lgetxattr};
 use rustix::io::{Errno, Result};
 
 use crate::Export;
@@ -44,13 +44,19 @@ pub(crate) struct Memory {
 }
 
 impl Export {
-    /// A message for the user, if the host could not store some owners or modes.
+    /// A message for the user, if some owners or modes may not last.
     #[must_use]
-    pub fn warning(&self) -> Option<&'static str> {
-        (!self.memory().unstored.is_empty()).then_some(
+    pub fn warning(&self) -> Option<String> {
+        if let Some(path) = self.widening.contended.get() {
+            return Some(format!(
+                "the guest's access to {path:?} may have undone another process's chmod: check its mode"
+            ));
+        }
+        (!self.memory().unstored.is_empty()).then(|| {
             "some owners or modes last only for this run: the shared directory's file system has \
-             no extended attributes, or no room for more",
-        )
+             no extended attributes, or no room for more"
+                .to_owned()
+        })
     }
 
     fn memory(&self) -> MutexGuard<'_, Memory> {
@@ -173,6 +179,21 @@ impl Export {
             // An entry that is left behind only takes space.
             let _ = self.set_entry_owner(directory, status, None);
         }
+    }
+
+    /// Fails with `EMLINK` if a stored owner would not apply to all of the file's names.
+    pub(crate) fn check_links(&self, file: &File) -> Result<()> {
+        let status = host::status(file)?;
+        if has_xattrs(&status) || status.stx_nlink <= 1 {
+            return Ok(());
+        }
+        let entries = Dir::new(self.reopen(&self.parent(file)?, OFlags::RDONLY)?)?;
+        let links = entries
+            .map_while(Result::ok)
+            .filter(|entry| entry.ino() == status.stx_ino);
+        (links.count() == status.stx_nlink as usize)
+            .then_some(())
+            .ok_or(Errno::MLINK)
     }
 
     fn parent(&self, file: &File) -> Result<File> {

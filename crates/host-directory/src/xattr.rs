@@ -110,12 +110,14 @@ impl Export {
         flags: XattrFlags,
     ) -> Result<()> {
         self.check_writable()?;
-        self.as_root(&[file], || setxattr(host::path(file), name, value, flags))
+        self.with_access(&[file], true, || {
+            setxattr(host::path(file), name, value, flags)
+        })
     }
 
     pub(crate) fn remove_host_xattr(&self, file: &File, name: &[u8]) -> Result<()> {
         self.check_writable()?;
-        self.as_root(&[file], || removexattr(host::path(file), name))
+        self.with_access(&[file], true, || removexattr(host::path(file), name))
     }
 }
 

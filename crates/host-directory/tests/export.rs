@@ -86,6 +86,23 @@ fn roots_changes_persist(top: &Path) -> Result<()> {
         (&closed, b"link"),
         RenameFlags::WHITEOUT,
     )?;
+    let first = export.symlink(&closed, b"first", b"f", creator)?;
+    for (directory, uid) in [(&closed, 9), (export.root(), 10)] {
+        export.link(&first, directory, b"second")?;
+        let is_refused = uid == 10 && !geteuid().is_root();
+        assert_eq!(
+            export.set_owner(&first, Some(uid), None).err(),
+            is_refused.then_some(Errno::MLINK)
+        );
+        for link in [&first, &export.look_up(directory, b"second")?] {
+            assert_eq!(
+                export.attributes(link)?.stx_uid,
+                if is_refused { 9 } else { uid }
+            );
+        }
+        export.unlink(directory, b"second", AtFlags::empty())?;
+    }
+    export.unlink(&closed, b"first", AtFlags::empty())?;
     assert_eq!(export.warning(), None);
 
     let export = mapped(top);

@@ -17,7 +17,6 @@
 //! # Ok::<(), linux_guests::Error>(())
 //! ```
 
-mod agent;
 mod api;
 mod guest;
 mod mounts;
@@ -139,6 +138,7 @@ pub struct Daemon {
     /// Each share with its device and inode number, to detect a replaced directory.
     folders: Vec<(SharedFolder, (u64, u64))>,
     shares: usize,
+    servers: machine::virtio_fs::Guest,
     disk: PathBuf,
     /// The bytes that the guest may add to the disk, if space was low at the start.
     space_limit: Option<u64>,
@@ -164,6 +164,7 @@ impl Daemon {
             api,
             folders: Vec::new(),
             shares: 0,
+            servers: machine::virtio_fs::Guest::default(),
             disk: settings.disk.clone(),
             space_limit: space::reserve_or_limit(&settings.disk),
         };
@@ -255,7 +256,8 @@ impl Daemon {
         // A VM that an earlier release has saved has only the driver for 9p.
         let drivers = guest::output(self.guest.ports(), &action, "cat /proc/filesystems")?;
         if drivers.contains("virtiofs") {
-            let opened = share::open_virtio_fs(path, read_only, Some(owner))?.with_refresh_agent();
+            let opened =
+                share::open_virtio_fs(path, read_only, Some(owner))?.with_guest(&self.servers);
             let device = VirtioDirectory::new(&tag, opened).doing(|| action.clone())?;
             self.guest
                 .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
@@ -265,7 +267,6 @@ impl Daemon {
             self.guest
                 .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
         }
-        // The agent derives each tag from the order of the devices.
         self.shares += 1;
         let script = format!("mount_folder {tag} {}", quoted(&folder.at));
         self.guest.run(&action, &script)?;

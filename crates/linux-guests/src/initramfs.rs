@@ -93,6 +93,7 @@ pub struct RamDisk<'a> {
     full_setup: bool,
     module_index: Option<&'a ModuleIndex>,
     caller: Option<&'a Caller>,
+    share_agent: bool,
     supervisor: bool,
     overlay: Option<&'a Overlay>,
 }
@@ -150,6 +151,7 @@ impl<'a> RamDisk<'a> {
             full_setup: false,
             module_index: None,
             caller: None,
+            share_agent: false,
             supervisor: false,
             overlay: None,
         }
@@ -195,9 +197,9 @@ impl<'a> RamDisk<'a> {
         }
     }
 
-    /// Mounts all host directories by virtio-fs instead of 9p. With [`Streams`], the guest then
-    /// also handles [`Streams::SYNC`], [`Streams::REFRESH`] and [`Streams::WAITER`], and the
-    /// host must answer [`Streams::TIME_REQUEST`].
+    /// Mounts all host directories by virtio-fs instead of 9p. With [`Streams`], the host must then
+    /// answer [`Streams::TIME_REQUEST`], and a guest without a supervisor handles
+    /// [`Streams::SYNC`], [`Streams::REFRESH`] and [`Streams::WAITER`].
     #[must_use]
     pub fn with_virtio_fs(self, virtio_fs: bool) -> Self {
         Self { virtio_fs, ..self }
@@ -309,6 +311,9 @@ impl<'a> RamDisk<'a> {
         }
         for (path, program) in self.programs {
             archive.add_with_parents(path, EXECUTABLE, program)?;
+        }
+        if self.share_agent {
+            archive.add(shares::AGENT_PATH, EXECUTABLE, shares::AGENT)?;
         }
         if self.starts_system() {
             let init = self.shared_root.map_or("/sbin/init", |root| &root.init);

@@ -91,6 +91,7 @@ pub(crate) fn load(ram: &Ram, shape: &GuestConfig, task: Task<'_>) -> Result<Sta
         .with_disk(&modules)
         .with_host_files(host_files.as_ref())
         .with_virtio_fs(share.is_some() && !shape.storage.uses_9p)
+        .with_share_agent(share.is_some())
         .with_uncached_9p(true)
         .build();
     let initrd = initrd.context("cannot make the initial RAM disk")?;

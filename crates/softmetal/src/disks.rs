@@ -58,7 +58,7 @@ fn describe(failure: &DeviceFailure, storage: &StorageArgs) -> String {
         Bus::Scsi | Bus::Cdrom | Bus::Ata => Some(files.join(" or ")),
         Bus::Virtio => files.get(failure.number).cloned(),
     };
-    match file {
+    match file.filter(|file| !file.is_empty()) {
         Some(file) => format!("{file}: {}", failure.error),
         None => failure.to_string(),
     }

@@ -131,12 +131,7 @@ fn policy(config: &Config) -> Result<Sandbox> {
         _ => Sandbox::new(),
     };
     sandbox.allow(Calls::Files).allow(Calls::Streams);
-    for path in [
-        "/proc/self",
-        "/proc/cpuinfo",
-        "/proc/locks",
-        "/sys/fs/cgroup",
-    ] {
+    for path in ["/proc/self", "/proc/cpuinfo", "/sys/fs/cgroup"] {
         sandbox.allow_path(path, Access::Read);
     }
     if config.storage.host_tools {

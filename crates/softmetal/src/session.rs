@@ -7,6 +7,7 @@ pub(crate) mod shutdown;
 pub(crate) mod stream_names;
 mod verdict;
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -87,6 +88,7 @@ impl Session {
             }
             Ok(end)
         });
+        self.finish_9p_shares();
         let lost = self.failures.finish(&mut self.board, &config.storage);
         let elapsed = started.elapsed();
         if self.console.is_mid_line() {
@@ -194,7 +196,7 @@ impl Session {
         let mut keyboard = keyboard(config);
         let progress = progress();
         let limit = config.program.timeout.map(Duration::from_secs);
-        let mut share_checks = shares::Checks::default();
+        let mut share_warnings = BTreeSet::new();
         let mut clock = ClockSync::AwaitsRequest;
         let (mut request, mut shutdown) = (None, None::<Shutdown>);
         if config.program.supervisor {
@@ -237,7 +239,7 @@ impl Session {
             let stop = self.advance(config.processor.icount, slice)?;
             self.sync_clock(&mut clock, slice_start, config);
             self.failures.poll(&mut self.board, &config.storage);
-            self.check_shares(&mut share_checks);
+            self.print_share_warnings(&mut share_warnings);
             self.media.capture(&mut self.board);
             let debug_output = self.board.take_debug_output();
             if config.qemu.is_none() {
@@ -374,7 +376,7 @@ impl Session {
 
     /// Sends the next chunk of stdin, if the guest has asked for one.
     fn forward_stdin(&mut self, keyboard: &mut Keyboard) {
-        if !self.status.wants_input() {
+        if !self.status.wants_input() || !self.are_shares_current() {
             return;
         }
         if let Some(chunk) = keyboard.chunk(Streams::PIECE) {

@@ -8,7 +8,7 @@ use linux_guests::initramfs::{SHARE, TOOLS};
 use linux_guests::{debian, share};
 use machine::kernel::Ram;
 use machine::virtio_9p::{Folder, Owner};
-use machine::virtio_fs::{ReadOnlyFolder, View};
+use machine::virtio_fs::{Guest, ReadOnlyFolder, View};
 use machine::{Board, VirtioDirectory, VirtioFiles, VirtioShare, VirtioSlot};
 
 use crate::config::{Config, Mode, ShareProtocol};
@@ -107,6 +107,7 @@ impl Shares {
         has_ended: &Arc<AtomicBool>,
     ) -> Result<Self> {
         let mut shares = Self::default();
+        let guest = Guest::default();
         let ids = |owner: Owner| (owner.uid, owner.gid);
         let mapping = config
             .storage
@@ -121,13 +122,10 @@ impl Shares {
                 shares.add_9p(config, &tag, directory)?;
                 continue;
             }
-            let mut directory =
+            let directory =
                 share::open_virtio_fs(&dir.path, dir.read_only, config.storage.shown_owner)?
+                    .with_guest(&guest)
                     .with_end_flag(Arc::clone(has_ended));
-            // The agent runs beside a command, and needs the control port.
-            if config.program.run.is_some() || config.program.awaits_commands {
-                directory = directory.with_refresh_agent();
-            }
             shares
                 .over_virtio_fs
                 .push(VirtioDirectory::new(&tag, directory)?);
@@ -139,6 +137,7 @@ impl Shares {
             let mut root = ReadOnlyFolder::open("/")
                 .context("cannot share /")?
                 .with_view(root_view(config)?)
+                .with_guest(&guest)
                 .with_static_trees(&SYSTEM_TREES);
             if let Some((host, guest)) = mapping {
                 root = root.with_mapped_owner(host, guest);
@@ -150,6 +149,7 @@ impl Shares {
                 TOOLS,
                 Folder::open("/", true)
                     .context("cannot share /")?
+                    .with_loose_cache()
                     .with_view(root_view(config)?),
             )?;
         }

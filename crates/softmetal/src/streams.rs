@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use anyhow::{Result, bail};
 use linux_guests::initramfs::Streams;
 use machine::kernel::Ram;
-use machine::virtio_fs::LockWaiter;
 use machine::{Board, SerialPort, VirtioSlot, VirtioTerminal};
 
 use crate::config::{Config, ConsoleArg, StreamsArg};
@@ -32,10 +31,8 @@ struct StatusState {
     code: Option<u8>,
     illegal_instruction: bool,
     refused_allocation: bool,
-    has_synced: bool,
     wants_time: bool,
     has_set_time: bool,
-    signalled: Vec<LockWaiter>,
     discarded: Vec<String>,
     /// Notified when the command exits.
     console: Option<Console>,
@@ -180,11 +177,6 @@ impl GuestStatus {
         state.line.clear();
     }
 
-    /// Whether the guest has answered [`Streams::SYNC`].
-    pub(crate) fn has_synced(&self) -> bool {
-        self.state().has_synced
-    }
-
     /// Whether the guest has asked for the time of day.
     pub(crate) fn wants_time(&self) -> bool {
         self.state().wants_time
@@ -193,11 +185,6 @@ impl GuestStatus {
     /// Whether the guest has set its clock to that time.
     pub(crate) fn has_set_time(&self) -> bool {
         self.state().has_set_time
-    }
-
-    /// Takes the guest's answers to [`Streams::WAITER`].
-    pub(crate) fn take_signalled(&self) -> Vec<LockWaiter> {
-        std::mem::take(&mut self.state().signalled)
     }
 
     fn state(&self) -> MutexGuard<'_, StatusState> {
@@ -238,14 +225,10 @@ impl Write for GuestStatus {
                 state.illegal_instruction = true;
             } else if line.contains(Streams::REFUSED_ALLOCATION) {
                 state.refused_allocation = true;
-            } else if line.contains(Streams::SYNCED) {
-                state.has_synced = true;
             } else if line.contains(Streams::TIME_REQUEST) {
                 state.wants_time = true;
             } else if line.contains(Streams::TIME_SET) {
                 state.has_set_time = true;
-            } else if state.signalled.len() < SIGNALLED_MAX {
-                state.signalled.extend(parse_signalled(&line));
             }
         }
         Ok(bytes.len())
@@ -258,18 +241,6 @@ impl Write for GuestStatus {
 
 const LINE_MAX: usize = 64;
 pub(crate) const DISCARDED_MAX: usize = 8;
-const SIGNALLED_MAX: usize = 1024;
-
-fn parse_signalled(line: &str) -> Option<LockWaiter> {
-    let (pid, unique) = line
-        .strip_prefix(Streams::SIGNALLED)?
-        .trim_end()
-        .split_once(' ')?;
-    Some(LockWaiter {
-        pid: pid.parse().ok()?,
-        unique: unique.parse().ok()?,
-    })
-}
 
 /// Whether the stream is `/dev/null`, or closed.
 fn is_dev_null(stream: impl AsFd) -> bool {

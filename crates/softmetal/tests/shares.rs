@@ -155,23 +155,70 @@ mod coherence {
                 errors.contains("changed the same page of \"data\""),
                 "{errors}"
             );
-            for text in [
-                "both held the lock on the directory \"./d\"",
-                "split an append to \"torn\"",
-            ] {
-                assert!(errors.contains(text), "{errors}");
-            }
+            assert!(errors.contains("split an append to \"torn\""), "{errors}");
         }
     }
 
     for_each_account!(check);
 }
 
+mod agent {
+    use super::*;
+
+    fn check(account: &Account) {
+        if let Some(errors) = sides(account, "agent") {
+            assert_eq!(
+                errors.matches("before the host was locked").count(),
+                1,
+                "{errors}"
+            );
+            assert!(
+                errors.contains("directory \"./d\" did not exclude"),
+                "{errors}"
+            );
+        }
+    }
+
+    for_each_account!(check);
+}
+
+#[test]
+#[ignore = "system test"]
+fn shell_without_a_command_has_the_agent() {
+    let Some(account) = Account::new(false, "6.1") else {
+        return;
+    };
+    let ended = account.succeed(
+        ": > ../output
+        { timeout 300 sh -c 'until grep -q \"/# \" ../output; do sleep 0.2; done'
+          echo \"chroot /host flock -n $PWD true; echo \\$? > /host$PWD/code; poweroff -f\"
+        } | flock . $RUN --share . --host-tools --timeout 300 > ../output
+        cat code",
+    );
+    assert_eq!(ended.out, "1\n");
+}
+
+#[test]
+#[ignore = "system test"]
+fn deterministic_run_warns_of_a_directory_lock() {
+    if let Some(account) = Account::new(false, "6.1") {
+        let ended = account.succeed("$RUN --icount -- flock . true");
+        assert!(
+            ended.errors.contains("flock of a shared directory"),
+            "{ended:?}"
+        );
+    }
+}
+
 mod uncached_9p {
     use super::*;
 
     fn check(account: &Account) {
-        sides(account, "over_9p");
+        if let Some(errors) = sides(account, "over_9p") {
+            for text in ["cannot clear O_APPEND", "which the guest had cached"] {
+                assert!(errors.contains(text), "{errors}");
+            }
+        }
     }
 
     for_each_account!(check);
@@ -204,13 +251,14 @@ fn restored_guest_keeps_its_files_and_locks() {
     };
     let ended = account.succeed(
         "$RUN --save ../saved --expect ready -- sh -ec '
-            echo kept > gone; exec 3>> log 4< gone; rm gone; flock 3; echo before >&3; echo ready
+            echo kept > gone; exec 3>> log 4< gone; rm gone; flock 3; exec 5< .
+            echo before >&3; echo ready
             until [ -e restored ]; do sleep 0.1; done
-            flock -n log true || cat <&4 >&3' >&2
+            flock -n 5 || flock -n log true || cat <&4 >&3' >&2
         echo host >> log; : > restored
         restore=\"${RUN% -k *} --restore ../saved --share . --host-tools --timeout 300\"
         flock log $restore || echo refused
-        $restore >&2; cat log",
+        flock . $restore >&2; cat log",
     );
     assert_eq!(ended.out, "refused\nbefore\nhost\nkept\n");
     assert!(
@@ -234,4 +282,10 @@ fn sync_and_fsync_reach_the_host() {
         grep /project ../calls | grep -o '[a-z]*sync[a-z]*(' | tr -d '\\n'",
     );
     assert_eq!(ended.out, "syncfs(fsync(syncfs(fdatasync(fsync(");
+    let ended = account.succeed(
+        "strace -f --seccomp-bpf -zy -e trace=syncfs -o ../calls \\
+            $RUN --share-protocol 9p -- sh -ec 'echo > f; sync'
+        grep -c /project ../calls",
+    );
+    assert_eq!(ended.out, "1\n");
 }

@@ -24,6 +24,8 @@ pub struct Request<'a> {
     pub gid: u32,
     /// The caller's thread ID in the guest.
     pub pid: u32,
+    /// The guest's time in nanoseconds.
+    pub now: u64,
 }
 
 impl<'a> Request<'a> {
@@ -38,6 +40,7 @@ impl<'a> Request<'a> {
             uid: 0,
             gid: 0,
             pid: 0,
+            now: 0,
         }
     }
 }
@@ -161,6 +164,7 @@ impl VirtioFs {
         chain: &Chain,
         memory: &M,
         server: &mut dyn Server,
+        now: u64,
     ) -> Option<u32> {
         let mut header = [[0; 4]; IN_HEADER / 4];
         if chain.read(memory, 0, header.as_flattened_mut()).ok() != Some(IN_HEADER) {
@@ -184,6 +188,7 @@ impl VirtioFs {
                         uid,
                         gid,
                         pid,
+                        now,
                     },
                     &mut self.reply,
                 )
@@ -288,7 +293,7 @@ impl<S: Server> Serve<S> for VirtioFs {
         let is_batched = self.batches_forgets && index == 0;
         if self.poll_at[index].take_if(|at| *at <= now).is_some() {
             for (head, chain) in std::mem::take(&mut self.postponed[index]) {
-                match self.handle_request(&chain, memory, server) {
+                match self.handle_request(&chain, memory, server, now) {
                     Some(written) => complete(queue, head, written)?,
                     None => self.postponed[index].push((head, chain)),
                 }
@@ -307,7 +312,7 @@ impl<S: Server> Serve<S> for VirtioFs {
                 break;
             };
             keeps_polling = is_batched;
-            match self.handle_request(&chain, memory, server) {
+            match self.handle_request(&chain, memory, server, now) {
                 Some(written) => complete(queue, head, written)?,
                 None => self.postponed[index].push((head, chain.clone())),
             }

@@ -1,8 +1,10 @@
 //! FUSE servers for a host directory.
 
+mod agent;
 mod attributes;
 mod directory_locks;
 mod files;
+mod guest;
 mod locks;
 mod lookup;
 mod names;
@@ -12,9 +14,11 @@ mod page_cache;
 mod read_only;
 mod refresh;
 mod state;
+mod watches;
 mod wire;
 mod xattr;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -27,14 +31,14 @@ use rustix::fs::{AtFlags, FileType, fsync, readlinkat};
 use rustix::io::{Errno, Result};
 
 use crate::device::{RETRY, Request, Server};
-use directory_locks::{OpenDirectory, Unlisted};
+use agent::Agent;
 use locks::Locks;
 use lookup::{Caching, Static};
 use nodes::Nodes;
 use open::Handles;
-use refresh::Agent;
 use wire::{Fields, put};
 
+pub use guest::Guest;
 pub use locks::{LockWaiter, LockWaiters};
 pub use read_only::ReadOnlyFolder;
 pub use state::DirectoryState;
@@ -50,10 +54,17 @@ pub struct Directory {
     nodes: Nodes,
     handles: Handles,
     locks: Locks,
-    unlisted: Unlisted,
-    /// By node ID.
-    open_directories: FxHashMap<u64, OpenDirectory>,
-    lock_reports: u64,
+    guest: Guest,
+    /// Identifies this server in the guest's state.
+    id: u64,
+    /// The time of the latest request.
+    now: u64,
+    /// By request ID, results that wait until the guest's caches are current.
+    held_replies: FxHashMap<u64, Result<Vec<u8>>>,
+    /// The count of the host's changes when the static directories were last closed.
+    static_changes: u64,
+    /// The caches of a restored guest are not watched yet.
+    lacks_watches: bool,
     agent: Agent,
     /// By thread ID.
     activities: FxHashMap<u32, Activity>,
@@ -65,7 +76,7 @@ pub struct Directory {
     changed_mounts: FxHashMap<u64, Arc<File>>,
     is_mounted: bool,
     has_ended: Arc<AtomicBool>,
-    has_lacked_descriptors: bool,
+    warnings: BTreeSet<&'static str>,
     failure: Option<io::Error>,
 }
 
@@ -101,9 +112,12 @@ impl Directory {
             nodes: Nodes::new(export, &status),
             handles: Handles::default(),
             locks: Locks::default(),
-            unlisted: Unlisted::new(),
-            open_directories: FxHashMap::default(),
-            lock_reports: 0,
+            guest: Guest::default(),
+            id: guest::new_server_id(),
+            now: 0,
+            held_replies: FxHashMap::default(),
+            static_changes: 0,
+            lacks_watches: false,
             agent: Agent::default(),
             activities: FxHashMap::default(),
             stale_open: None,
@@ -111,7 +125,7 @@ impl Directory {
             changed_mounts: FxHashMap::default(),
             is_mounted: false,
             has_ended: Arc::default(),
-            has_lacked_descriptors: false,
+            warnings: BTreeSet::new(),
             failure: None,
         })
     }
@@ -152,13 +166,14 @@ impl Directory {
             format!("the guest waits for {path:?}, which only one side can map at a time: close the database on the host or in the other run")
         });
         let texts = self
-            .has_lacked_descriptors
-            .then_some(
-                "shared files need more descriptors than the host allows: raise `ulimit -Hn`",
-            )
-            .into_iter()
-            .chain(self.nodes.export.warning());
-        contended.chain(texts.map(String::from)).collect()
+            .warnings
+            .iter()
+            .copied()
+            .chain(self.guest.state().watches.warning());
+        contended
+            .chain(texts.map(String::from))
+            .chain(self.nodes.export.warning())
+            .collect()
     }
 
     /// Whether a guest has mounted the directory. Until then the server has no state.
@@ -183,12 +198,6 @@ impl Directory {
         let previous = self.activities.remove(&request.pid);
         if let Some(Activity::Searching(parent)) = previous {
             self.check_cached_name(request, parent)?;
-        }
-        if matches!(
-            request.opcode,
-            wire::OPENDIR | wire::READDIR | wire::FSYNCDIR
-        ) {
-            self.set_unlisted(node, request.opcode == wire::OPENDIR);
         }
         match request.opcode {
             wire::INIT => self.init(fields, reply)?,
@@ -216,13 +225,13 @@ impl Directory {
             wire::GETLK | wire::SETLK | wire::SETLKW => self.lock(request, reply)?,
             wire::OPENDIR => self.open_directory(node, reply)?,
             wire::READDIR | wire::READDIRPLUS => self.list(request, reply)?,
-            wire::RELEASEDIR => self.release_directory(node),
+            wire::RELEASEDIR => self.release_directory(request)?,
             wire::FSYNC | wire::FSYNCDIR | wire::SYNCFS if self.nodes.export.is_read_only() => {}
             wire::SYNCFS => self.sync_file_systems()?,
             wire::FSYNC => self.sync(fields)?,
             wire::FSYNCDIR => fsync(self.nodes.readable(node, FileType::Directory)?)?,
             wire::GETXATTR | wire::LISTXATTR => self.read_xattr(request, reply)?,
-            wire::IOCTL => return Err(Errno::NOTTY),
+            wire::IOCTL => self.ioctl(request, reply)?,
             wire::SETATTR => {
                 self.own_change(node, |this| this.set_attributes(node, fields, reply))?;
             }
@@ -326,7 +335,8 @@ impl Directory {
         self.nodes.clear();
         self.handles = Handles::default();
         self.locks.clear();
-        self.open_directories.clear();
+        self.held_replies.clear();
+        self.guest.state().files.retain(|key, _| key.0 != self.id);
         self.agent.waits.clear();
         self.activities.clear();
         self.is_mounted = false;
@@ -339,10 +349,23 @@ impl Server for Directory {
         request: Request<'_>,
         reply: &mut Vec<u8>,
     ) -> core::result::Result<(), u16> {
-        let mut result = self.dispatch(request, reply);
+        self.now = request.now;
+        if std::mem::take(&mut self.lacks_watches) {
+            self.watch_restored_nodes();
+        }
+        let mut result = match agent::message(request) {
+            Some(message) => self
+                .answer_agent(message)
+                .map(|answer| reply.extend(answer.bytes())),
+            None => self.dispatch_in_order(request, reply),
+        };
+        self.publish(request.node);
         // The limit is the system's, not that of the guest's process.
         if result == Err(Errno::MFILE) {
-            (result, self.has_lacked_descriptors) = (Err(Errno::NFILE), true);
+            result = Err(Errno::NFILE);
+            self.warnings.insert(
+                "shared files need more descriptors than the host allows: raise `ulimit -Hn`",
+            );
         }
         result.map_err(|error| u16::try_from(error.raw_os_error()).unwrap_or(u16::MAX))
     }

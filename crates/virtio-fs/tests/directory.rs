@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
-use virtio_fs::{Directory, RETRY, Request, Server};
+use virtio_fs::{Directory, RETRY, ReadOnlyFolder, Request, Server};
 
 const ROOT: u64 = 1;
 const O_RDWR: u64 = 2;
@@ -445,24 +445,74 @@ fn restore_accepts_a_copy_of_an_open_file_but_no_other_file() {
 }
 
 #[test]
-fn reported_directory_lock_excludes_the_host_or_fails() {
+fn directory_lock_excludes_the_host_also_after_a_restore() {
     let mut share = Share::new(false);
     let host = File::open(&share.path).unwrap();
-    let lock = format!(".virtio-fs-flock-WRITE-{}", host.metadata().unwrap().ino());
-    for host_is_first in [false, true] {
-        share.ask(27, ROOT, &[0], "").unwrap();
-        for name in [&lock, ".virtio-fs-flock-end"].repeat(2) {
-            assert_eq!(share.ask(1, ROOT, &[], name), Err(2), "ENOENT");
-        }
-        assert_eq!(
-            share.server.take_write_back_error().is_some(),
-            host_is_first
-        );
-        let take = || flock(&host, FlockOperation::NonBlockingLockShared);
-        assert_eq!(take().is_ok(), host_is_first);
-        share.ask(29, ROOT, &[0], "").unwrap();
-        take().unwrap();
+    let take = || flock(&host, FlockOperation::NonBlockingLockShared);
+    let handle = word(&share.ask(27, ROOT, &[0], "").unwrap(), 0);
+    let lock = |is_late| [handle, 0x76f0 << 32, 2 | u64::from(is_late) << 8];
+    share.ask(39, ROOT, &lock(false), "").unwrap();
+    let state = share.server.state().unwrap();
+    share.server = Directory::open(&share.path, false).unwrap();
+    share.server.restore(&state).unwrap();
+    assert!(take().is_err());
+    share.ask(29, ROOT, &[handle], "").unwrap();
+    take().unwrap();
+    for is_late in [false, true] {
+        assert_eq!(share.ask(39, ROOT, &lock(is_late), ""), Err(11), "EAGAIN");
+        assert_eq!(share.server.take_write_back_error().is_some(), is_late);
     }
+}
+
+#[test]
+fn sqlite_lock_waits_for_pages_in_another_share_but_not_for_its_database() {
+    let (mut share, mut other) = (Share::new(false), Share::new(false));
+    share.server = share.server.with_refresh_agent();
+    other.server = other.server.with_guest(share.server.guest());
+    let read = |share: &mut Share| {
+        let node = share.find("a");
+        let handle = share.open(node, O_RDWR).unwrap();
+        share.ask(3, node, &[1, handle], "").unwrap();
+        share.ask(15, node, &[handle, 0, 4096], "").unwrap();
+        handle
+    };
+    let lock = [read(&mut share), 1, 1 << 30, 1 << 30, 1, 0];
+    share.ask(32, 0, &lock, "").unwrap();
+    read(&mut other);
+    assert_eq!(share.ask(32, 0, &lock, ""), Err(RETRY));
+    let alias = other
+        .ask(22, ROOT, &[999], "system.virtio-fs.poll")
+        .unwrap();
+    let node = other.find(str::from_utf8(&alias).unwrap());
+    let refresh = other.open(node, 0).unwrap();
+    other.ask(18, node, &[refresh], "").unwrap();
+    share.ask(32, 0, &lock, "").unwrap();
+}
+
+#[test]
+fn change_in_a_static_tree_delays_all_replies_once() {
+    let (mut share, top) = (Share::new(false), tempfile::tempdir().unwrap());
+    fs::create_dir(top.path().join("etc")).unwrap();
+    let mut root = ReadOnlyFolder::open(&top)
+        .unwrap()
+        .with_static_trees(&["etc"])
+        .with_guest(share.server.guest());
+    let look_up = |server: &mut dyn Server, node, name: &[u8], seconds: u64| {
+        let (mut request, mut reply) = (Request::new(1, node, name), Vec::new());
+        request.now = seconds * 1_000_000_000;
+        server.handle(request, &mut reply).map(|()| word(&reply, 0))
+    };
+    let etc = look_up(&mut root, ROOT, b"etc\0", 0).unwrap();
+    assert_eq!(
+        look_up(&mut root, etc, b"x\0", 0),
+        Ok(0),
+        "cached as missing"
+    );
+    fs::write(top.path().join("etc/x"), "").unwrap();
+    assert_eq!(look_up(&mut share.server, ROOT, b"a\0", 5), Err(RETRY));
+    assert_eq!(look_up(&mut root, etc, b"y\0", 6), Err(2), "not cached");
+    fs::write(top.path().join("etc/y"), "").unwrap();
+    look_up(&mut share.server, ROOT, b"a\0", 6).unwrap();
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::bpf::{Filter, equal, equal64, masked};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Calls {
-    /// Open, read, write and lock files, and read metadata.
+    /// Open, read, write, lock and watch files, and read metadata.
     Files,
     /// Create, move and remove names in directories.
     ChangeNames,
@@ -98,6 +98,8 @@ const FILES: &[c_long] = &[
     SYS_msync,
     SYS_mincore,
     SYS_flock,
+    SYS_inotify_init1,
+    SYS_inotify_add_watch,
     SYS_getxattr,
     SYS_lgetxattr,
     SYS_fgetxattr,

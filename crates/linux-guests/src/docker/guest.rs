@@ -1,5 +1,6 @@
 //! The daemon's VM, on a thread of its own.
 
+use std::collections::BTreeSet;
 use std::error::Error as StdError;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
@@ -11,12 +12,12 @@ use std::time::Duration;
 use machine::kernel::{self, Ram};
 use machine::{
     Board, Chipset, CpuModel, DbtEngine, ForkPoint, Machine, PlugError, SavedMachine, StartState,
-    Stop, VirtioDirectory,
+    Stop, VirtioDirectory, VirtioSlot,
 };
 
-use super::agent::Agent;
 use super::system::{System, is_on_tmpfs};
 use crate::error::ErrorContext;
+use crate::output::say;
 use crate::outside::{Outside, Ports};
 use crate::{Error, Result, limits};
 
@@ -41,13 +42,12 @@ impl Guest {
             .with_host_name("host.docker.internal")
             .with_host_name("gateway.docker.internal");
         let ports = network.ports();
-        let agent = Agent::new(ports.clone());
         let (commands, taken) = mpsc::channel();
         let saved = PathBuf::from(saved);
         let thread = limits::spawn(move || {
             let machine = resumed(system, &saved, network);
             let machine = machine.doing(|| format!("resume {}", saved.display()));
-            let result = machine.and_then(|machine| drive(machine, agent, &taken));
+            let result = machine.and_then(|machine| drive(machine, &taken));
             ended();
             result
         })?;
@@ -164,8 +164,9 @@ fn resumed(
     Ok(machine)
 }
 
-fn drive(mut machine: Machine, mut agent: Agent, commands: &Receiver<VmRequest>) -> Result<()> {
+fn drive(mut machine: Machine, commands: &Receiver<VmRequest>) -> Result<()> {
     let mut failures = Vec::new();
+    let mut warnings = BTreeSet::new();
     let crash = loop {
         match commands.try_recv() {
             Ok(request) => request(&mut machine),
@@ -173,7 +174,14 @@ fn drive(mut machine: Machine, mut agent: Agent, commands: &Receiver<VmRequest>)
             Err(TryRecvError::Disconnected) => break None,
         }
         let ran = machine.run(SLICE);
-        agent.poll(machine.board_mut());
+        let shares = machine
+            .board_mut()
+            .devices_of::<VirtioSlot<VirtioDirectory>>();
+        for warning in shares.flat_map(|slot| slot.device().behind().warnings()) {
+            if warnings.insert(warning.clone()) {
+                say(format_args!("warning: {warning}"));
+            }
+        }
         failures.extend(machine.board_mut().take_failures());
         failures.truncate(1);
         match ran {

@@ -86,21 +86,9 @@ limit_disk() {
 
 mount_folder() {
     echo 1 > /sys/bus/pci/rescan
-    # A later share can hide the second mount point, but not the first.
-    mkdir -p "/run/docker/shares/$1" "$2"
-    mount -t virtiofs "$1" "/run/docker/shares/$1"
+    mkdir -p "$2"
     mount -t virtiofs "$1" "$2"
-}
-
-# Takes a tag and the alias of an outdated file, which is gone if the file has been closed.
-refresh() {
-    true 2> /dev/null < "/run/docker/shares/$1/$2" || true
-}
-
-# Takes a thread that waits for a lock, and its request. A signal changes its state from S to D.
-report_signal() {
-    read -r state 2> /dev/null < "/proc/$1/stat" || return 0
-    case ${state##*) } in D*) echo "$1 $2" ;; esac
+    /bin/share-agent "$2"
 }
 
 # Takes the first port for containers that ask for any, and further arguments of the daemon.

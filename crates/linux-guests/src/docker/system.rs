@@ -144,7 +144,8 @@ fn ram_disk(files: &debian::Files) -> Result<Vec<u8>> {
         .with_network(&files.modules)
         .with_disk(&loaded)
         .with_drivers(&on_demand)
-        .with_programs(&scripts);
+        .with_programs(&scripts)
+        .with_share_agent(true);
     let mut initrd = disk.build().doing(|| "build the initramfs".into())?;
     initrd.extend(initramfs::of_dirs_excluding(&packages, &UNUSED)?);
     Ok(initrd)

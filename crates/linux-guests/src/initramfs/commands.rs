@@ -2,6 +2,7 @@
 
 use super::archive::{EXECUTABLE, FILE};
 use super::scripts::{self, ROOT};
+use super::shares::AGENT_PATH;
 use super::{FAILED, Overlay, RamDisk, Streams, quoted, streams, supervisor};
 
 impl RamDisk<'_> {
@@ -35,14 +36,21 @@ impl RamDisk<'_> {
         let linked_names = (has_names && self.full_setup)
             .then(|| scripts::bind_resolv_conf_target("/etc/resolv.conf".as_ref()));
         let overlay = self.overlay.map(Overlay::mount);
-        [root, overlay, files, names, linked_names.flatten()]
-            .into_iter()
-            .flatten()
-            .collect()
+        [
+            root,
+            overlay,
+            files,
+            names,
+            linked_names.flatten(),
+            self.start_share_agent(),
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
     }
 
     /// The quoted paths at which init finds the directories that use virtio-fs.
-    fn virtio_fs_mount_points(&self) -> Vec<String> {
+    pub(super) fn virtio_fs_mount_points(&self) -> Vec<String> {
         let Some(files) = self.files.filter(|_| self.virtio_fs) else {
             return Vec::new();
         };
@@ -68,9 +76,14 @@ impl RamDisk<'_> {
 
     fn streams_script(&self, streams: Streams) -> String {
         let virtio_fs = self.virtio_fs_mount_points();
-        match self.supervisor {
-            true => supervisor::script(streams, &virtio_fs, self.overlay),
+        let script = match self.supervisor {
+            true => supervisor::script(streams, !virtio_fs.is_empty(), self.overlay),
             false => streams.script(self.is_full(), &virtio_fs),
+        };
+        // The agent is no leftover of the commands. Other guests' digests depend on the plain text.
+        match self.share_agent {
+            true => script.replace("$name in ''", &format!("$name in /{AGENT_PATH}* | ''")),
+            false => script,
         }
     }
 

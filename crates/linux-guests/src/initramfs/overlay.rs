@@ -45,15 +45,6 @@ impl Overlay {
         )
     }
 
-    /// Returns the agent's case for [`Streams::REMOUNT`].
-    pub(super) fn remount(&self) -> String {
-        let path = quoted(&self.path);
-        format!(
-            "{}) mount -o remount overlay /host{path} ;;\n",
-            Streams::REMOUNT
-        )
-    }
-
     /// Returns the commands that report each changed entry. A name must not end its line.
     pub(super) fn report() -> String {
         format!(

@@ -2,7 +2,37 @@
 
 use super::{HostFiles, RamDisk, SHARE, TOOLS, quoted, scripts};
 
+pub(super) const AGENT_PATH: &str = "bin/share-agent";
+pub(super) const AGENT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/share-agent"));
+
 impl RamDisk<'_> {
+    /// Adds `/bin/share-agent`, and starts it for the directories that use virtio-fs. It extends
+    /// locks to mapped files and directories, and needs nothing of the host but `virtio-fs`.
+    #[must_use]
+    pub fn with_share_agent(self, share_agent: bool) -> Self {
+        Self {
+            share_agent,
+            ..self
+        }
+    }
+
+    /// Returns the command that starts the agent, after all mounts.
+    pub(super) fn start_share_agent(&self) -> Option<String> {
+        let files = self.files.filter(|_| self.share_agent && self.virtio_fs)?;
+        let overlay = self
+            .overlay
+            .map(|overlay| format!("--overlay /host{}", quoted(overlay.path())));
+        let arguments: Vec<_> = overlay
+            .into_iter()
+            .chain(files.tools.then(|| "/host".to_owned()))
+            .chain(self.virtio_fs_mount_points())
+            .collect();
+        Some(format!(
+            "/{AGENT_PATH} {} || cannot 'start the agent for shared directories'\n",
+            arguments.join(" ")
+        ))
+    }
+
     /// Mounts 9p directories with `cache=none`, which loses no data but refuses shared writable
     /// mappings, instead of `cache=mmap`.
     #[must_use]

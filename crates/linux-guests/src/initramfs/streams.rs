@@ -55,10 +55,6 @@ impl Streams {
     /// The prefix of the host's request to open a file, which drops its outdated pages. The shared
     /// directory's number, starting at 1, and a name in it follow.
     pub const REFRESH: &str = "refresh ";
-    /// With the number of a shared directory, makes the guest report its `flock` locks to it.
-    pub const FLOCKS: &str = "flocks ";
-    /// The host's request to drop the names that an overlay has cached of its lower layer.
-    pub const REMOUNT: &str = "remount";
     /// Sent by a guest with virtio-fs before its commands. It then waits for a line with the
     /// seconds since 1970, or with [`NO_TIME`](Self::NO_TIME).
     pub const TIME_REQUEST: &str = "time-request";
@@ -219,12 +215,8 @@ exec 8> /dev/ttyS3
 ) < /dev/ttyS3 & readers=$!
 ";
 /// A signal changes the state of a waiting thread from `S` to `D`.
-pub(super) const VIRTIO_FS_REQUESTS: &str = "            sync) sync; echo flushed ;;
+const VIRTIO_FS_REQUESTS: &str = "            sync) sync; echo flushed ;;
             refresh) eval \"share=\\${$number}\"; true < \"$share/$id\" ;;
-            flocks) eval \"share=\\${$number}/.virtio-fs-flock\"
-                while read -r id class id access id file id; do
-                    [ $class = FLOCK ] && [ -e \"$share-$access-${file##*:}\" ]
-                done < /proc/locks; [ -e \"$share-end\" ] ;;
             waiter) read -r state < /proc/$number/stat &&
                 case ${state##*) } in D*) echo signalled $number $id ;; esac ;;
 ";

@@ -7,14 +7,13 @@ use super::overlay::Overlay;
 use super::scripts::ROOT;
 use super::streams::{
     CLOSE_PIPES, DRAIN_CONSOLE, END, REPORT, REPORT_CAUSES, SET_TIME, SIGNAL_LEFTOVERS, Streams,
-    VIRTIO_FS_REQUESTS, anonymous_pipes,
+    anonymous_pipes,
 };
 
 /// The last line of the inittab. It ends a guest whose supervisor was killed.
 pub(super) const POWER_OFF: &str = "::wait:/bin/busybox poweroff -f\n";
 
-/// `virtio_fs` has the quoted mount points of the directories that use this protocol.
-pub(super) fn script(streams: Streams, virtio_fs: &[String], overlay: Option<&Overlay>) -> String {
+pub(super) fn script(streams: Streams, sets_time: bool, overlay: Option<&Overlay>) -> String {
     let (pipes, redirections, close) = match streams {
         Streams::Terminal => (String::new(), String::new(), DRAIN_CONSOLE.to_owned()),
         Streams::Apart {
@@ -27,15 +26,13 @@ pub(super) fn script(streams: Streams, virtio_fs: &[String], overlay: Option<&Ov
             format!("exec {CLOSE_PIPES}\n"),
         ),
     };
-    let remount = overlay.map(Overlay::remount).unwrap_or_default();
     [
         "#!/bin/sh\n",
-        if virtio_fs.is_empty() { "" } else { SET_TIME },
+        if sets_time { SET_TIME } else { "" },
         PROTECT_HELPERS,
         SIGNAL_LEFTOVERS,
         &pipes,
-        &format!("set -- {}\n", virtio_fs.join(" ")),
-        &AGENT.replace("@VIRTIO_FS@", &(remount + VIRTIO_FS_REQUESTS)),
+        AGENT,
         &RUN.replace("@REDIRECTIONS@", &redirections),
         &AWAIT_FILTERS.replace("@REDIRECTIONS@", &redirections),
         &close,
@@ -65,7 +62,7 @@ const AGENT: &str = "\
             signal) : > /run/signalled; read -r id < /run/leader; kill -$number 0 -$id
                 kill -CONT 0 -$id ;;
             kill) rm /run/signalled; end_left KILL ;;
-@VIRTIO_FS@        esac
+        esac
     done
 ) < /dev/ttyS3 > /dev/ttyS3 2> /dev/null & readers=$!
 ";

@@ -76,6 +76,7 @@ pub(crate) fn with_initramfs<T>(
         .with_programs(programs)
         .with_host_files(host_files.as_ref())
         .with_virtio_fs(shares::use_virtio_fs(config, files))
+        .with_share_agent(shares::use_virtio_fs(config, files))
         .with_uncached_9p(shares::use_uncached_9p(config))
         .with_virtio_fs_tools(shares::has_virtio_fs_root(config))
         .with_late_processors(starts_aps_late(config))

@@ -27,6 +27,8 @@ pub(crate) struct StreamNames {
     is_used: [bool; 2],
     /// The page table, path address and flags of an `open` whose path the kernel had yet to map.
     unread: Option<(u64, u64, u64)>,
+    /// A process has called `flock`, which 9p does not send for a directory.
+    pub(super) has_seen_flock: bool,
 }
 
 impl StreamNames {
@@ -60,6 +62,10 @@ impl StreamNames {
             Some(Sysno::creat) => (gpr[RDI], O_CREAT),
             Some(Sysno::open) => (gpr[RDI], gpr[RSI]),
             Some(Sysno::openat) => (gpr[RSI], gpr[RDX]),
+            Some(Sysno::flock) => {
+                self.has_seen_flock = true;
+                return;
+            }
             Some(Sysno::symlink) => return self.on_link(&path(cpu, gpr[RSI])),
             Some(Sysno::symlinkat) => return self.on_link(&path(cpu, gpr[RDX])),
             Some(

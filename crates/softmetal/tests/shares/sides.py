@@ -6,6 +6,7 @@ Each side is a process that executes the statements that it is sent, in this mod
 """
 
 import ast
+import ctypes
 import errno
 import fcntl
 import mmap
@@ -174,12 +175,11 @@ def replaced_names(side: Side) -> None:
 
 def files_outside_the_share(side: Side) -> None:
     with tempfile.TemporaryDirectory(dir=os.environ["OUTSIDE_HOME"]) as outside:
-        # The overlay on the home directory gets new names with a delay.
-        for top, wait in [(outside, ":"), ("..", "until cat created replaced; do :; done")]:
+        for top in [outside, ".."]:
             sh(f"cd {top}; echo old > rewritten; echo old > replaced")
             side.expect(f"sh('cd {top}; ! test -e created; cat re*')", "old old")
             sh(f"cd {top}; echo much-longer > rewritten; echo new > t; mv t replaced; : > created")
-            script = f"cd {top}; cat rewritten; {wait} > /dev/null 2>&1; cat created replaced"
+            script = f"cd {top}; cat rewritten created replaced"
             side.expect(f"sh({script!r})", "much-longer new")
 
 
@@ -338,16 +338,97 @@ def unlocked_mappings_fail_the_run() -> None:
     equal(sh("head -c 4 data"), "host")
 
 
-def directory_locks(host: Side, holder: Side) -> None:
-    take = "d = os.open('d', os.O_RDONLY); fcntl.flock(d, fcntl.LOCK_EX)"
-    holder.expect(take)
-    sh("timeout 100 sh -c 'while flock -n d true; do sleep 0.1; done'")
-    second = guest()
-    # The agent reports by the guest's clock.
-    second.expect(f"{take}; sh('sleep 2')", "")
-    second.end(1)
-    holder.expect("fcntl.flock(d, fcntl.LOCK_UN)")
+def count_under_directory_lock(rounds: int) -> None:
+    for _ in range(rounds):
+        directory = os.open("d", os.O_RDONLY)
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        Path("counter").write_text(str(int(Path("counter").read_text()) + 1))
+        os.close(directory)
+
+
+def directory_locks(sides: list[Side]) -> None:
+    host, first, second = sides
+    sh("mkdir d; echo 0 > counter")
+    at_once(sides, "count_under_directory_lock(30)")
+    equal(sh("cat counter"), "90")
+    at_once(sides, "d = os.open('d', os.O_RDONLY)")
+    take = "fcntl.flock(d, fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    for holder, other in [(host, first), (first, second), (second, host)]:
+        holder.expect(take)
+        other.expect(take, "EAGAIN")
+        other.expect("sh('timeout 0.5 flock d true || echo $?')", "124")
+        holder.expect("fcntl.flock(d, fcntl.LOCK_SH)")
+        other.expect("sh('flock -ns d true')", "")
+        holder.expect("fcntl.flock(d, fcntl.LOCK_UN)")
     host.expect(take)
+    replug = "for on in 0 1; do echo $on > /sys/devices/system/cpu/cpu1/online; done"
+    second.expect(f"sh('{replug}; taskset 2 flock -n d true || echo $?')", "1")
+    first.expect("sh('grep Seccomp: /proc/self/status')", "Seccomp: 0")
+    host.expect("fcntl.flock(d, fcntl.LOCK_UN)")
+
+
+def lock_with_tracer() -> None:
+    if (child := os.fork()) == 0:
+        ptrace_traceme = 0
+        ctypes.CDLL(None).ptrace(ptrace_traceme, 0, 0, 0)
+        fcntl.flock(os.open("d", os.O_RDONLY), fcntl.LOCK_EX)
+        # The agent has the higher priority, and needs fewer requests.
+        for _ in range(500):
+            os.stat("d")
+        os._exit(0)
+    os.waitpid(child, 0)
+
+
+def locks_cover_other_shares(sides: list[Side], other: str) -> None:
+    """In turns, so that each side has the page mapped when another changes it."""
+    Path(other, "counter").write_bytes(bytes(1))
+    at_once(sides, f"f = open('{other}/counter', 'r+b'); f.read(); m = mmap.mmap(f.fileno(), 0)")
+    at_once(sides, "guard = open('lock', 'w'); db = sqlite3.connect('db', isolation_level=None)")
+    total = 0
+    for lock, unlock in [
+        ("fcntl.flock(guard, fcntl.LOCK_EX)", "fcntl.flock(guard, fcntl.LOCK_UN)"),
+        ("fcntl.flock(d, fcntl.LOCK_EX)", "fcntl.flock(d, fcntl.LOCK_UN)"),
+        ("db.execute('begin exclusive')", "db.execute('commit')"),
+    ]:
+        for side in sides * 2:
+            side.expect(f"{lock}; old = m[0]; m[0] += 1; {unlock}; old", total)
+            total += 1
+    at_once(sides, "m.close(); f.close(); db.close()")
+
+
+def observe(top: str) -> tuple[bool, str]:
+    os.stat(top + "/link", follow_symlinks=False)
+    assert not os.path.exists(top + "/new")
+    os.mkdir("waiting")
+    while os.path.exists("waiting"):
+        pass
+    return os.path.exists(top + "/new"), os.readlink(top + "/link")
+
+
+def cached_names_keep_their_order(side: Side) -> None:
+    for parent in ["..", "/usr/local"]:
+        if not os.access(parent, os.W_OK):
+            continue
+        with tempfile.TemporaryDirectory(dir=parent) as top:
+            os.symlink("old", top + "/link")
+            side.start(f"observe({top!r})")
+            sh("timeout 100 sh -c 'until [ -e waiting ]; do sleep 0.1; done'")
+            sh(f"ln -sf new {top}/link; : > {top}/new; rmdir waiting")
+            equal(side.result(), (True, "new"), parent)
+
+
+def agent() -> None:
+    other = os.environ["OUTSIDE_HOME"]
+    sides = [Side([]), guest("--share", other), guest("--share", other, "--cpus=2")]
+    host, first, second = sides
+    directory_locks(sides)
+    locks_cover_other_shares(sides, other)
+    second.end()
+    cached_names_keep_their_order(first)
+    host.expect("fcntl.flock(d, fcntl.LOCK_EX)")
+    first.expect("lock_with_tracer()")
+    first.end(1)
+    host.end()
 
 
 def torn_append_fails_the_run() -> None:
@@ -376,7 +457,6 @@ def coherence(seeds: str) -> None:
         first.expect("os.mkdir('many'); hold_files(4); sh('cat many/* | wc -c')", "1196")
         roots_rights(first, second)
         sequences(sides, int(seeds))
-        directory_locks(host, first)
     torn_append_fails_the_run()
     unlocked_mappings_fail_the_run()
 
@@ -458,6 +538,13 @@ def over_9p() -> None:
                 at_once([holder, other], "f.close()")
         first.expect("f = open('log', 'r+'); m = mmap.mmap(f.fileno(), 0)", "EINVAL")
     check_database("delete", 1)
+    side = guest("--share-protocol=9p")
+    sh("echo old > ../cached")
+    side.expect("sh('cat ../cached')", "old")
+    sh("echo newer > ../cached")
+    side.expect("f = open('new', 'ab', 0); f.write(b'a'); fcntl.fcntl(f, fcntl.F_SETFL, 0)", 0)
+    side.expect("os.pwrite(f.fileno(), b'b', 0)", 1)
+    side.end(1)
 
 
 if __name__ == "__main__":

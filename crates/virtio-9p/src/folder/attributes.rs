@@ -22,6 +22,7 @@ impl Folder {
         let (number, wanted) = (fields.u32()?, fields.u64()?);
         let path = self.fids.get(number)?.path.clone();
         let metadata = path.metadata().map_err(errno)?;
+        self.audit.note_attributes(&path, &metadata);
         let shown = self.export.attributes(&path)?;
         let has_size = self.write_back.reports_size(&metadata, wanted == ALL);
         reply.put_u64(if has_size { BASIC } else { BASIC & !HAS_SIZE });

@@ -78,6 +78,16 @@ impl Folder {
                 .open(number, fid.file()?, flags, how)
                 .map_err(errno)?;
         }
+        if qid.kind == qid_kind(FileType::Directory) {
+            self.audit.unlisted.insert(number);
+        }
+        if flags & TRUNC != 0 {
+            self.audit.note_truncation(&fid.path);
+        }
+        if flags & APPEND != 0 && self.locks.is_some() {
+            self.audit
+                .note_append_open(number, &fid.path.metadata().map_err(errno)?);
+        }
         if self.write_back.must_bypass_cache(number) {
             // Linux does not cache reads and writes on a fid without a version.
             qid.version = 0;
@@ -139,7 +149,9 @@ impl Folder {
         let written = match &mut self.fids.get_mut(number)?.open {
             Open::File(file) => {
                 let written = self.write_back.write(number, file, data, offset);
-                written.map_err(errno)?
+                let written = written.map_err(errno)?;
+                self.audit.note_write(number, file, offset, written);
+                written
             }
             Open::Attribute(attribute) => attribute.write(data, offset)?,
             _ => return Err(Errno::BADF),

@@ -1,6 +1,7 @@
 //! A server of 9P2000.L for a directory of the host.
 
 mod attributes;
+mod audit;
 mod deterministic;
 mod fids;
 mod files;
@@ -22,6 +23,7 @@ use host_directory::{Export, View};
 use rustix::io::Errno;
 
 use crate::device::{MSIZE_MAX, Server};
+use audit::Audit;
 use fids::{Fid, Fids, Open, errno};
 use locks::Locks;
 use wire::{
@@ -52,6 +54,7 @@ pub struct Folder {
     /// `None` if the guest may cache, and so keeps its locks to itself.
     locks: Option<Locks>,
     write_back: WriteBack,
+    audit: Audit,
     /// Device numbers of other file systems below the root, in the order in which they were found.
     devices: Vec<u64>,
 }
@@ -112,6 +115,7 @@ impl Folder {
             fids: Fids::default(),
             locks: None,
             write_back: WriteBack::default(),
+            audit: Audit::default(),
             devices: Vec::new(),
         })
     }
@@ -146,6 +150,10 @@ impl Folder {
         if self.is_read_only() && !READ_ONLY_REQUESTS.contains(&kind) {
             return Err(Errno::ROFS);
         }
+        self.audit.has_changed |= !READ_ONLY_REQUESTS.contains(&kind);
+        if matches!(kind, TREADDIR | TFSYNC) {
+            self.audit.unlisted.remove(&Fields(fields.0).u32()?);
+        }
         match kind {
             TVERSION => self.version(fields, reply),
             TATTACH => self.attach(fields, reply),
@@ -163,7 +171,11 @@ impl Folder {
             TLOCK => self.lock(fields, reply),
             TGETLOCK => self.getlock(fields, reply),
             TGETATTR => self.getattr(fields, reply),
-            TSETATTR => self.setattr(fields),
+            TSETATTR => {
+                let file = self.fids.get(Fields(fields.0).u32()?)?.path.clone();
+                self.setattr(fields)
+                    .map(|()| self.audit.note_truncation(&file))
+            }
             TSTATFS => self.statfs(fields, reply),
             TREADLINK => self.readlink(fields, reply),
             TSYMLINK => self.symlink(fields, reply),
@@ -241,6 +253,7 @@ impl Folder {
         if walked == count {
             self.write_back.close(to);
             self.release_lock(to);
+            self.audit.note_close(to);
             self.fids.set(to, fid);
         }
         Ok(())
@@ -254,6 +267,7 @@ impl Folder {
     fn remove_fid(&mut self, number: u32) -> Result<Fid, Errno> {
         self.write_back.close(number);
         self.release_lock(number);
+        self.audit.note_close(number);
         self.fids.remove(number)
     }
 
@@ -320,6 +334,8 @@ impl Server for Folder {
 
     fn reset(&mut self) {
         self.fids.clear();
+        self.audit.appenders.clear();
+        self.audit.unlisted.clear();
         self.locks.iter_mut().for_each(Locks::clear);
         self.write_back = self.write_back.emptied();
         self.msize = MSIZE_MAX;

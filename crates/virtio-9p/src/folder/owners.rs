@@ -47,7 +47,7 @@ impl Folder {
 
     /// A message for the user, if the host could not store some owners or modes.
     #[must_use]
-    pub fn warning(&self) -> Option<&'static str> {
+    pub fn warning(&self) -> Option<String> {
         self.export.warning()
     }
 }

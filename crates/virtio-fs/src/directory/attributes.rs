@@ -41,8 +41,9 @@ impl Directory {
         request: Request<'_>,
         reply: &mut Vec<u8>,
     ) -> Result<()> {
+        let may_cache = self.watch_node(request.node);
         let (id, mut status) = (request.node, self.status(request.node)?);
-        let seconds = self.attribute_seconds(id);
+        let seconds = self.attribute_seconds(id, may_cache);
         if host::kind(&status).is_dir() {
             self.note_activity(request.pid, Activity::Searching(id));
         } else if let Some(handle) = read_handle(request).filter(|_| seconds == 0) {
@@ -64,9 +65,14 @@ impl Directory {
     pub(super) fn revalidate(&mut self, id: u64, status: &Statx) -> Result<bool> {
         let node = self.nodes.get(id)?;
         let is_data = node.caching == Caching::Never || node.read_write_opens > 0;
-        Ok(node
-            .pages
-            .revalidate(status, if is_data { self.locks.grants } else { 0 }))
+        Ok(node.pages.revalidate(
+            status,
+            if is_data {
+                self.guest.state().grants
+            } else {
+                0
+            },
+        ))
     }
 
     /// Appends `struct fuse_attr`.

@@ -1,133 +1,65 @@
-//! `flock` of directories, for which Linux sends no request.
-//!
-//! An agent reports the guest's locks periodically, and the server then takes them on the host. It
-//! is too late to wait, so a conflict is a failure. Shorter locks can only be suspected.
+//! `flock` of directories. Linux sends no request for it, so the agent forwards it as an `ioctl`.
 
-use std::collections::VecDeque;
-use std::fs::{self, File};
-
-use rustix::fs::{FlockOperation, OFlags, flock, major, minor};
+use host_directory::{Lock, LockClass, LockKind};
 use rustix::io::{Errno, Result};
 
-use super::Directory;
-use super::nodes::{Name, ROOT};
+use super::wire::{Fields, put};
+use super::{Directory, POSTPONE};
+use crate::Request;
 
-const REPORT_PREFIX: &[u8] = b".virtio-fs-flock-";
-const UNLISTED_MAX: usize = 64;
-
-/// The latest directories that the guest has opened but neither listed nor synced, as a program
-/// does to lock one: device and inode, and the path.
-pub(super) type Unlisted = VecDeque<((u64, u64), String)>;
-
-#[derive(Debug, Default)]
-pub(super) struct OpenDirectory {
-    pub(super) opens: usize,
-    /// The guest's lock according to the report in progress.
-    reported: Option<FlockOperation>,
-    /// Holds the lock on the host.
-    locked: Option<File>,
-    has_conflict: bool,
-}
+/// `_IO('v', 0xf0)`, with the operation of `flock` as its argument.
+const IOCTL_FLOCK: u32 = 0x76f0;
+/// In that argument: the program already believes that it has the lock.
+const LATE: u64 = 1 << 8;
+const LOCK_SH: u64 = 1;
+const LOCK_EX: u64 = 2;
+const LOCK_UN: u64 = 8;
 
 impl Directory {
-    /// The number of the agent's next report, if the guest may hold a lock on a directory. The
-    /// agent looks up `.virtio-fs-flock-{READ,WRITE}-INODE` in the root directory for each `flock`
-    /// lock in its `/proc/locks`, and finally `.virtio-fs-flock-end`.
-    #[must_use]
-    pub fn wanted_lock_report(&self) -> Option<u64> {
-        (!self.open_directories.is_empty()).then_some(self.lock_reports)
-    }
-
-    pub(super) fn release_directory(&mut self, id: u64) {
-        match self.open_directories.get_mut(&id) {
-            Some(open) if open.opens > 1 => open.opens -= 1,
-            _ => _ = self.open_directories.remove(&id),
+    pub(super) fn ioctl(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        let (id, mut fields) = (request.node, Fields(request.arguments));
+        let (handle, _, command) = (fields.u64()?, fields.u32()?, fields.u32()?);
+        if command != IOCTL_FLOCK || !self.nodes.get(id)?.kind.is_dir() {
+            return Err(Errno::NOTTY);
         }
-    }
-
-    /// Returns whether `name` is part of the agent's report.
-    pub(super) fn receive_lock_report(&mut self, name: Name<'_>) -> bool {
-        let Some(report) = name
-            .1
-            .strip_prefix(REPORT_PREFIX)
-            .filter(|_| name.0 == ROOT)
-        else {
-            return false;
+        let operation = fields.u64()?;
+        let kind = match operation & !LATE {
+            LOCK_SH => LockKind::Shared,
+            LOCK_EX => LockKind::Exclusive,
+            LOCK_UN => LockKind::Unlocked,
+            _ => return Err(Errno::INVAL),
         };
-        let lock = match str::from_utf8(report).unwrap_or_default().split_once('-') {
-            Some(("READ", inode)) => Some((FlockOperation::NonBlockingLockShared, inode)),
-            Some(("WRITE", inode)) => Some((FlockOperation::NonBlockingLockExclusive, inode)),
-            None if report == b"end" => None,
-            _ => return false,
-        };
-        self.lock_reports += u64::from(lock.is_none());
-        let mut directories = std::mem::take(&mut self.open_directories);
-        for (&id, open) in &mut directories {
-            if let Some((operation, inode)) = lock {
-                if self.guest_inode(id) == inode.parse().ok() {
-                    open.reported = Some(operation);
-                }
-                continue;
-            }
-            let has_conflict = self.apply_reported_lock(id, open) == Err(Errno::AGAIN);
-            // Other servers lock a directory briefly, and release a guest's lock one report late.
-            if std::mem::replace(&mut open.has_conflict, has_conflict) && has_conflict {
-                let path = format!("./{}", self.nodes.path(id));
-                self.fail(format!("the guest and another side both held the lock on the directory {path:?}; lock a file instead"));
-            }
+        let mut lock = Lock::new(LockClass::Flock, kind, handle);
+        lock.handle = handle;
+        // Linux has granted the lock, so a conflicting holder in the guest is about to release it.
+        while let Some(old) = self
+            .locks
+            .files
+            .get(&id)
+            .and_then(|locks| locks.guest_conflict(&lock))
+        {
+            self.release_locks(request.unique, id, |held| held.owner == old.owner)?;
         }
-        self.open_directories = directories;
-        true
+        let result = self.try_lock(request, id, lock, reply);
+        if operation & LATE != 0 && result.is_err_and(|error| error != POSTPONE) {
+            let path = format!("./{}", self.nodes.path(id));
+            self.fail(format!("the guest's lock on the directory {path:?} did not exclude another side; lock a file instead"));
+        }
+        // `struct fuse_ioctl_out`.
+        result.map(|()| put(reply, &[], &[0; 4]))
     }
 
-    fn guest_inode(&mut self, id: u64) -> Option<u64> {
-        let node = self.nodes.peek(id)?;
-        Some(node.inode() ^ self.device_bits(node.device()))
-    }
-
-    fn apply_reported_lock(&mut self, id: u64, open: &mut OpenDirectory) -> Result<()> {
-        let (Some(operation), locked) = (open.reported.take(), open.locked.take()) else {
-            return Ok(());
-        };
-        self.set_unlisted(id, false);
-        let found = self.nodes.directory(id)?;
-        let file = locked.map_or_else(|| self.nodes.export.reopen(&found, OFlags::RDONLY), Ok)?;
-        flock(&file, operation).inspect_err(|_| self.set_unlisted(id, true))?;
-        open.locked = Some(file);
+    pub(super) fn release_directory(&mut self, request: Request<'_>) -> Result<()> {
+        let (id, handle) = (request.node, Fields(request.arguments).u64()?);
+        self.release_locks(request.unique, id, |lock| lock.handle == handle)?;
+        if self
+            .locks
+            .files
+            .get(&id)
+            .is_some_and(|locks| locks.held().is_empty())
+        {
+            self.locks.files.remove(&id);
+        }
         Ok(())
-    }
-
-    /// The paths of the directories that the host has locked, and that the guest may believe to
-    /// have locked too. This can take milliseconds.
-    #[must_use]
-    pub fn locked_directories(&self) -> Vec<String> {
-        if self.unlisted.is_empty() {
-            return Vec::new();
-        }
-        let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
-        let locked = self.unlisted.iter().filter(|&&((device, inode), _)| {
-            locks.contains(&format!(
-                " {:02x}:{:02x}:{inode} ",
-                major(device),
-                minor(device)
-            ))
-        });
-        locked.map(|(_, path)| format!("./{path}")).collect()
-    }
-
-    pub(super) fn set_unlisted(&mut self, id: u64, is_unlisted: bool) {
-        let Some(file) = self
-            .nodes
-            .peek(id)
-            .map(|node| (node.device(), node.inode()))
-        else {
-            return;
-        };
-        self.unlisted.retain(|other| other.0 != file);
-        let open = self.open_directories.get(&id);
-        if is_unlisted && open.is_none_or(|open| open.locked.is_none()) {
-            self.unlisted.push_front((file, self.nodes.path(id)));
-            self.unlisted.truncate(UNLISTED_MAX);
-        }
     }
 }

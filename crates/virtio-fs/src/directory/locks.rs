@@ -34,8 +34,7 @@ const SQLITE_LOCK_BYTES: Range<u64> = 0x4000_0000..0x4000_0200;
 pub(super) struct Locks {
     /// By node ID.
     pub(super) files: FxHashMap<u64, FileLocks>,
-    /// How many locks have been granted.
-    pub(super) grants: u64,
+
     blocked: BTreeMap<LockWaiter, Blocked>,
     waiters: LockWaiters,
 }
@@ -165,7 +164,7 @@ impl Directory {
         Err(POSTPONE)
     }
 
-    fn try_lock(
+    pub(super) fn try_lock(
         &mut self,
         request: Request<'_>,
         id: u64,
@@ -173,6 +172,9 @@ impl Directory {
         reply: &mut Vec<u8>,
     ) -> Result<()> {
         let unique = request.unique;
+        if scope_of(&lock) == Scope::Transaction {
+            self.update_open_file(id, |file| file.is_sqlite = true);
+        }
         if self.is_acquiring(unique) {
             self.await_agent(unique, Barrier::Acquire, scope_of(&lock))?;
             if !self.locks.is_reserved(id) {
@@ -181,6 +183,7 @@ impl Directory {
         } else if self.needs_reservation(id, &lock) {
             let (locks, export) = self.file_locks(id)?;
             locks.reserve(export)?;
+            self.publish(id);
             self.after_grant(unique, &lock)?;
         }
         if request.opcode == wire::GETLK {
@@ -220,7 +223,7 @@ impl Directory {
 
     /// A lock may protect any file, so all cached pages are outdated.
     fn after_grant(&mut self, unique: u64, lock: &Lock) -> Result<()> {
-        self.locks.grants += 1;
+        self.guest.state().grants += 1;
         self.await_agent(unique, Barrier::Acquire, scope_of(lock))
     }
 
@@ -243,7 +246,7 @@ impl Directory {
             .max_by_key(|scope| *scope == Scope::CachedFiles);
         // A postponed request keeps its first scope.
         let is_postponed = self.agent.waits.contains_key(&unique);
-        match widest.or_else(|| is_postponed.then_some(Scope::MappedFiles)) {
+        match widest.or_else(|| is_postponed.then_some(Scope::Transaction)) {
             Some(scope) => self.await_agent(unique, Barrier::Release, scope),
             None => Ok(()),
         }
@@ -302,7 +305,7 @@ impl Directory {
 /// `SQLite` changes a database only with `write`, so its transactions need not wait for the agent.
 fn scope_of(lock: &Lock) -> Scope {
     match SQLITE_LOCK_BYTES.contains(&lock.start) && SQLITE_LOCK_BYTES.contains(&lock.end) {
-        true => Scope::MappedFiles,
+        true => Scope::Transaction,
         false => Scope::CachedFiles,
     }
 }

@@ -16,12 +16,13 @@ use rustix::io::{Errno, Result};
 use super::Directory;
 use super::nodes::{Name, ROOT};
 use super::open::{FOPEN_CACHE_DIR, FOPEN_KEEP_CACHE};
-use super::page_cache::current_stamp;
 use super::wire::{self, ENTRY_SIZE, Fields, put};
 use crate::Request;
 
-const STATIC_SECONDS: u64 = 5;
+pub(super) const STATIC_SECONDS: u64 = 5;
 const UNLIMITED_SECONDS: u64 = 1 << 30;
+/// Guests mount their own files on these names, which must not expire: see [`Caching::MountPoint`].
+const COVERED_FILES: [&[u8]; 2] = [b"hosts", b"resolv.conf"];
 /// Smaller executable files are mostly scripts.
 const PROGRAM_SIZE_MIN: u64 = 8 << 10;
 
@@ -56,11 +57,9 @@ impl Directory {
         if let Some(result) = self.look_up_alias(request.pid, name, reply) {
             return result;
         }
-        if self.receive_lock_report(name) {
-            return Err(Errno::NOENT);
-        }
-        match self.look_up_name(name, reply) {
-            Err(Errno::NOENT) if self.is_static(name) => {
+        let may_cache = self.watch(name);
+        match self.look_up_name(name, may_cache, reply) {
+            Err(Errno::NOENT) if may_cache => {
                 // Node 0 also says that the name is missing, and unlike the error it is cached.
                 put(reply, &[0, 0, STATIC_SECONDS], &[]);
                 reply.resize(ENTRY_SIZE, 0);
@@ -71,15 +70,8 @@ impl Directory {
         }
     }
 
-    fn look_up_name(&mut self, name: Name<'_>, reply: &mut Vec<u8>) -> Result<()> {
+    fn look_up_name(&mut self, name: Name<'_>, may_cache: bool, reply: &mut Vec<u8>) -> Result<()> {
         let directory = self.nodes.directory(name.0)?;
-        let parent = self.nodes.get(name.0)?;
-        if self.static_part != Static::Nothing
-            && parent.caching != Caching::Static
-            && parent.searched.is_none()
-        {
-            parent.searched = current_stamp(&directory);
-        }
         let file = self.nodes.export.look_up(&directory, name.1)?;
         let status = self.nodes.export.attributes(&file)?;
         let id = self.nodes.look_up(name, &status)?;
@@ -88,10 +80,10 @@ impl Directory {
         if caching != Caching::Static {
             self.nodes.hold(id, Arc::new(file));
         }
-        self.put_entry(id, &status, reply)
+        self.put_entry(id, &status, may_cache, reply)
     }
 
-    fn is_static(&self, (parent, name): Name<'_>) -> bool {
+    pub(super) fn is_static(&self, (parent, name): Name<'_>) -> bool {
         match &self.static_part {
             Static::Trees(trees) if parent == ROOT => trees.iter().any(|tree| **tree == *name),
             _ => self
@@ -135,12 +127,8 @@ impl Directory {
     }
 
     /// How long the guest may cache the attributes of a node.
-    pub(super) fn attribute_seconds(&self, id: u64) -> u64 {
-        match self
-            .nodes
-            .peek(id)
-            .filter(|node| node.caching == Caching::Static)
-        {
+    pub(super) fn attribute_seconds(&self, id: u64, may_cache: bool) -> u64 {
+        match self.nodes.peek(id).filter(|_| may_cache) {
             // A listing is cached until the directory's mtime changes.
             Some(node) if self.static_part == Static::Everything && !node.kind.is_dir() => {
                 UNLIMITED_SECONDS
@@ -151,21 +139,40 @@ impl Directory {
     }
 
     /// Appends `struct fuse_entry_out`.
-    pub(super) fn put_entry(&mut self, id: u64, status: &Statx, reply: &mut Vec<u8>) -> Result<()> {
-        let (seconds, nanoseconds) = match self.nodes.get(id)?.caching {
+    pub(super) fn put_entry(
+        &mut self,
+        id: u64,
+        status: &Statx,
+        may_cache: bool,
+        reply: &mut Vec<u8>,
+    ) -> Result<()> {
+        let (node, is_watched) = (self.nodes.get(id)?, self.static_part != Static::Everything);
+        let is_mount_point = node.kind.is_dir()
+            || node
+                .names
+                .iter()
+                .any(|name| COVERED_FILES.contains(&&*name.1));
+        // A directory's own watch is added by its first GETATTR.
+        let has_attributes = may_cache && !(is_watched && node.kind.is_dir());
+        let (seconds, nanoseconds) = match node.caching {
+            Caching::Static if is_watched && !is_mount_point => match may_cache {
+                true => (STATIC_SECONDS, 0),
+                // A file keeps its pages, and is found by name whenever it is used.
+                false => (0, node.kind.is_file().into()),
+            },
             Caching::Never => (0, 0),
             Caching::Program => (0, 1),
             Caching::MountPoint | Caching::Static => (UNLIMITED_SECONDS, 0),
         };
         put(
             reply,
-            &[id, 0, seconds, self.attribute_seconds(id)],
+            &[id, 0, seconds, self.attribute_seconds(id, has_attributes)],
             &[nanoseconds, 0],
         );
         self.put_attributes(id, status, reply)
     }
 
-    /// Directory handles are stateless: each READDIR carries its offset.
+    /// A directory's handle only identifies its lock: each READDIR carries its offset.
     pub(super) fn open_directory(&mut self, id: u64, reply: &mut Vec<u8>) -> Result<()> {
         self.nodes.readable(id, FileType::Directory)?;
         if self.static_part == Static::Everything {
@@ -173,11 +180,11 @@ impl Directory {
             return Err(Errno::NOSYS);
         }
         self.nodes.check_not_removed(id)?;
-        self.open_directories.entry(id).or_default().opens += 1;
-        let is_cached = id != ROOT && self.nodes.get(id)?.caching == Caching::Static;
+        self.handles.latest += 1;
+        let is_cached = id != ROOT && self.watch_node(id);
         put(
             reply,
-            &[0],
+            &[self.handles.latest],
             &[
                 if is_cached {
                     FOPEN_CACHE_DIR | FOPEN_KEEP_CACHE

@@ -61,7 +61,7 @@ impl Directory {
             .nodes
             .insert(name.map(|name| (parent, name)), &status)?;
         self.nodes.hold(id, Arc::new(file));
-        self.put_entry(id, &status, reply).map(|()| id)
+        self.put_entry(id, &status, false, reply).map(|()| id)
     }
 
     pub(super) fn link(
@@ -74,7 +74,7 @@ impl Directory {
         let (file, directory) = (self.nodes.descriptor(id)?, self.nodes.directory(parent)?);
         self.nodes.export.link(&file, &directory, name)?;
         self.nodes.link(id, (parent, name))?;
-        self.put_entry(id, &self.nodes.export.attributes(&file)?, reply)
+        self.put_entry(id, &self.nodes.export.attributes(&file)?, false, reply)
     }
 
     pub(super) fn remove(

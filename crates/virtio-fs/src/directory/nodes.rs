@@ -4,17 +4,16 @@
 //! process may keep open: the least recently used are closed, and found again by parent and name.
 
 use std::fs::File;
-use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use host_directory::{Export, host};
-use rustc_hash::{FxBuildHasher, FxHashMap};
+use rustc_hash::FxHashMap;
 use rustix::fs::{FileType, OFlags, Statx};
 use rustix::io::{Errno, Result};
 use rustix::process::{Resource, getrlimit};
 
 use super::lookup::Caching;
-use super::page_cache::{PageCache, Stamp, Version, stamp, version};
+use super::page_cache::{PageCache, Version, version};
 
 /// `FUSE_ROOT_ID`.
 pub(super) const ROOT: u64 = 1;
@@ -58,13 +57,12 @@ pub(super) struct Node {
     /// How often the guest has the file open, and how often for both reading and writing.
     pub(super) opens: usize,
     pub(super) read_write_opens: usize,
+    pub(super) write_only_opens: usize,
     /// The descriptors of those open files that have one at present.
     pub(super) open: Vec<Arc<File>>,
     /// The version in the guest's inode.
     pub(super) reported: Option<Version>,
     pub(super) pages: PageCache,
-    /// A directory as it was before the first lookup in it, if the guest may have an overlay on it.
-    pub(super) searched: Option<Stamp>,
 }
 
 #[derive(Debug)]
@@ -85,19 +83,15 @@ impl Node {
             caching: Caching::Never,
             opens: 0,
             read_write_opens: 0,
+            write_only_opens: 0,
             open: Vec::new(),
             reported: None,
             pages: PageCache::default(),
-            searched: None,
         }
     }
 
     pub(super) fn device(&self) -> u64 {
         self.identity.unwrap_or_default().1
-    }
-
-    pub(super) fn inode(&self) -> u64 {
-        self.identity.unwrap_or_default().2
     }
 
     fn has_name(&self, name: Name<'_>) -> bool {
@@ -148,32 +142,6 @@ impl Nodes {
             let node = &self.known[id];
             !(node.kind.is_dir() && node.caching == Caching::Static)
         });
-    }
-
-    /// A hash of the searched directories that the host has changed, and of the closed files that
-    /// it has removed.
-    pub(super) fn changed_names(&self) -> u64 {
-        let change = |(id, node): (u64, &Node)| {
-            let file = match self.held.get(&id) {
-                Some(held) if node.caching != Caching::Static => Some(Arc::clone(&held.file)),
-                _ => node.searched.map(|_| self.walk(id))?,
-            };
-            let status = host::status(&*file?).ok()?;
-            let has_changed = match node.searched {
-                Some(old) => old != stamp(&status),
-                None => status.stx_nlink == 0 && node.opens == 0,
-            };
-            has_changed.then(|| FxBuildHasher.hash_one((id, stamp(&status))))
-        };
-        self.iter().filter_map(change).fold(0, u64::wrapping_add)
-    }
-
-    /// Opens the file that is now at a node's path.
-    fn walk(&self, id: u64) -> Option<Arc<File>> {
-        let step = |above: Arc<File>, name| self.export.look_up(&above, name).ok().map(Arc::new);
-        self.names(id)
-            .into_iter()
-            .try_fold(Arc::clone(self.export.root()), step)
     }
 
     fn names(&self, id: u64) -> Vec<&[u8]> {

@@ -10,9 +10,10 @@ use rustix::fs::OFlags;
 use rustix::io::{Errno, Result};
 
 use super::Directory;
-use super::lookup::Caching;
+use super::lookup::{Caching, Static};
 use super::names::creator;
 use super::page_cache::version;
+use super::refresh::{Barrier, OpenFile, Scope};
 use super::wire::{self, Fields, put};
 use crate::Request;
 
@@ -85,10 +86,6 @@ impl Purpose {
 }
 
 impl Handles {
-    pub(super) fn nodes(&self) -> impl Iterator<Item = u64> {
-        self.open.values().map(|handle| handle.node)
-    }
-
     pub(super) fn get(&self, handle: u64) -> Result<Handle> {
         self.open.get(&handle).copied().ok_or(Errno::BADF)
     }
@@ -190,8 +187,8 @@ impl Directory {
         let node = self.nodes.get(handle.node)?;
         let flags = match handle.purpose {
             Purpose::Refresh => {
-                node.pages.refreshes.start();
                 node.pages.has_pages = false;
+                self.update_open_file(handle.node, OpenFile::start_refresh);
                 FOPEN_NOFLUSH
             }
             Purpose::Append => FOPEN_DIRECT_IO,
@@ -215,6 +212,7 @@ impl Directory {
         }
         let node = self.nodes.get(handle.node)?;
         node.opens += 1;
+        node.write_only_opens += usize::from(handle.purpose.access() == OFlags::WRONLY);
         node.read_write_opens += usize::from(handle.purpose == Purpose::ReadWrite);
         self.handles.open.insert(number, handle);
         Ok(())
@@ -288,15 +286,29 @@ impl Directory {
     /// Closes a file, which also releases the locks that were taken through it.
     pub(super) fn release(&mut self, unique: u64, number: u64) -> Result<()> {
         let Handle { node: id, purpose } = self.handles.get(number)?;
+        let is_last = self.nodes.get(id)?.opens == 1;
+        if is_last && self.locks.is_reserved(id) {
+            self.await_agent(unique, Barrier::Release, Scope::Transaction)?;
+        }
+        if purpose == Purpose::Refresh {
+            self.update_open_file(id, OpenFile::finish_refresh);
+        }
         self.release_locks(unique, id, |lock| lock.handle == number)?;
+        // An overlay keeps the name of a replaced file for as long as it is open.
+        if is_last
+            && self.static_part != Static::Nothing
+            && self.nodes.get(id)?.caching != Caching::Static
+            && self.status(id).is_ok_and(|status| status.stx_nlink == 0)
+        {
+            self.guest.state().watches.repeats_remount = true;
+        }
         self.close_descriptor(number, id);
         self.handles.open.remove(&number);
         let node = self.nodes.get(id)?;
         node.opens -= 1;
+        node.write_only_opens -= usize::from(purpose.access() == OFlags::WRONLY);
         node.read_write_opens -= usize::from(purpose == Purpose::ReadWrite);
-        if purpose == Purpose::Refresh {
-            node.pages.refreshes.finish();
-        }
+
         if node.read_write_opens == 0 {
             node.pages.forget(0, u64::MAX);
             node.pages.explicit_mtime = None;
@@ -304,6 +316,7 @@ impl Directory {
         if node.opens == 0 {
             node.pages.is_mapped = false;
             self.locks.files.remove(&id);
+            self.publish(id);
             self.nodes.forget(id, 0);
         }
         Ok(())

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use host_directory::host::{self, Time};
@@ -12,7 +12,6 @@ use rustix::io::Result;
 use twox_hash::XxHash3_64;
 
 use super::files::read_at;
-use super::refresh::Refreshes;
 
 pub(super) const PAGE: usize = 4096;
 /// Covers 16 GiB of each file.
@@ -47,7 +46,6 @@ pub(super) struct PageCache {
     pub(super) is_mapped: bool,
     /// An mtime that the guest has set, and that the write-back of older stores must keep.
     pub(super) explicit_mtime: Option<Time>,
-    pub(super) refreshes: Refreshes,
     /// By offset, the content that each page had on the host when the guest got it. Only kept while
     /// the file can be mapped for writing.
     hashes: BTreeMap<u64, u64>,
@@ -121,30 +119,45 @@ impl PageCache {
         self.has_pages && self.hashes.range(page..).next().is_some()
     }
 
-    /// Writes dirty pages. Returns false at one that has changes which the guest has not seen.
+    /// Writes dirty pages. Returns false if one has changes which the guest has not seen.
     ///
-    /// The host has no atomic compare-and-write. So each page is written right after its check, and
-    /// only from its first to its last changed byte.
+    /// The host has no atomic compare-and-write. So only the bytes that the guest has changed are
+    /// written, and another side's write after the check stays, as with a local mapping.
     pub(super) fn write_back(&mut self, file: &File, offset: u64, data: &[u8]) -> io::Result<bool> {
+        let Some(changes) = self.changes(file, offset, data)? else {
+            return Ok(false);
+        };
+        host_directory::write_ranges(file, offset, data, &changes)?;
+        self.note_read(offset, data, true);
+        Ok(true)
+    }
+
+    /// The ranges of `data` that the guest has changed, or `None` for a conflict.
+    fn changes(&self, file: &File, offset: u64, data: &[u8]) -> Result<Option<Vec<Range<usize>>>> {
+        let (mut changes, mut position) = (Vec::<Range<usize>>::new(), 0);
+        let mut add = |range: Range<usize>| match changes.last_mut() {
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ => changes.push(range),
+        };
         for (page, start, piece) in pieces(offset, data) {
-            let mut changed = 0..piece.len();
-            if let Some(&known) = self.hashes.get(&page) {
-                let content = read_page(file, page)?;
-                // What the host has appended to the last page is not overwritten.
-                if hash(&content) != known && hash(&content[..piece.len()]) != known {
-                    return Ok(false);
-                }
-                let differs = |&at: &usize| piece[at] != content[start + at];
-                let first = changed.find(differs);
-                changed = first.map_or(0..0, |at| at..changed.rfind(differs).unwrap_or(at) + 1);
+            let range = position..position + piece.len();
+            position = range.end;
+            let Some(&known) = self.hashes.get(&page) else {
+                add(range);
+                continue;
+            };
+            let content = read_page(file, page)?;
+            // What the host has appended to the last page is not overwritten.
+            if hash(&content) != known && hash(&content[..piece.len()]) != known {
+                return Ok(None);
             }
-            let at = page.saturating_add((start + changed.start) as u64);
-            file.write_all_at(&piece[changed], at)?;
-            if start == 0 {
-                self.insert(page, piece);
+            for (at, &old) in range.zip(&content[start..]) {
+                if data[at] != old {
+                    add(at..at + 1);
+                }
             }
         }
-        Ok(true)
+        Ok(Some(changes))
     }
 
     /// Forgets the content of the pages that overlap `length` bytes at `offset`.
@@ -193,4 +206,22 @@ fn hash(content: &[u8]) -> u64 {
     let mut page = [0; PAGE];
     page[..content.len()].copy_from_slice(content);
     XxHash3_64::oneshot(&page)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+
+    #[test]
+    fn write_between_check_and_write_back_is_kept() {
+        let (file, mut pages) = (tempfile::tempfile().unwrap(), PageCache::default());
+        file.write_all_at(b"abc", 0).unwrap();
+        pages.note_read(0, b"abc", true);
+        let changes = pages.changes(&file, 0, b"AbC").unwrap().unwrap();
+        file.write_all_at(b"B", 1).unwrap();
+        host_directory::write_ranges(&file, 0, b"AbC", &changes).unwrap();
+        assert_eq!(io::read_to_string(file).unwrap(), "ABC");
+    }
 }

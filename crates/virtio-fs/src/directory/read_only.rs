@@ -8,7 +8,7 @@ use host_directory::View;
 
 use super::lookup::{Caching, Static};
 use super::nodes::ROOT;
-use super::{Directory, DirectoryState};
+use super::{Directory, DirectoryState, Guest};
 use crate::{Request, Server};
 
 /// A directory of the host that a guest reads and caches: all its content, and nothing outside of
@@ -43,8 +43,9 @@ impl ReadOnlyFolder {
         self
     }
 
-    /// Lets the guest cache only these entries of the root, such as `usr`, and only for 5 s or
-    /// until it opens a file. All other files are as coherent as in a [`Directory`].
+    /// Lets the guest cache only these entries of the root, such as `usr`, for 5 s. If the host
+    /// changes a cached file, the [`Guest`] gets no replies until it has expired. All other files
+    /// are as coherent as in a [`Directory`].
     #[must_use]
     pub fn with_static_trees(mut self, names: &[&str]) -> Self {
         let names = names.iter().map(|name| name.as_bytes().into());
@@ -65,11 +66,16 @@ impl ReadOnlyFolder {
         self.directory.static_part == Static::Everything
     }
 
-    /// A number that changes when the host changes names that the guest has looked up outside the
-    /// static trees. overlayfs caches the names of a lower layer until it is remounted.
+    /// As [`Directory::with_guest`].
     #[must_use]
-    pub fn changed_names(&self) -> u64 {
-        self.directory.nodes.changed_names()
+    pub fn with_guest(mut self, guest: &Guest) -> Self {
+        self.directory = self.directory.with_guest(guest);
+        self
+    }
+
+    /// As [`Directory::take_write_back_error`].
+    pub fn take_error(&mut self) -> Option<io::Error> {
+        self.directory.take_write_back_error()
     }
 
     /// The underlying server, for its lock waiters and warnings.

@@ -4,55 +4,103 @@
 //! Linux writes its dirty pages back and drops all. The agent opens an alias for this purpose, and
 //! requests that depend on it are postponed until it has closed the file.
 
-use rustc_hash::FxHashMap;
+use std::fs::File;
+use std::sync::{Arc, Weak};
+
 use rustix::io::Result;
 
+use super::guest::NodeKey;
 use super::lookup::Caching;
 use super::nodes::{Name, Node, ROOT};
-use super::page_cache::current_stamp;
+use super::page_cache::{Stamp, current_stamp};
 use super::wire::put;
-use super::{Directory, POSTPONE};
+use super::{Directory, Guest, POSTPONE};
 
 /// With a node ID and a count, this names an outdated file in the root directory.
 const ALIAS_PREFIX: &str = ".virtio-fs-outdated-";
 /// Repetitions of a request, about 30 s, after which the agent counts as dead.
 const POLLS_MAX: u32 = 6000;
 const WAITS_MAX: usize = 2048;
+const NO_AGENT: &str = "this guest has no agent, so its locks do not cover its mapped files: \
+    map them only while holding the lock";
 
-/// Counts of a file's refreshes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub(super) struct Refreshes {
+/// What a lock in any of the guest's directories must know of a file that could be mapped.
+#[derive(Debug, Default)]
+pub(super) struct OpenFile {
+    file: Weak<File>,
+    expected: Option<Stamp>,
+    has_pages: bool,
+    is_mapped: bool,
+    is_writable: bool,
+    is_program: bool,
+    is_reserved: bool,
+    /// A database or journal, which `SQLite` changes only with `write`.
+    pub(super) is_sqlite: bool,
+    /// Counts of refreshes.
     wanted: u64,
     started: u64,
     finished: u64,
 }
 
-impl Refreshes {
-    pub(super) fn start(&mut self) {
-        self.started = self.started.saturating_add(1);
+impl OpenFile {
+    pub(super) fn start_refresh(&mut self) {
+        self.started += 1;
     }
 
-    pub(super) fn finish(&mut self) {
+    pub(super) fn finish_refresh(&mut self) {
         self.finished = self.started;
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.started < self.wanted
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.has_pages
+            && self
+                .file
+                .upgrade()
+                .is_some_and(|file| current_stamp(&file) != self.expected)
+    }
+
+    /// The refresh after which `barrier` holds, unless it holds already.
+    fn request_refresh(&mut self, barrier: Barrier, scope: Scope) -> Option<u64> {
+        let is_exempt = scope == Scope::Transaction && self.is_sqlite && !self.is_mapped;
+        let may_be_mapped = self.has_pages && !is_exempt;
+        let is_needed = match barrier {
+            _ if may_be_mapped && self.is_writable => true,
+            Barrier::Release => false,
+            Barrier::Acquire => may_be_mapped && !self.is_program || self.is_outdated(),
+        };
+        let target = self.started + u64::from(is_needed);
+        self.wanted = self.wanted.max(target);
+        (self.finished < target).then_some(target)
     }
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Agent {
-    pub(super) exists: bool,
-    has_timed_out: bool,
-    /// The thread that has looked up an alias, and the node that it is about to open.
-    pub(super) opening: Option<(u32, u64)>,
-    /// By request ID.
-    pub(super) waits: FxHashMap<u64, Wait>,
+impl Guest {
+    /// Asks the agent to write all stores to shared mappings to the host.
+    pub fn request_write_back(&self) {
+        for file in self.state().files.values_mut() {
+            file.request_refresh(Barrier::Release, Scope::CachedFiles);
+        }
+    }
+
+    /// Whether the agent has yet to finish a [write-back](Self::request_write_back).
+    #[must_use]
+    pub fn is_writing_back(&self) -> bool {
+        self.state()
+            .files
+            .values()
+            .any(|file| file.is_writable && file.finished < file.wanted)
+    }
 }
 
 #[derive(Debug)]
 pub(super) struct Wait {
     barrier: Barrier,
-    /// Node IDs, and the refresh that each must finish.
-    targets: Vec<(u64, u64)>,
+    /// Files, and the refresh that each must finish.
+    targets: Vec<(NodeKey, u64)>,
     polls: u32,
 }
 
@@ -70,14 +118,14 @@ pub(super) enum Scope {
     File(u64),
     /// All with cached pages, because mapping those causes no request.
     CachedFiles,
-    /// Those that the guest is known to have mapped, or that have changed on the host.
-    MappedFiles,
+    /// The same, except for `SQLite`'s files that are neither known to be mapped nor outdated.
+    Transaction,
 }
 
 impl Directory {
     /// Extends the guarantees of locks to mapped files. In return, an agent in the guest must open
     /// the [`awaited_files`](Self::awaited_files) promptly, or at least the
-    /// [`outdated_files`](Self::outdated_files) periodically.
+    /// [`outdated_files`](Self::outdated_files) periodically. An agent that polls announces itself.
     #[must_use]
     pub fn with_refresh_agent(mut self) -> Self {
         self.agent.exists = true;
@@ -94,28 +142,68 @@ impl Directory {
     /// Opening such a name drops the file's cached and mapped pages.
     #[must_use]
     pub fn outdated_files(&self) -> Vec<String> {
-        self.aliases(self.handles.nodes(), |node| {
-            is_awaited(node) || is_outdated(node)
-        })
+        self.aliases(|file| file.is_awaited() || file.is_outdated())
     }
 
     /// The [`outdated_files`](Self::outdated_files) that a thread of the guest is waiting for. Each
     /// name must be opened once. This makes no system call.
     #[must_use]
     pub fn awaited_files(&self) -> Vec<String> {
-        let targets = self.agent.waits.values().flat_map(|wait| &wait.targets);
-        self.aliases(targets.map(|target| target.0), is_awaited)
+        self.aliases(OpenFile::is_awaited)
     }
 
-    fn aliases(&self, ids: impl Iterator<Item = u64>, test: fn(&Node) -> bool) -> Vec<String> {
-        let alias = |id| {
-            let node = self.nodes.peek(id).filter(|node| test(node))?;
-            Some(format!(
-                "{ALIAS_PREFIX}{id}-{}",
-                node.pages.refreshes.started
-            ))
+    fn aliases(&self, test: fn(&OpenFile) -> bool) -> Vec<String> {
+        let state = self.guest.state();
+        let files = state
+            .files
+            .iter()
+            .filter(|(key, file)| key.0 == self.id && test(file));
+        files
+            .map(|(key, file)| format!("{ALIAS_PREFIX}{}-{}", key.1, file.started))
+            .collect()
+    }
+
+    pub(super) fn refresh_outdated_files(&self) {
+        for (key, file) in &mut self.guest.state().files {
+            if key.0 == self.id && file.is_outdated() {
+                file.wanted = file.started + 1;
+            }
+        }
+    }
+
+    /// Shows the node's state to all of the guest's servers.
+    pub(super) fn publish(&self, id: u64) {
+        let node = self.nodes.peek(id);
+        let Some(node) = node.filter(|node| node.kind.is_file() && node.caching != Caching::Static)
+        else {
+            return;
         };
-        distinct(ids).into_iter().filter_map(alias).collect()
+        let files = &mut self.guest.state().files;
+        // `mmap` needs read access.
+        if node.opens == node.write_only_opens {
+            files.remove(&(self.id, id));
+            return;
+        }
+        let file = files.entry((self.id, id)).or_insert_with(|| OpenFile {
+            is_sqlite: node
+                .names
+                .iter()
+                .any(|name| name.1.ends_with(b"-journal") || name.1.ends_with(b"-wal")),
+            ..OpenFile::default()
+        });
+        file.file = node.open.first().map_or_else(Weak::new, Arc::downgrade);
+        file.expected = node.pages.expected;
+        file.has_pages = node.pages.has_pages;
+        file.is_mapped = node.pages.is_mapped;
+        file.is_writable = node.read_write_opens > 0;
+        file.is_program = node.caching == Caching::Program;
+        file.is_reserved = self.locks.is_reserved(id);
+    }
+
+    pub(super) fn update_open_file(&self, id: u64, update: fn(&mut OpenFile)) {
+        if let Some(file) = self.guest.state().files.get_mut(&(self.id, id)) {
+            update(file);
+        }
     }
 
     /// Replies to the lookup of an outdated file's alias. Returns `None` for other names.
@@ -130,9 +218,11 @@ impl Directory {
             .strip_prefix(ALIAS_PREFIX.as_bytes())
             .filter(|_| name.0 == ROOT)?;
         let id = str::from_utf8(rest).ok()?.split_once('-')?.0.parse().ok()?;
-        self.nodes
-            .peek(id)
-            .filter(|node| is_awaited(node) || is_outdated(node))?;
+        self.guest
+            .state()
+            .files
+            .get(&(self.id, id))
+            .filter(|file| file.is_awaited() || file.is_outdated())?;
         let status = self.status(id).ok()?;
         let node = self.nodes.get(id).ok()?;
         node.lookups = node.lookups.saturating_add(1);
@@ -158,61 +248,48 @@ impl Directory {
         scope: Scope,
     ) -> Result<()> {
         let wait = self.agent.waits.remove(&unique);
+        let mut state = self.guest.state();
+        let is_mapped_data =
+            |file: &OpenFile| file.is_mapped && !file.is_program && !file.is_reserved;
+        if !self.agent.exists && state.files.values().any(is_mapped_data) {
+            self.warnings.insert(NO_AGENT);
+        }
         if !self.agent.exists || self.agent.has_timed_out || self.has_ended() {
             return Ok(());
         }
         let mut wait = wait.unwrap_or_else(|| {
-            let ids = match scope {
-                Scope::File(id) => vec![id],
-                _ => distinct(self.handles.nodes()),
-            };
-            let targets = ids
-                .into_iter()
-                .filter_map(|id| Some((id, self.request_refresh(id, barrier, scope)?)));
+            let targets = state
+                .files
+                .iter_mut()
+                .filter_map(|(&key, file)| match scope {
+                    _ if file.is_reserved => None,
+                    Scope::File(id) if key != (self.id, id) => None,
+                    _ => Some((key, file.request_refresh(barrier, scope)?)),
+                });
             Wait {
                 barrier,
                 targets: targets.collect(),
                 polls: 0,
             }
         });
-        wait.targets.retain(|&(id, target)| {
-            self.nodes
-                .peek(id)
-                .is_some_and(|node| node.opens > 0 && node.pages.refreshes.finished < target)
+        // A file that was closed and opened again has new counts.
+        wait.targets.retain(|(key, target)| {
+            state
+                .files
+                .get(key)
+                .is_some_and(|file| file.finished < file.wanted.min(*target))
         });
+        drop(state);
         if wait.targets.is_empty() {
             return Ok(());
         }
         wait.polls += 1;
         self.agent.has_timed_out = wait.polls == POLLS_MAX || self.agent.waits.len() == WAITS_MAX;
         if self.agent.has_timed_out {
-            let path = self.nodes.path(wait.targets[0].0);
-            self.fail(format!("the guest's agent did not respond, so mappings of {path:?} may have missed changes; check the file, and do not stop the agent"));
+            self.fail("the guest's agent did not respond, so mapped files may have missed changes; check them, and do not stop the agent".into());
         }
         self.agent.waits.insert(unique, wait);
         Err(POSTPONE)
-    }
-
-    /// The refresh of the node after which `barrier` holds. It may have finished already.
-    fn request_refresh(&mut self, id: u64, barrier: Barrier, scope: Scope) -> Option<u64> {
-        let node = self
-            .nodes
-            .get(id)
-            .ok()
-            .filter(|_| !self.locks.is_reserved(id))?;
-        let may_be_mapped =
-            node.pages.has_pages && (node.pages.is_mapped || scope != Scope::MappedFiles);
-        let is_needed = match barrier {
-            _ if may_be_mapped && node.read_write_opens > 0 => true,
-            Barrier::Release => false,
-            Barrier::Acquire => {
-                may_be_mapped && node.caching == Caching::Never || is_outdated(node)
-            }
-        };
-        let refreshes = &mut node.pages.refreshes;
-        let target = refreshes.started.saturating_add(is_needed.into());
-        refreshes.wanted = refreshes.wanted.max(target);
-        Some(target)
     }
 
     /// Runs a change that the guest also applies to its pages, which so need no refresh.
@@ -233,21 +310,10 @@ impl Directory {
     }
 }
 
-fn is_awaited(node: &Node) -> bool {
-    node.opens > 0 && node.pages.refreshes.started < node.pages.refreshes.wanted
-}
-
 fn is_outdated(node: &Node) -> bool {
     node.pages.has_pages
         && node
             .open
             .first()
             .is_some_and(|file| current_stamp(file) != node.pages.expected)
-}
-
-fn distinct(ids: impl Iterator<Item = u64>) -> Vec<u64> {
-    let mut ids: Vec<_> = ids.collect();
-    ids.sort_unstable();
-    ids.dedup();
-    ids
 }

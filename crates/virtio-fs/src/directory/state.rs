@@ -9,7 +9,7 @@ use rustix::fs::{FileType, MemfdFlags, OFlags, memfd_create};
 use rustix::io::Errno;
 
 use super::Directory;
-use super::lookup::Caching;
+use super::lookup::{Caching, Static};
 use super::nodes::{NODES_MAX, Node, ROOT};
 use super::open::Handle;
 use super::page_cache::{PageCache, Version, version};
@@ -27,6 +27,8 @@ const COUNT_MAX: u64 = 1 << 62;
 pub struct DirectoryState {
     is_mounted: bool,
     has_agent: bool,
+    has_overlay: bool,
+    root_locks: Vec<Lock>,
     latest_node: u64,
     latest_handle: u64,
     grants: u64,
@@ -92,12 +94,15 @@ impl Directory {
         let nodes = nodes.collect::<io::Result<_>>()?;
         let mut handles = Vec::from_iter(self.handles.open.clone());
         handles.sort_unstable_by_key(|handle| handle.0);
+        let guest = self.guest.state();
         Ok(DirectoryState {
             is_mounted: self.is_mounted,
             has_agent: self.agent.exists,
+            has_overlay: guest.watches.has_overlay,
+            root_locks: self.held_locks(ROOT),
             latest_node: self.nodes.latest,
             latest_handle: self.handles.latest,
-            grants: self.locks.grants,
+            grants: guest.grants,
             devices: self.devices[1..].into(),
             nodes,
             handles,
@@ -130,14 +135,14 @@ impl Directory {
             pages: node.pages.clone(),
             content,
             fingerprint,
-            locks: self
-                .locks
-                .files
-                .get(&id)
-                .map(|locks| locks.held().into())
-                .unwrap_or_default(),
+            locks: self.held_locks(id),
             is_reserved: self.locks.is_reserved(id),
         })
+    }
+
+    fn held_locks(&self, id: u64) -> Vec<Lock> {
+        let locks = self.locks.files.get(&id);
+        locks.map(|locks| locks.held().into()).unwrap_or_default()
     }
 
     fn fingerprint(&mut self, id: u64) -> io::Result<Fingerprint> {
@@ -189,7 +194,9 @@ impl Directory {
     fn restore_session(&mut self, state: &DirectoryState) -> io::Result<()> {
         (self.is_mounted, self.agent.exists) = (state.is_mounted, state.has_agent);
         (self.nodes.latest, self.handles.latest) = (state.latest_node, state.latest_handle);
-        self.locks.grants = state.grants + 1;
+        self.guest.state().grants = state.grants + 1;
+        self.guest.state().watches.has_overlay = state.has_overlay;
+        self.lacks_watches = state.is_mounted && matches!(self.static_part, Static::Trees(_));
         self.devices.truncate(1);
         self.devices.extend(&state.devices);
         self.nodes.restore(
@@ -227,8 +234,10 @@ impl Directory {
             }
             let locked = self.restore_locks(saved.id, saved.is_reserved, &saved.locks);
             locked.map_err(|error| self.named(saved.id, "lock", &explained(error)))?;
+            self.publish(saved.id);
         }
-        Ok(())
+        let locked = self.restore_locks(ROOT, false, &state.root_locks);
+        locked.map_err(|error| self.named(ROOT, "lock", &explained(error)))
     }
 
     fn named(&self, id: u64, action: &str, error: &io::Error) -> io::Error {

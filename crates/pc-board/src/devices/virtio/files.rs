@@ -60,6 +60,10 @@ impl VirtioFiles {
 }
 
 impl Backend<VirtioFs> for ReadOnlyFolder {
+    fn take_error(&mut self, _: &mut VirtioFs) -> Option<io::Error> {
+        self.take_error()
+    }
+
     fn save(&mut self, device: &VirtioFs) -> Result<Section, StateError> {
         save(device, self.state())
     }

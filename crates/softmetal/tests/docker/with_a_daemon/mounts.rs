@@ -63,9 +63,10 @@ fn shared_and_system_sources_work(setting: &Setting) {
 fn locks_exclude_the_host(setting: &Setting) {
     let script = r#"
         cp -L --parents /usr/bin/flock $(ldd /usr/bin/flock | grep -o '/lib[^ ]*') .
-        echo one > list; exec 9>> list; flock 9
+        echo one > list; exec 9>> list; flock 9; exec 8< .; flock 8
         docker run --rm --network none -v $PWD:/here box sh -ec '
             exec 3< /here/list; cat <&3
+            if chroot /here /usr/bin/flock -n 4 4< /here; then echo both have the directory; fi
             chroot /here /usr/bin/flock -w 0.1 3 || : > /here/waited
             chroot /here /usr/bin/flock 3; cat <&3' 9>&- &
         until [ -e waited ]; do kill -0 $!; sleep 0.1; done

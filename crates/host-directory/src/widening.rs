@@ -1,0 +1,140 @@
+//! Gives a file's owner the missing permissions for the duration of one system call.
+//!
+//! Linux cannot compare and set a mode, so this can undo another process's `chmod`. inotify shows
+//! whether there was one.
+
+use std::fs::File;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use rustix::fs::Statx;
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::io::Result;
+
+use crate::host;
+use crate::overrides::SET_ID;
+
+#[derive(Debug, Default)]
+pub(crate) struct Widening {
+    /// One for each file that is widened at a time. Closing one takes milliseconds.
+    idle: Mutex<Vec<OwnedFd>>,
+    /// The first file that may have lost another process's `chmod`.
+    pub(crate) contended: OnceLock<PathBuf>,
+}
+
+/// Counts the changes of one file's attributes.
+struct Watch {
+    inotify: OwnedFd,
+    /// inotify merges equal events, unless those for the parent lie between them.
+    parent: Option<i32>,
+    file: Option<i32>,
+}
+
+impl Watch {
+    fn add(&self, path: impl rustix::path::Arg) -> Option<i32> {
+        inotify::add_watch(&self.inotify, path, WatchFlags::ATTRIB).ok()
+    }
+
+    fn finish(&self) -> usize {
+        for descriptor in [self.file, self.parent].into_iter().flatten() {
+            // The watch of a deleted file is gone already.
+            let _ = inotify::remove_watch(&self.inotify, descriptor);
+        }
+        let (mut buffer, mut count) = ([MaybeUninit::uninit(); 1024], 0);
+        let mut events = inotify::Reader::new(&self.inotify, &mut buffer);
+        while let Ok(event) = events.next() {
+            let is_own = Some(event.wd()) == self.file && event.file_name().is_none();
+            count += usize::from(is_own && event.events().contains(ReadFlags::ATTRIB));
+        }
+        count
+    }
+}
+
+impl Widening {
+    /// Runs `call` with widened modes. `sets_attributes` if its success causes `IN_ATTRIB`.
+    pub(crate) fn run<T>(
+        &self,
+        files: &[&File],
+        sets_attributes: bool,
+        call: &dyn Fn() -> Result<T>,
+    ) -> Result<T> {
+        let Some((&file, others)) = files.split_first() else {
+            return call();
+        };
+        let call = || self.run(others, sets_attributes, call);
+        let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = host::location(file).unwrap_or_default();
+        let inotify = idle()
+            .pop()
+            .or_else(|| inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok());
+        let mut watch = inotify.map(|inotify| Watch {
+            inotify,
+            parent: None,
+            file: None,
+        });
+        if let Some(watch) = &mut watch {
+            watch.parent = path.parent().and_then(|parent| watch.add(parent));
+            watch.file = watch.add(host::path(file));
+        }
+        let old = host::status(file).ok().filter(|old| {
+            wider(old) != host::mode(old) && host::set_mode(file, wider(old)).is_ok()
+        });
+        let mut own_changes = 2;
+        // A watch needs read permission.
+        if let Some(watch) = watch.as_mut().filter(|watch| watch.file.is_none()) {
+            (watch.file, own_changes) = (watch.add(host::path(file)), 1);
+        }
+        let mut result = call();
+        own_changes += usize::from(sets_attributes && result.is_ok());
+        if let Some(old) = &old {
+            let now = host::status(file).unwrap_or(*old);
+            own_changes += usize::from(now.stx_nlink < old.stx_nlink);
+            // A mode that another process has set stays. The kernel itself may clear set-ID bits.
+            if (host::mode(&now) ^ wider(old)) & !SET_ID == 0 {
+                result = host::set_mode(file, host::mode(old)).and(result);
+            }
+        }
+        if let Some(watch) = watch {
+            if watch.finish() > own_changes && old.is_some() {
+                self.contended.get_or_init(|| path);
+            }
+            idle().push(watch.inotify);
+        }
+        result
+    }
+}
+
+fn wider(status: &Statx) -> u32 {
+    host::mode(status)
+        | if host::kind(status).is_dir() {
+            0o700
+        } else {
+            0o600
+        }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chmod_during_a_widened_call_is_kept_or_reported() {
+        let (named, widening) = (tempfile::NamedTempFile::new().unwrap(), Widening::default());
+        let file = named.as_file();
+        let mode = || host::status(file).map(|status| host::mode(&status));
+        host::set_mode(file, 0o444).unwrap();
+        assert_eq!(widening.run(&[file], false, &mode), Ok(0o644));
+        assert_eq!(mode(), Ok(0o444));
+        for (new, is_reported) in [(0o400, false), (0o600, true)] {
+            widening
+                .run(&[file], false, &|| host::set_mode(file, new))
+                .unwrap();
+            assert_eq!(
+                (mode(), widening.contended.get().is_some()),
+                (Ok(0o400), is_reported)
+            );
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! Forwards `flock` of shared directories, which Linux handles without the server.
+//!
+//! The tracepoint `flock_lock_inode` wakes a real-time process on the caller's CPU, which therefore
+//! runs before the call returns. It stops the caller with ptrace, asks the server, and sets the
+//! call's result. Unlike a seccomp filter, this is not inherited by the programs under test, and
+//! costs their other system calls nothing.
+//!
+//! An idle CPU could take the preempted caller over. So the tracepoint also sends SIGIO to the other
+//! CPUs' processes, which keep them busy until the caller is stopped.
+
+use crate::linux::*;
+use crate::send;
+use crate::tracepoint::{self, Ring};
+
+/// `_IO('v', 0xf0)`, with the operation of `flock` as its argument.
+const IOCTL_FLOCK: i64 = 0x76f0;
+/// In that argument: the caller has continued, so a conflict is a failure.
+const LATE: i64 = 1 << 8;
+const RETRY_INTERVAL_MS: i64 = 50;
+/// Bounds the wait for another CPU.
+const SPINS_MAX: u32 = 10_000_000;
+const CPUS_MAX: usize = 256;
+/// For each CPU.
+const TRACEES_MAX: usize = 256;
+const DESCRIPTORS_MAX: Fd = 1024;
+
+/// Starts a process for each CPU.
+pub fn watch(roots: &[Fd]) -> Result<()> {
+    let id = tracepoint::id()?;
+    syscall!(SCHED_SETSCHEDULER, 0, SCHED_FIFO, &99_u32)?;
+    let exists = |cpu: &usize| {
+        open(
+            AT_FDCWD,
+            format_args!("/sys/devices/system/cpu/cpu{cpu}"),
+            O_RDONLY,
+        )
+        .map(close)
+        .is_ok()
+    };
+    let events = &mut [None; CPUS_MAX][..=(1..CPUS_MAX).take_while(exists).count()];
+    for (cpu, event) in events.iter_mut().enumerate() {
+        *event = match tracepoint::open_event(id, cpu, roots) {
+            Err(ENODEV) => None,
+            opened => Some(opened?),
+        };
+    }
+    let mut ready = [0_i32; 2];
+    syscall!(PIPE, &mut ready)?;
+    let [reader, writer] = ready.map(Fd::from);
+    for cpu in 0..events.len() {
+        spawn(|| watch_cpu(id, cpu, events, writer, roots))?;
+    }
+    close(writer);
+    let is_ready = |_| syscall!(READ, reader, &mut 0_u8, 1) == Ok(1);
+    (0..events.len()).all(is_ready).then_some(()).ok_or(EINVAL)
+}
+
+/// This process sleeps only in `poll`, or it would miss a caller. Its children talk to the server.
+fn watch_cpu(id: u64, cpu: usize, events: &[Option<Fd>], ready: Fd, roots: &[Fd]) -> Result<()> {
+    move_to(cpu);
+    let rings = &mut [None; CPUS_MAX][..events.len()];
+    for (ring, event) in rings.iter_mut().zip(events) {
+        *ring = event.map(Ring::map).transpose()?;
+    }
+    let mask = 1_u64 << (SIGIO - 1) | 1 << (SIGCHLD - 1);
+    let signals = syscall!(SIGNALFD4, -1, &mask, 8, O_NONBLOCK)?;
+    let uevents = syscall!(SOCKET, AF_NETLINK, SOCK_DGRAM, NETLINK_KOBJECT_UEVENT).unwrap_or(-1);
+    let _ = syscall!(BIND, uevents, &[AF_NETLINK as u32, 0, 1], 12);
+    let online = Text::of(format_args!("online@/devices/system/cpu/cpu{cpu}"));
+    let mut tracer = Tracer {
+        roots,
+        tracees: [None; TRACEES_MAX],
+    };
+    syscall!(WRITE, ready, &0_u8, 1)?;
+    close(ready);
+    loop {
+        let mut polled = [signals, uevents].map(|file| [file as i32, POLLIN]);
+        let _ = syscall!(POLL, &mut polled, 2, -1);
+        let _ = syscall!(READ, signals, &mut [0_u8; 256], 256);
+        for _ in 0..SPINS_MAX {
+            if let Some(ring) = rings[cpu] {
+                ring.drain(|caller| tracer.stop(caller));
+            }
+            if !rings.iter().flatten().any(Ring::has_records) {
+                break;
+            }
+            core::hint::spin_loop();
+        }
+        tracer.handle_children();
+        // A CPU that goes offline loses its event. The new one writes to the old ring.
+        if polled[1][1] != POLLIN
+            && Text::filled(|buffer| syscall!(READ, uevents, buffer, TEXT_MAX))
+                .is_ok_and(|uevent| uevent.as_c_str() == online.as_c_str())
+            && let Ok(event) = tracepoint::open_event(id, cpu, roots)
+        {
+            move_to(cpu);
+            if events[cpu]
+                .is_none_or(|old| syscall!(IOCTL, event, PERF_EVENT_IOC_SET_OUTPUT, old).is_err())
+            {
+                rings[cpu] = Some(Ring::map(event)?);
+            }
+        }
+    }
+}
+
+/// Has no effect if `cpu` is offline.
+fn move_to(cpu: usize) {
+    let mut mask = [0_u8; CPUS_MAX / 8];
+    mask[cpu / 8] = 1 << (cpu % 8);
+    let _ = syscall!(SCHED_SETAFFINITY, 0, mask.len() as i64, &mask);
+}
+
+struct Tracer<'a> {
+    roots: &'a [Fd],
+    tracees: [Option<Tracee>; TRACEES_MAX],
+}
+
+#[derive(Clone, Copy)]
+struct Tracee {
+    caller: Caller,
+    /// The thread until it has stopped, and then the child whose exit code is the call's error.
+    awaited: i64,
+    is_blocking: bool,
+}
+
+impl Tracer<'_> {
+    fn stop(&mut self, caller: Caller) {
+        if let Some(free) = self.tracees.iter_mut().find(|slot| slot.is_none())
+            && syscall!(PTRACE, PTRACE_SEIZE, caller.thread).is_ok()
+        {
+            let _ = syscall!(PTRACE, PTRACE_INTERRUPT, caller.thread);
+            *free = Some(Tracee {
+                caller,
+                awaited: caller.thread,
+                is_blocking: false,
+            });
+        } else if spawn(|| caller.report_late(self.roots)).is_err() {
+            let _ = caller.report_late(self.roots);
+        }
+    }
+
+    fn handle_children(&mut self) {
+        let mut status = 0_i32;
+        while let Ok(pid @ 1..) = syscall!(WAIT4, -1, &mut status, WNOHANG | WALL) {
+            if let Some(slot) = self
+                .tracees
+                .iter_mut()
+                .find(|slot| slot.is_some_and(|tracee| tracee.awaited == pid))
+            {
+                *slot = slot.and_then(|tracee| tracee.step(status.into(), self.roots));
+            }
+        }
+    }
+}
+
+impl Tracee {
+    /// Handles the wait status of `awaited`. Returns `None` once the thread runs or is dead.
+    fn step(mut self, status: i64, roots: &[Fd]) -> Option<Self> {
+        let (caller, code) = (self.caller, status >> 8);
+        if self.awaited != caller.thread {
+            // After ERESTARTSYS, Linux handles pending signals and repeats the call.
+            caller.resume(if code == EAGAIN && self.is_blocking {
+                ERESTARTSYS
+            } else {
+                code
+            });
+            return None;
+        }
+        let mut registers = [0_i64; 27];
+        syscall!(PTRACE, PTRACE_GETREGS, caller.thread, 0, &mut registers).ok()?;
+        // Any other stop is for a signal, whose number is `code`.
+        let signal = if code >> 8 == PTRACE_EVENT_STOP {
+            0
+        } else {
+            code
+        };
+        let (file, operation) = match [registers[CS], registers[ORIG_RAX], registers[RAX], signal] {
+            [USER_CS, FLOCK, 0, 0] => (registers[RDI], registers[RSI] & 0xf),
+            [USER32_CS, FLOCK_I386, 0, 0] => (registers[RBX], registers[RCX] & 0xf),
+            _ => {
+                let _ = caller.report_late(roots);
+                let _ = syscall!(PTRACE, PTRACE_DETACH, caller.thread, 0, signal);
+                return None;
+            }
+        };
+        self.is_blocking = operation & LOCK_NB == 0;
+        self.awaited = spawn(|| caller.forward(file, operation, roots))
+            .inspect_err(|_| caller.resume(ENOLCK))
+            .ok()?;
+        Some(self)
+    }
+}
+
+/// A thread whose `flock` has succeeded in the guest.
+#[derive(Clone, Copy)]
+pub struct Caller {
+    pub process: i64,
+    pub thread: i64,
+}
+
+impl Caller {
+    /// Has no effect if the thread has been killed.
+    fn resume(&self, error: i64) {
+        let _ = syscall!(PTRACE, PTRACE_POKEUSER, self.thread, RAX as i64 * 8, -error);
+        let _ = syscall!(PTRACE, PTRACE_DETACH, self.thread);
+    }
+
+    /// Repeats the call on the host, and undoes it in the guest if that fails.
+    fn forward(&self, file: Fd, operation: i64, roots: &[Fd]) -> Result<()> {
+        let file = match shared_directory(syscall!(PIDFD_OPEN, self.process)?, file, roots) {
+            // Linux before 5.6.
+            Err(ENOSYS) => return send(roots[0], format_args!("no-tracepoint")).map(drop),
+            file => file.map_err(|_| ENOLCK)?,
+        };
+        let result = syscall!(IOCTL, file, IOCTL_FLOCK, operation & !LOCK_NB);
+        if result.is_err() {
+            syscall!(FLOCK, file, LOCK_UN)?;
+        }
+        if result == Err(EAGAIN) && operation & LOCK_NB == 0 {
+            sleep(RETRY_INTERVAL_MS);
+        }
+        result.map(drop)
+    }
+
+    /// Reports the state of all the process's directories.
+    fn report_late(&self, roots: &[Fd]) -> Result<()> {
+        send(roots[0], format_args!("late"))?;
+        let process = syscall!(PIDFD_OPEN, self.process)?;
+        for file in (0..DESCRIPTORS_MAX).flat_map(|file| shared_directory(process, file, roots)) {
+            let info = read(AT_FDCWD, format_args!("/proc/self/fdinfo/{file}"))?;
+            let operation = match info.as_str().lines().find(|line| line.contains("FLOCK")) {
+                Some(lock) if lock.contains("WRITE") => LOCK_EX,
+                Some(_) => LOCK_SH,
+                None => LOCK_UN,
+            };
+            let _ = syscall!(IOCTL, file, IOCTL_FLOCK, operation | LATE);
+            close(file);
+        }
+        close(process);
+        Ok(())
+    }
+}
+
+/// Duplicates another process's descriptor, if it is a directory in one of the mounts.
+fn shared_directory(process: Fd, file: Fd, roots: &[Fd]) -> Result<Fd> {
+    let file = syscall!(PIDFD_GETFD, process, file)?;
+    let device = directory_device(file);
+    if roots.iter().any(|&root| directory_device(root) == device) {
+        return Ok(file);
+    }
+    close(file);
+    Err(EINVAL)
+}
+
+/// The kernel's internal device number.
+pub fn directory_device(file: Fd) -> Result<u32> {
+    let (mut statx, flags) = ([0_u32; 64], AT_EMPTY_PATH | AT_STATX_DONT_SYNC);
+    syscall!(STATX, file, c"", flags, 0, &mut statx)?;
+    let (mode, major, minor) = (statx[7], statx[34], statx[35]);
+    (mode & S_IFMT == S_IFDIR)
+        .then_some(major << 20 | minor)
+        .ok_or(EINVAL)
+}

@@ -1,0 +1,242 @@
+//! Linux's system calls on x86-64.
+
+use core::ffi::CStr;
+use core::fmt::{self, Arguments, Write};
+
+pub type Fd = i64;
+/// The error is an `errno`.
+pub type Result<T> = core::result::Result<T, i64>;
+
+/// Missing arguments are zero. Each buffer must have the size that the call expects.
+macro_rules! syscall {
+    ($number:expr $(, $argument:expr)*) => {
+        $crate::linux::call($number, &[$($crate::linux::Argument::register($argument)),*])
+    };
+}
+
+pub trait Argument {
+    fn register(self) -> i64;
+}
+
+impl Argument for i64 {
+    fn register(self) -> i64 {
+        self
+    }
+}
+
+impl<T: ?Sized> Argument for &T {
+    fn register(self) -> i64 {
+        core::ptr::from_ref(self).expose_provenance() as i64
+    }
+}
+
+impl<T> Argument for &mut T {
+    fn register(self) -> i64 {
+        core::ptr::from_mut(self).expose_provenance() as i64
+    }
+}
+
+pub fn call(mut number: i64, arguments: &[i64]) -> Result<i64> {
+    let at = |index| arguments.get(index).copied().unwrap_or(0_i64);
+    // SAFETY: This program's calls write only to the buffers that they get as `&mut`.
+    unsafe {
+        core::arch::asm!(
+            "syscall", inout("rax") number, in("rdi") at(0), in("rsi") at(1), in("rdx") at(2),
+            in("r10") at(3), in("r8") at(4), in("r9") at(5), out("rcx") _, out("r11") _,
+        );
+    }
+    if number < 0 { Err(-number) } else { Ok(number) }
+}
+
+pub const TEXT_MAX: i64 = 1023;
+type Buffer = [u8; TEXT_MAX as usize + 1];
+
+/// A string on the stack, followed by a zero.
+pub struct Text {
+    bytes: Buffer,
+    length: usize,
+}
+
+impl Text {
+    const EMPTY: Self = Self {
+        bytes: [0; _],
+        length: 0,
+    };
+
+    pub fn of(arguments: Arguments<'_>) -> Self {
+        let mut text = Self::EMPTY;
+        let _ = text.write_fmt(arguments);
+        text
+    }
+
+    pub fn filled(fill: impl FnOnce(&mut Buffer) -> Result<i64>) -> Result<Self> {
+        let mut text = Self::EMPTY;
+        text.length = fill(&mut text.bytes)? as usize;
+        Ok(text)
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes[..self.length]
+    }
+
+    pub fn as_str(&self) -> &str {
+        str::from_utf8(self.as_bytes()).unwrap_or_default()
+    }
+
+    pub fn as_c_str(&self) -> &CStr {
+        CStr::from_bytes_until_nul(&self.bytes).unwrap_or_default()
+    }
+}
+
+impl Write for Text {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        let free = &mut self.bytes[self.length..TEXT_MAX as usize];
+        free.get_mut(..text.len())
+            .ok_or(fmt::Error)?
+            .copy_from_slice(text.as_bytes());
+        self.length += text.len();
+        Ok(())
+    }
+}
+
+pub fn open(directory: Fd, path: Arguments<'_>, flags: i64) -> Result<Fd> {
+    let path = Text::of(path);
+    syscall!(OPENAT, directory, path.as_c_str(), flags)
+}
+
+pub fn close(file: Fd) {
+    let _ = syscall!(CLOSE, file);
+}
+
+/// The beginning of a file.
+pub fn read(directory: Fd, path: Arguments<'_>) -> Result<Text> {
+    let file = open(directory, path, O_RDONLY)?;
+    let text = Text::filled(|buffer| syscall!(READ, file, buffer, TEXT_MAX));
+    close(file);
+    text
+}
+
+pub fn sleep(milliseconds: i64) {
+    let _ = syscall!(POLL, 0, 0, milliseconds);
+}
+
+/// Runs `child` in a new process, and returns its ID.
+pub fn spawn(child: impl FnOnce() -> Result<()>) -> Result<i64> {
+    match syscall!(FORK)? {
+        0 => exit(child()),
+        pid => Ok(pid),
+    }
+}
+
+pub fn exit(result: Result<()>) -> ! {
+    loop {
+        let _ = syscall!(EXIT, result.err().unwrap_or(0));
+    }
+}
+
+// System calls.
+pub const READ: i64 = 0;
+pub const WRITE: i64 = 1;
+pub const CLOSE: i64 = 3;
+pub const POLL: i64 = 7;
+pub const MMAP: i64 = 9;
+pub const RT_SIGPROCMASK: i64 = 14;
+pub const IOCTL: i64 = 16;
+pub const PIPE: i64 = 22;
+pub const SOCKET: i64 = 41;
+pub const BIND: i64 = 49;
+pub const FORK: i64 = 57;
+pub const EXIT: i64 = 60;
+pub const WAIT4: i64 = 61;
+pub const FCNTL: i64 = 72;
+pub const FLOCK: i64 = 73;
+pub const FLOCK_I386: i64 = 143;
+pub const PTRACE: i64 = 101;
+pub const GETPGRP: i64 = 111;
+pub const SETSID: i64 = 112;
+pub const SCHED_SETSCHEDULER: i64 = 144;
+pub const FGETXATTR: i64 = 193;
+pub const SCHED_SETAFFINITY: i64 = 203;
+pub const OPENAT: i64 = 257;
+pub const SIGNALFD4: i64 = 289;
+pub const PERF_EVENT_OPEN: i64 = 298;
+pub const STATX: i64 = 332;
+pub const OPEN_TREE: i64 = 428;
+pub const FSOPEN: i64 = 430;
+pub const FSCONFIG: i64 = 431;
+pub const FSMOUNT: i64 = 432;
+pub const FSPICK: i64 = 433;
+pub const PIDFD_OPEN: i64 = 434;
+pub const PIDFD_GETFD: i64 = 438;
+
+// Errors.
+pub const EAGAIN: i64 = 11;
+pub const ENODEV: i64 = 19;
+pub const EINVAL: i64 = 22;
+pub const ENOLCK: i64 = 37;
+pub const ENOSYS: i64 = 38;
+pub const ERESTARTSYS: i64 = 512;
+
+// Files and mounts.
+pub const AT_FDCWD: i64 = -100;
+pub const AT_EMPTY_PATH: i64 = 0x1000;
+pub const AT_STATX_DONT_SYNC: i64 = 0x4000;
+pub const O_RDONLY: i64 = 0;
+pub const O_WRONLY: i64 = 1;
+pub const O_NONBLOCK: i64 = 0o4000;
+pub const O_ASYNC: i64 = 0o20_000;
+pub const F_SETFL: i64 = 4;
+pub const F_SETOWN: i64 = 8;
+pub const LOCK_SH: i64 = 1;
+pub const LOCK_EX: i64 = 2;
+pub const LOCK_NB: i64 = 4;
+pub const LOCK_UN: i64 = 8;
+pub const FL_CLOSE: i64 = 64;
+pub const OPEN_TREE_CLONE: i64 = 1;
+pub const FSPICK_EMPTY_PATH: i64 = 8;
+pub const FSCONFIG_CMD_CREATE: i64 = 6;
+pub const FSCONFIG_CMD_RECONFIGURE: i64 = 7;
+pub const PROT_READ_WRITE: i64 = 3;
+pub const MAP_SHARED: i64 = 1;
+pub const S_IFMT: u32 = 0o170_000;
+pub const S_IFDIR: u32 = 0o040_000;
+
+// Events.
+pub const POLLIN: i32 = 1;
+pub const AF_NETLINK: i64 = 16;
+pub const SOCK_DGRAM: i64 = 2;
+pub const NETLINK_KOBJECT_UEVENT: i64 = 15;
+pub const PERF_EVENT_IOC_SET_OUTPUT: i64 = 0x2405;
+pub const PERF_EVENT_IOC_SET_FILTER: i64 = 0x4008_2406;
+pub const PERF_TYPE_TRACEPOINT: u64 = 2;
+pub const PERF_SAMPLE_TID: u64 = 2;
+pub const PERF_RECORD_SAMPLE: u32 = 9;
+
+// Processes.
+pub const SIG_BLOCK: i64 = 0;
+pub const SIGCHLD: i64 = 17;
+pub const SIGIO: i64 = 29;
+pub const SCHED_FIFO: i64 = 1;
+pub const WNOHANG: i64 = 1;
+pub const WALL: i64 = 0x4000_0000;
+pub const PTRACE_POKEUSER: i64 = 6;
+pub const PTRACE_GETREGS: i64 = 12;
+pub const PTRACE_DETACH: i64 = 17;
+pub const PTRACE_SEIZE: i64 = 0x4206;
+pub const PTRACE_INTERRUPT: i64 = 0x4207;
+pub const PTRACE_EVENT_STOP: i64 = 128;
+pub const USER32_CS: i64 = 0x23;
+pub const USER_CS: i64 = 0x33;
+
+// Indexes in `struct user_regs_struct`.
+pub const RBX: usize = 5;
+pub const RAX: usize = 10;
+pub const RCX: usize = 11;
+pub const RSI: usize = 13;
+pub const RDI: usize = 14;
+pub const ORIG_RAX: usize = 15;
+pub const CS: usize = 17;
+
+// Indexes in `struct perf_event_mmap_page`.
+pub const DATA_HEAD: usize = 128;
+pub const DATA_TAIL: usize = 129;

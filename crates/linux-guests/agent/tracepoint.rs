@@ -1,0 +1,70 @@
+//! The tracepoint `flock_lock_inode`, through a perf event for each CPU.
+
+use core::fmt::Write;
+use core::sync::atomic::{AtomicU64, Ordering};
+
+use crate::flock::{Caller, directory_device};
+use crate::linux::*;
+
+pub fn id() -> Result<u64> {
+    let context = syscall!(FSOPEN, c"tracefs")?;
+    syscall!(FSCONFIG, context, FSCONFIG_CMD_CREATE)?;
+    let tracefs = syscall!(FSMOUNT, context)?;
+    let id = read(tracefs, format_args!("events/filelock/flock_lock_inode/id"))?;
+    id.as_str().trim_end().parse().map_err(|_| EINVAL)
+}
+
+/// Opens an event that sends SIGIO to this process group for each lock in the mounts `roots`.
+pub fn open_event(id: u64, cpu: usize, roots: &[Fd]) -> Result<Fd> {
+    // `struct perf_event_attr`: a sample and a wakeup for each hit.
+    let attributes = [PERF_TYPE_TRACEPOINT, id, 1, PERF_SAMPLE_TID, 0, 0, 1, 0];
+    let event = syscall!(PERF_EVENT_OPEN, &attributes, -1, cpu as i64, -1)?;
+    let set_filter = |flags| {
+        // The server sees a close by itself, and the agent's own unlocks are not forwarded.
+        let mut filter = Text::of(format_args!(
+            "ret == 0 && !({flags} & {FL_CLOSE}) && comm != \"share-agent\" && ("
+        ));
+        for &root in roots {
+            let _ = write!(filter, "s_dev == {} || ", directory_device(root)?);
+        }
+        let _ = write!(filter, "s_dev == 0)");
+        syscall!(IOCTL, event, PERF_EVENT_IOC_SET_FILTER, filter.as_c_str())
+    };
+    // Linux 6.9 has renamed the field.
+    set_filter("fl_flags").or_else(|_| set_filter("flags"))?;
+    syscall!(FCNTL, event, F_SETOWN, -syscall!(GETPGRP)?)?;
+    syscall!(FCNTL, event, F_SETFL, O_ASYNC)?;
+    Ok(event)
+}
+
+/// An event's control page and one page of records. A child does not inherit them.
+#[derive(Clone, Copy)]
+pub struct Ring(&'static [[AtomicU64; 512]; 2]);
+
+impl Ring {
+    pub fn map(event: Fd) -> Result<Self> {
+        let address = syscall!(MMAP, 0, 8192, PROT_READ_WRITE, MAP_SHARED, event)?;
+        // SAFETY: The mapping has this size, and is never removed.
+        Ok(Self(unsafe { &*(address as *const _) }))
+    }
+
+    pub fn has_records(&self) -> bool {
+        let control = &self.0[0];
+        control[DATA_HEAD].load(Ordering::Acquire) != control[DATA_TAIL].load(Ordering::Acquire)
+    }
+
+    /// Each record stays until `handle` has returned.
+    pub fn drain(&self, mut handle: impl FnMut(Caller)) {
+        let [control, records] = self.0;
+        let word = |at: u64| records[at as usize / 8 % records.len()].load(Ordering::Relaxed);
+        while self.has_records() {
+            let at = control[DATA_TAIL].load(Ordering::Relaxed);
+            let (header, ids) = (word(at), word(at + 8) as i64);
+            if header as u32 == PERF_RECORD_SAMPLE {
+                let (process, thread) = (ids & 0xffff_ffff, ids >> 32);
+                handle(Caller { process, thread });
+            }
+            control[DATA_TAIL].store(at + (header >> 48), Ordering::Release);
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Detects wrong results that Linux's client cannot avoid. No reply depends on this, so that
+//! deterministic runs stay the same.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use host_directory::host;
+
+use super::Folder;
+
+const CACHED_MAX: usize = 1 << 20;
+
+/// A file's size and mtime.
+type Version = (u64, i64, i64);
+
+#[derive(Debug, Default)]
+pub(super) struct Audit {
+    /// The files as the guest first saw them, if it never checks them again.
+    cached: Option<HashMap<PathBuf, Version>>,
+    /// By fid.
+    pub(super) appenders: HashMap<u32, Appender>,
+    /// The size in the latest GETATTR of each file, by device and inode.
+    reported: HashMap<(u64, u64), u64>,
+    /// A file that was appended to at another offset than the guest's.
+    misplaced: Option<PathBuf>,
+    pub(super) has_changed: bool,
+    /// The fids of open directories that were neither listed nor synced.
+    pub(super) unlisted: HashSet<u32>,
+    has_closed_unlisted: bool,
+}
+
+/// A fid with `O_APPEND`. Linux does not send `F_SETFL`, but it gives each append the file's size
+/// as its offset. So a lower offset than any size that it can know shows a cleared flag.
+#[derive(Debug)]
+pub(super) struct Appender {
+    file: (u64, u64),
+    size_min: u64,
+    has_written: bool,
+    /// From a GETATTR between writes, whose reply the guest may process after a later one.
+    concurrent_size: Option<u64>,
+}
+
+fn identity(file: &Metadata) -> (u64, u64) {
+    (file.dev(), file.ino())
+}
+
+fn version(file: &Metadata) -> Version {
+    (file.len(), file.mtime(), file.mtime_nsec())
+}
+
+impl Audit {
+    pub(super) fn note_attributes(&mut self, file: &File, metadata: &Metadata) {
+        if metadata.is_dir() {
+            return;
+        }
+        if let Some(cached) = self
+            .cached
+            .as_mut()
+            .filter(|cached| cached.len() < CACHED_MAX)
+            && let Ok(path) = host::location(file)
+        {
+            cached.entry(path).or_insert_with(|| version(metadata));
+        }
+        if self.reported.len() == CACHED_MAX {
+            self.reported.clear();
+        }
+        self.reported.insert(identity(metadata), metadata.len());
+        for appender in self.appenders.values_mut() {
+            if appender.file == identity(metadata) {
+                appender.size_min = appender.size_min.min(metadata.len());
+                if appender.has_written {
+                    appender.concurrent_size = Some(metadata.len());
+                }
+            }
+        }
+    }
+
+    pub(super) fn note_append_open(&mut self, fid: u32, metadata: &Metadata) {
+        let file = identity(metadata);
+        let size_min = self
+            .reported
+            .get(&file)
+            .map_or(0, |&size| size.min(metadata.len()));
+        self.appenders.insert(
+            fid,
+            Appender {
+                file,
+                size_min,
+                has_written: false,
+                concurrent_size: None,
+            },
+        );
+    }
+
+    /// Call this after a request that may have truncated `file`.
+    pub(super) fn note_truncation(&mut self, file: &File) {
+        if let Ok(metadata) = file.metadata() {
+            self.note_attributes(file, &metadata);
+        }
+    }
+
+    pub(super) fn note_close(&mut self, fid: u32) {
+        self.appenders.remove(&fid);
+        self.has_closed_unlisted |= self.unlisted.remove(&fid);
+    }
+
+    pub(super) fn note_write(&mut self, fid: u32, file: &File, offset: u64, length: usize) {
+        if let Some(appender) = self.appenders.get_mut(&fid) {
+            if offset < appender.size_min && Some(offset) != appender.concurrent_size {
+                self.misplaced = Some(host::location(file).unwrap_or_default());
+            }
+            appender.has_written = true;
+            appender.size_min = offset.saturating_add(length as u64);
+        }
+    }
+}
+
+impl Folder {
+    /// Declares that the guest mounts with `cache=loose`, and so misses the host's changes.
+    /// [`finish`](Self::finish) then reports them.
+    #[must_use]
+    pub fn with_loose_cache(mut self) -> Self {
+        self.audit.cached = Some(HashMap::new());
+        self
+    }
+
+    /// Whether an uncached guest has opened a directory as a program does to lock it: without
+    /// listing or syncing it. Linux does not send such a lock.
+    #[must_use]
+    pub fn may_have_locked_directory(&self) -> bool {
+        self.locks.is_some() && (self.audit.has_closed_unlisted || !self.audit.unlisted.is_empty())
+    }
+
+    /// Call this when the guest has ended. It writes an uncached guest's changes to the disk,
+    /// because Linux does not send `sync`.
+    ///
+    /// # Errors
+    ///
+    /// If that fails, if the guest has written to a file after clearing `O_APPEND`, or if the host
+    /// has changed a file in its [loose cache](Self::with_loose_cache).
+    pub fn finish(&self) -> io::Result<()> {
+        if self.audit.has_changed && self.locks.is_some() {
+            self.export.sync(self.export.root())?;
+        }
+        if let Some(path) = &self.audit.misplaced {
+            return Err(io::Error::other(format!(
+                "a write to {path:?} was appended, because 9p cannot clear O_APPEND; open the file again instead"
+            )));
+        }
+        for (path, old) in self.audit.cached.iter().flatten() {
+            if !path
+                .symlink_metadata()
+                .is_ok_and(|now| version(&now) == *old)
+            {
+                return Err(io::Error::other(format!(
+                    "the host has changed {path:?}, which the guest had cached; run again, or share its directory"
+                )));
+            }
+        }
+        Ok(())
+    }
+}

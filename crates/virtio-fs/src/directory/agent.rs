@@ -1,0 +1,89 @@
+//! The messages of the guest's agent, which it sends as names of extended attributes.
+//!
+//! The agent polls, because a device with a waiting request cannot be saved.
+
+use rustc_hash::FxHashMap;
+use rustix::io::{Errno, Result};
+
+use super::nodes::ROOT;
+use super::refresh::Wait;
+use super::wire::{self, Fields};
+use super::{Directory, LockWaiter};
+use crate::Request;
+
+const PREFIX: &[u8] = b"system.virtio-fs.";
+const REFRESH_INTERVAL_NS: u64 = 900_000_000;
+/// For refreshes and for lock waiters. An answer then has less than 1 KiB.
+const LINES_MAX: usize = 8;
+const NO_TRACEPOINT: &str = "flock of a shared directory does not exclude the host on this kernel: \
+    it needs Linux 5.6 with CONFIG_PERF_EVENTS and CONFIG_EVENT_TRACING";
+const LATE: &str = "flock of a shared directory returned before the host was locked, as it does \
+    under a debugger or strace: lock a file instead";
+
+#[derive(Debug, Default)]
+pub(super) struct Agent {
+    pub(super) exists: bool,
+    pub(super) has_timed_out: bool,
+    /// The thread that has looked up an alias, and the node that it is about to open.
+    pub(super) opening: Option<(u32, u64)>,
+    /// By request ID.
+    pub(super) waits: FxHashMap<u64, Wait>,
+    /// When open files were last compared with the host's.
+    compared_at: u64,
+    next_waiter: usize,
+}
+
+pub(super) fn message(request: Request<'_>) -> Option<&str> {
+    if (request.opcode, request.node) != (wire::GETXATTR, ROOT) {
+        return None;
+    }
+    let name = Fields(request.arguments.get(8..)?).string().ok()?;
+    str::from_utf8(name.strip_prefix(PREFIX)?).ok()
+}
+
+impl Directory {
+    pub(super) fn answer_agent(&mut self, message: &str) -> Result<String> {
+        let mut words = message.split(' ');
+        let verb = words.next().unwrap_or_default();
+        let mut number = || {
+            words
+                .next()
+                .and_then(|word| word.parse::<u64>().ok())
+                .ok_or(Errno::INVAL)
+        };
+        match verb {
+            "start" => self.agent.exists = true,
+            "poll" => return Ok(self.work()),
+            "signalled" => self.lock_waiters().interrupt(LockWaiter {
+                pid: number()?.try_into().map_err(|_| Errno::INVAL)?,
+                unique: number()?,
+            }),
+            "overlay" => {
+                let wanted = self.guest.state().watches.wanted_remount();
+                return Ok(wanted.map(|number| number.to_string()).unwrap_or_default());
+            }
+            "remounted" => self.guest.state().watches.finish_remount(number()?),
+            "no-tracepoint" => _ = self.warnings.insert(NO_TRACEPOINT),
+            "late" => _ = self.warnings.insert(LATE),
+            _ => return Err(Errno::OPNOTSUPP),
+        }
+        Ok(String::new())
+    }
+
+    /// A line for each alias to open, and for each lock waiter to check for signals.
+    fn work(&mut self) -> String {
+        if self.now.abs_diff(self.agent.compared_at) > REFRESH_INTERVAL_NS {
+            self.agent.compared_at = self.now;
+            self.refresh_outdated_files();
+        }
+        let mut lines = self.awaited_files();
+        lines.truncate(LINES_MAX);
+        let waiters = self.lock_waiters().list();
+        for _ in 0..waiters.len().min(LINES_MAX) {
+            self.agent.next_waiter = (self.agent.next_waiter + 1) % waiters.len();
+            let LockWaiter { pid, unique } = waiters[self.agent.next_waiter];
+            lines.push(format!("{pid} {unique}"));
+        }
+        lines.join("\n")
+    }
+}

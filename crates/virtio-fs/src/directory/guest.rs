@@ -1,0 +1,61 @@
+//! The state that all servers of one guest share.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rustc_hash::FxHashMap;
+
+use super::Directory;
+use super::refresh::OpenFile;
+use super::watches::Watches;
+
+/// Joins the servers of one guest, so that locks and the order of the host's changes hold across
+/// all of its mounts. Clones refer to the same guest.
+///
+/// ```
+/// use virtio_fs::{Directory, Guest};
+///
+/// let guest = Guest::default();
+/// let sources = Directory::open("src", true)?.with_guest(&guest);
+/// let tests = Directory::open("tests", true)?.with_guest(&guest);
+/// # std::io::Result::Ok(())
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct Guest(Arc<Mutex<GuestState>>);
+
+/// A server's ID, and a node ID in it.
+pub(super) type NodeKey = (u64, u64);
+
+#[derive(Debug, Default)]
+pub(super) struct GuestState {
+    /// How many locks have been granted.
+    pub(super) grants: u64,
+    pub(super) files: FxHashMap<NodeKey, OpenFile>,
+    pub(super) watches: Watches,
+}
+
+impl Guest {
+    pub(super) fn state(&self) -> MutexGuard<'_, GuestState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(super) fn new_server_id() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+impl Directory {
+    /// Makes this one of the servers of `guest`. Call it before the first request.
+    #[must_use]
+    pub fn with_guest(mut self, guest: &Guest) -> Self {
+        self.guest = guest.clone();
+        self
+    }
+
+    /// The guest that this server belongs to.
+    #[must_use]
+    pub fn guest(&self) -> &Guest {
+        &self.guest
+    }
+}

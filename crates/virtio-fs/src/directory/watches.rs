@@ -1,0 +1,282 @@
+//! Keeps the host's changes in order although the guest caches some files.
+//!
+//! inotify watches each directory before the guest may cache anything in it. After a change, no
+//! server of the guest replies until the outdated entries are gone: those of static trees expire,
+//! and the agent drops an overlay's by remounting it. A static directory that has changed is not
+//! cached again, so that it stops the guest only once.
+
+use std::fs::File;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use host_directory::host;
+use rustc_hash::{FxHashMap, FxHashSet};
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::io::{Errno, Result};
+
+use super::guest::NodeKey;
+use super::lookup::{Caching, STATIC_SECONDS, Static};
+use super::nodes::{Name, ROOT};
+use super::page_cache::version;
+use super::wire::{self, Fields};
+use super::{Directory, Guest, POSTPONE};
+use crate::Request;
+
+/// The guest's timeout begins only when it has processed the reply.
+const EXPIRY_NS: u64 = STATIC_SECONDS * 1_000_000_000 + 250_000_000;
+const REMOUNT_TIMEOUT_NS: u64 = 30_000_000_000;
+/// All of the user's processes share `fs.inotify.max_user_watches`.
+const STATIC_WATCHES_MAX: usize = 4096;
+const NODES_MAX: usize = 1 << 16;
+/// A directory with more is watched for all names.
+const NAMES_MAX: usize = 1024;
+const UNWATCHED: &str = "the host's new files may appear late in the overlay: raise the limits in \
+    /proc/sys/fs/inotify";
+
+#[derive(Debug, Default)]
+pub(super) struct Watches {
+    inotify: Option<OwnedFd>,
+    by_node: FxHashMap<NodeKey, i32>,
+    by_descriptor: FxHashMap<i32, Watch>,
+    /// When the last outdated entry of a static tree expires.
+    expiry: u64,
+    /// How often the host has changed a static tree.
+    pub(super) static_changes: u64,
+    pub(super) has_overlay: bool,
+    /// How often the overlay has become outdated, and that count at its last remount.
+    generation: u64,
+    remounted: u64,
+    remount_deadline: Option<u64>,
+    /// A remount skips entries that are in use, so another is due. No reply waits for it.
+    pub(super) repeats_remount: bool,
+    /// A directory that may be in the overlay could not be watched.
+    is_incomplete: bool,
+}
+
+#[derive(Debug, Default)]
+struct Watch {
+    /// Those that the guest has looked up.
+    names: FxHashSet<Box<[u8]>>,
+    /// In a static tree: when all that the guest has cached expires.
+    expiry: Option<u64>,
+    /// The guest caches the directory's own attributes and listing.
+    is_listed: bool,
+    has_changed: bool,
+}
+
+impl Watches {
+    fn add(&mut self, key: NodeKey, is_static: bool, directory: &File) -> Result<i32> {
+        if is_static && self.by_descriptor.len() >= STATIC_WATCHES_MAX {
+            return Err(Errno::NOSPC);
+        }
+        let inotify = match &mut self.inotify {
+            Some(inotify) => inotify,
+            none => none.insert(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?),
+        };
+        let mut flags =
+            WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::ATTRIB;
+        flags.set(WatchFlags::MODIFY, is_static);
+        let path = format!("{}/{}", host::DESCRIPTORS, directory.as_raw_fd());
+        let descriptor = inotify::add_watch(inotify, path, flags | WatchFlags::MASK_ADD)?;
+        if self.by_node.len() == NODES_MAX {
+            self.by_node.clear();
+        }
+        self.by_node.insert(key, descriptor);
+        Ok(descriptor)
+    }
+
+    fn read_events(&mut self) {
+        let Some(inotify) = self.inotify.take() else {
+            return;
+        };
+        let mut buffer = [MaybeUninit::uninit(); 1024];
+        let mut events = inotify::Reader::new(&inotify, &mut buffer);
+        while let Ok(event) = events.next() {
+            if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+                for descriptor in Vec::from_iter(self.by_descriptor.keys().copied()) {
+                    self.outdate(descriptor);
+                }
+            } else if let Some(watch) = self.by_descriptor.get_mut(&event.wd()) {
+                let changes_listing = !event
+                    .events()
+                    .intersects(ReadFlags::ATTRIB | ReadFlags::MODIFY);
+                let is_known = event.file_name().is_none_or(|name| {
+                    watch.names.len() == NAMES_MAX || watch.names.remove(name.to_bytes())
+                });
+                if is_known || watch.is_listed && changes_listing {
+                    self.outdate(event.wd());
+                }
+            }
+        }
+        self.inotify = Some(inotify);
+    }
+
+    fn outdate(&mut self, descriptor: i32) {
+        let watch = self.by_descriptor.entry(descriptor).or_default();
+        watch.has_changed = true;
+        match watch.expiry {
+            Some(expiry) => {
+                self.expiry = self.expiry.max(expiry);
+                self.static_changes += 1;
+            }
+            None => {
+                // Otherwise a directory that keeps changing would stop the guest for good.
+                if watch.names.len() == NAMES_MAX {
+                    watch.names.clear();
+                }
+                self.generation += u64::from(self.has_overlay);
+            }
+        }
+    }
+
+    fn is_current(&self, now: u64) -> bool {
+        now >= self.expiry && self.remounted == self.generation
+    }
+
+    pub(super) fn wanted_remount(&mut self) -> Option<u64> {
+        self.has_overlay = true;
+        self.read_events();
+        let is_outdated = self.remounted != self.generation;
+        let is_repeated = std::mem::replace(&mut self.repeats_remount, is_outdated);
+        (is_outdated || is_repeated || self.is_incomplete).then_some(self.generation)
+    }
+
+    pub(super) fn finish_remount(&mut self, generation: u64) {
+        (self.remounted, self.remount_deadline) = (generation, None);
+    }
+
+    pub(super) fn warning(&self) -> Option<&'static str> {
+        (self.has_overlay && self.is_incomplete).then_some(UNWATCHED)
+    }
+}
+
+impl Guest {
+    /// Whether the guest's caches agree with the host at `now`, on the clock of [`Request::now`].
+    /// While they do not, delay other input that could tell the guest of the host's changes.
+    #[must_use]
+    pub fn is_current(&self, now: u64) -> bool {
+        let watches = &mut self.state().watches;
+        watches.read_events();
+        watches.is_current(now)
+    }
+}
+
+impl Directory {
+    /// Like `dispatch`, but never shows a change before the guest can see all earlier ones.
+    pub(super) fn dispatch_in_order(
+        &mut self,
+        request: Request<'_>,
+        reply: &mut Vec<u8>,
+    ) -> Result<()> {
+        if matches!(request.opcode, wire::FORGET | wire::BATCH_FORGET) {
+            return self.dispatch(request, reply);
+        }
+        self.await_current_caches()?;
+        if let Some(held) = self.held_replies.remove(&request.unique) {
+            return held.map(|held| *reply = held);
+        }
+        let result = self.dispatch(request, reply);
+        // Only a check after the request covers all changes that it may have seen.
+        if result == Err(POSTPONE) || self.guest.is_current(self.now) {
+            return result;
+        }
+        // The reply may also be older than the change, and so must not enter a cache.
+        if request.opcode == wire::LOOKUP {
+            self.nodes.forget(Fields(reply).u64().unwrap_or(0), 1);
+        } else {
+            if request.opcode == wire::GETATTR && result.is_ok() {
+                reply[..8].fill(0);
+            }
+            self.held_replies
+                .insert(request.unique, result.map(|()| reply.clone()));
+        }
+        Err(POSTPONE)
+    }
+
+    fn await_current_caches(&mut self) -> Result<()> {
+        let mut state = self.guest.state();
+        let watches = &mut state.watches;
+        if std::mem::replace(&mut self.static_changes, watches.static_changes)
+            != watches.static_changes
+        {
+            self.nodes.close_static_directories();
+        }
+        if watches.is_current(self.now) {
+            return Ok(());
+        }
+        let deadline = self.now.saturating_add(REMOUNT_TIMEOUT_NS);
+        if watches.remounted != watches.generation
+            && self.now > *watches.remount_deadline.get_or_insert(deadline)
+        {
+            watches.has_overlay = false;
+            watches.finish_remount(watches.generation);
+            drop(state);
+            self.fail("the guest's agent did not respond, so the overlay has missed the host's changes; do not stop the agent".into());
+        }
+        Err(POSTPONE)
+    }
+
+    /// Watches a name, or with `.` its directory, before the host's state is read. Returns whether
+    /// the guest may cache that state.
+    pub(super) fn watch(&mut self, name: Name<'_>) -> bool {
+        let is_static = self.is_static(name);
+        if !matches!(self.static_part, Static::Trees(_)) || name.0 == ROOT && !is_static {
+            return is_static;
+        }
+        let (key, watches) = ((self.id, name.0), &mut self.guest.state().watches);
+        let descriptor = match watches.by_node.get(&key) {
+            Some(&known) => Ok(known),
+            None => self
+                .nodes
+                .directory(name.0)
+                .and_then(|file| watches.add(key, is_static, &file)),
+        };
+        let Ok(descriptor) = descriptor else {
+            // Directories above the overlay, such as /home, need not be readable.
+            watches.is_incomplete |=
+                !is_static && !matches!(descriptor, Err(Errno::ACCESS | Errno::STALE));
+            return false;
+        };
+        let watch = watches.by_descriptor.entry(descriptor).or_default();
+        watch.is_listed |= name.1 == b".";
+        if watch.names.len() < NAMES_MAX && !watch.names.contains(name.1) {
+            watch.names.insert(name.1.into());
+        }
+        let may_cache = is_static && !watch.has_changed;
+        if may_cache {
+            watch.expiry = Some(self.now.saturating_add(EXPIRY_NS));
+        }
+        may_cache
+    }
+
+    /// Like [`watch`](Self::watch), for the attributes of a node.
+    pub(super) fn watch_node(&mut self, id: u64) -> bool {
+        let Some(node) = self
+            .nodes
+            .peek(id)
+            .filter(|node| node.caching == Caching::Static)
+        else {
+            return false;
+        };
+        let (names, is_listed) = (node.names.clone(), node.kind.is_dir() && id != ROOT);
+        names.iter().all(|name| self.watch((name.0, &name.1)))
+            && (!is_listed || self.watch((id, b".")))
+    }
+
+    /// Watches a restored guest's caches, and outdates those that the host has changed meanwhile.
+    pub(super) fn watch_restored_nodes(&mut self) {
+        let cached = self
+            .nodes
+            .iter()
+            .filter(|(id, node)| *id != ROOT && node.caching == Caching::Static);
+        let cached: Vec<_> = cached.map(|(id, node)| (id, node.reported)).collect();
+        for (id, reported) in cached {
+            self.watch_node(id);
+            if self.status(id).ok().as_ref().map(version) != reported {
+                self.guest.state().watches.expiry = self.now.saturating_add(EXPIRY_NS);
+            }
+        }
+        let watches = &mut self.guest.state().watches;
+        watches.generation += u64::from(watches.has_overlay);
+    }
+}
