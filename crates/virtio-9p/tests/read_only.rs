@@ -103,3 +103,21 @@ fn unknown_messages_are_refused() {
         assert_eq!((reply[4], reply[7]), (7, 30), "{kind}");
     }
 }
+
+#[test]
+fn changed_file_in_a_loose_cache_is_a_failure_once_it_is_opened() {
+    for written in ["file", "replacement"] {
+        let mut client = Client::new();
+        client.server = client.server.with_loose_cache();
+        fs::write(client.path("file"), "old").unwrap();
+        let fid = client.fid("file");
+        client.getattr(fid).unwrap();
+        assert_eq!(client.server.changed_file(), None);
+        fs::write(client.path(written), "newer").unwrap();
+        fs::rename(client.path(written), client.path("file")).unwrap();
+        assert!(client.server.changed_file().unwrap().ends_with("file"));
+        client.server.finish().unwrap();
+        client.lopen(fid, 0).unwrap();
+        client.server.finish().unwrap_err();
+    }
+}

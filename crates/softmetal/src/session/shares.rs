@@ -64,6 +64,10 @@ impl Session {
             }
             if let Err(error) = directory.finish() {
                 self.failures.add(error.to_string());
+            } else if let Some(path) = directory.changed_file() {
+                warn(format_args!(
+                    "the guest has missed the host's change to {path:?}: share its directory if that matters"
+                ));
             }
         }
     }

@@ -542,6 +542,7 @@ def over_9p() -> None:
     sh("echo old > ../cached")
     side.expect("sh('cat ../cached')", "old")
     sh("echo newer > ../cached")
+    side.call("sh('cat ../cached')")
     side.expect("f = open('new', 'ab', 0); f.write(b'a'); fcntl.fcntl(f, fcntl.F_SETFL, 0)", 0)
     side.expect("os.pwrite(f.fileno(), b'b', 0)", 1)
     side.end(1)

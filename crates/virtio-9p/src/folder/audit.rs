@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use host_directory::host;
 
@@ -20,6 +20,8 @@ type Version = (u64, i64, i64);
 pub(super) struct Audit {
     /// The files as the guest first saw them, if it never checks them again.
     cached: Option<HashMap<PathBuf, Version>>,
+    /// One of them that the guest has opened after the host changed it.
+    outdated: Option<PathBuf>,
     /// By fid.
     pub(super) appenders: HashMap<u32, Appender>,
     /// The size in the latest GETATTR of each file, by device and inode.
@@ -51,7 +53,27 @@ fn version(file: &Metadata) -> Version {
     (file.len(), file.mtime(), file.mtime_nsec())
 }
 
+fn has_changed(path: &Path, old: Version) -> bool {
+    !path
+        .symlink_metadata()
+        .is_ok_and(|now| version(&now) == old)
+}
+
 impl Audit {
+    pub(super) fn note_open(&mut self, file: &File) {
+        if let Some(cached) = &self.cached
+            && let Ok(path) = host::location(file)
+        {
+            let replaced = path
+                .to_str()
+                .and_then(|path| path.strip_suffix(" (deleted)"));
+            let path = replaced.map_or(&*path, Path::new);
+            if cached.get(path).is_some_and(|&old| has_changed(path, old)) {
+                self.outdated = Some(path.into());
+            }
+        }
+    }
+
     pub(super) fn note_attributes(&mut self, file: &File, metadata: &Metadata) {
         if metadata.is_dir() {
             return;
@@ -139,8 +161,8 @@ impl Folder {
     ///
     /// # Errors
     ///
-    /// If that fails, if the guest has written to a file after clearing `O_APPEND`, or if the host
-    /// has changed a file in its [loose cache](Self::with_loose_cache).
+    /// If that fails, if the guest has written to a file after clearing `O_APPEND`, or if it has
+    /// opened an outdated file in its [loose cache](Self::with_loose_cache).
     pub fn finish(&self) -> io::Result<()> {
         if self.audit.has_changed && self.locks.is_some() {
             self.export.sync(self.export.root())?;
@@ -150,16 +172,19 @@ impl Folder {
                 "a write to {path:?} was appended, because 9p cannot clear O_APPEND; open the file again instead"
             )));
         }
-        for (path, old) in self.audit.cached.iter().flatten() {
-            if !path
-                .symlink_metadata()
-                .is_ok_and(|now| version(&now) == *old)
-            {
-                return Err(io::Error::other(format!(
-                    "the host has changed {path:?}, which the guest had cached; run again, or share its directory"
-                )));
-            }
+        if let Some(path) = &self.audit.outdated {
+            return Err(io::Error::other(format!(
+                "the host has changed {path:?}, which the guest had cached; run again, or share its directory"
+            )));
         }
         Ok(())
+    }
+
+    /// A file in the guest's loose cache that the host has changed. The guest may not have used it
+    /// since.
+    #[must_use]
+    pub fn changed_file(&self) -> Option<&Path> {
+        let mut cached = self.audit.cached.iter().flatten();
+        cached.find_map(|(path, &old)| has_changed(path, old).then_some(&**path))
     }
 }

@@ -81,6 +81,7 @@ impl Folder {
         if qid.kind == qid_kind(FileType::Directory) {
             self.audit.unlisted.insert(number);
         }
+        self.audit.note_open(&fid.path);
         if flags & TRUNC != 0 {
             self.audit.note_truncation(&fid.path);
         }
