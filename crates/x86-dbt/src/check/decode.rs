@@ -153,7 +153,7 @@ fn low_bytes(word: u64, count: u32) -> u64 {
 
 /// The first eight bytes, padded with zeros.
 #[inline(always)]
-fn first_word(code: &[u8]) -> u64 {
+pub(super) fn first_word(code: &[u8]) -> u64 {
     match code.first_chunk() {
         Some(word) => u64::from_le_bytes(*word),
         None => code

@@ -12,6 +12,7 @@
 mod code_cache;
 mod data_flow;
 mod decode;
+mod fast_path;
 mod form;
 mod graph;
 mod slots;

@@ -4,7 +4,8 @@ use super::code_cache::{HALF_LINK, NOP};
 use super::decode::Decoder;
 use super::form::{Flow, Memory};
 use super::slots::Slot;
-use super::{Invariant, UncheckedUnit, Violation};
+use super::{Invariant, UncheckedUnit, Violation, fast_path};
+use crate::codegen::unit::Mode;
 
 #[derive(Default)]
 pub(super) struct Structure {
@@ -47,25 +48,24 @@ impl Structure {
     ) -> Result<(), Violation> {
         let (mode, mut previous) = (unit.mode, Flow::Trap);
         while !code.is_empty() {
-            let form = decoder.decode(code).map_err(|broken| broken.at(position))?;
-            if SUCCESSORS[previous as usize] >> form.flow as u8 & 1 == 0 {
+            let (length, flow) = match fast_path::accept(code, mode) {
+                Some(accepted) => accepted,
+                None => {
+                    check_instruction(decoder, code, mode).map_err(|broken| broken.at(position))?
+                }
+            };
+            if SUCCESSORS[previous as usize] >> flow as u8 & 1 == 0 {
                 return Err(Invariant::StackPointer.at(position));
             }
-            if form.vectors != 0 && !mode.floats() {
-                return Err(Invariant::VectorState.at(position));
-            }
-            if matches!(form.memory, Memory::Frame | Memory::Table) {
-                if Slot::of(form, form.displacement(code), mode).is_none() {
-                    return Err(Invariant::FrameSlot.at(position));
-                }
-            } else if form.flow.is_direct() {
+            if flow.is_direct() {
+                let distance = i32::from_le_bytes(*code[..length].last_chunk().expect("rel32"));
                 self.branches
-                    .push((position, i64::from(form.length) + form.immediate(code)));
+                    .push((position, i64::from(length as u8) + i64::from(distance)));
             }
-            self.starts[position] = Some(form.flow);
-            previous = form.flow;
-            position += usize::from(form.length);
-            code = &code[form.length.into()..];
+            self.starts[position] = Some(flow);
+            previous = flow;
+            position += length;
+            code = &code[length..];
         }
         match previous.falls_through() {
             true => Err(Invariant::Branch.at(position)),
@@ -131,6 +131,21 @@ impl Structure {
     fn flow_at(&self, position: usize) -> Option<Flow> {
         *self.starts.get(position)?
     }
+}
+
+/// The length and flow of the first instruction, if it is valid by itself.
+#[inline(never)]
+fn check_instruction(
+    decoder: &mut Decoder,
+    code: &[u8],
+    mode: Mode,
+) -> Result<(usize, Flow), Invariant> {
+    let form = decoder.decode(code)?;
+    Invariant::VectorState.require(form.vectors == 0 || mode.floats())?;
+    if matches!(form.memory, Memory::Frame | Memory::Table) {
+        Slot::of(form, form.displacement(code), mode).ok_or(Invariant::FrameSlot)?;
+    }
+    Ok((form.length.into(), form.flow))
 }
 
 /// For each [`Flow`], those that may come next, a bit each: PUSH and RET occur only as a pair, and
