@@ -31,7 +31,7 @@ fn compare(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         instructions,
         ..
     } = Guest::arbitrary(u, model)?;
-    start.rewrites = Rewrite::list(data, &[Writer::Dma, Writer::SecondVcpu], &|u| {
+    start.rewrites = Rewrite::list(data, &[Writer::Dma, Writer::SecondVcpu], |u| {
         // Other code of the program, with one byte changed.
         let (to, from) = (*u.choose(&instructions)?, *u.choose(&instructions)?);
         let mut bytes = start.memory.bytes(from, u.int_in_range(1..=15)?).to_vec();

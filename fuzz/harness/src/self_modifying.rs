@@ -112,7 +112,7 @@ fn compare_rewritten(
     let writers = [Writer::Dma, Writer::UnreportedDma, Writer::SecondVcpu];
     // The vCPU may stand inside the slot, and then run any bytes.
     start.ticks = 2000;
-    start.rewrites = Rewrite::list(data, &writers, &|u| Ok((*u.choose(slots)?, slot(u)?)))?;
+    start.rewrites = Rewrite::list(data, &writers, |u| Ok((*u.choose(slots)?, slot(u)?)))?;
     if !start.rewrites.is_empty() {
         let expected = Model::Amd.run(&start, Settings::INTERPRETED);
         for settings in [Settings::TRANSLATED, small_budget] {

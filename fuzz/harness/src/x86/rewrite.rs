@@ -36,7 +36,7 @@ impl Rewrite {
     pub(crate) fn list(
         data: &[u8],
         writers: &[Writer],
-        change: &dyn Fn(&mut Unstructured<'_>) -> Result<(u64, Vec<u8>)>,
+        change: impl Fn(&mut Unstructured<'_>) -> Result<(u64, Vec<u8>)>,
     ) -> Result<Vec<Self>> {
         let reversed: Vec<_> = data.iter().rev().copied().collect();
         let (u, mut ticks) = (&mut Unstructured::new(&reversed), 0);
@@ -70,7 +70,7 @@ impl Rewrite {
         let write = |bytes, at| {
             memory
                 .write_slice(bytes, GuestAddress(at))
-                .expect("inside RAM")
+                .expect("inside RAM");
         };
         match self.writer {
             Writer::Dma => {
