@@ -40,13 +40,15 @@ impl Emulator<'_> {
     ///
     /// Calls do not nest: this abandons an unfinished one and reuses its stack, unless you have
     /// set RSP since. For another ABI, or for floating-point arguments, set registers after this.
-    /// The function may use 32 bytes above its arguments, as on 64-bit Windows.
+    /// The function may use 32 bytes above its arguments, as on 64-bit Windows. The red zone,
+    /// 128 bytes below RSP, is preserved. The x87 stack is emptied: read a result from ST(0) first.
     ///
     /// # Errors
     ///
     /// [`Error::NoStack`], or [`Error::TooWide`] in 32-bit mode for a value that is neither a
     /// `u32` nor a sign-extended `i32`.
     pub fn prepare_call(&mut self, function: u64, arguments: &[u64]) -> Result<(), Error> {
+        const RED_ZONE: u64 = 128;
         const SHADOW_SPACE: u64 = 32;
         /// The number of vector registers that a variadic function must save.
         const VECTOR_ARGUMENTS_MAX: u64 = 8;
@@ -66,8 +68,9 @@ impl Emulator<'_> {
         for value in [guest.return_address()].iter().chain(on_stack) {
             frame.extend_from_slice(&value.to_le_bytes()[..word]);
         }
+        let reserved = RED_ZONE + SHADOW_SPACE + (on_stack.len() * word) as u64;
         // The first argument on the stack is aligned to 16 bytes.
-        let aligned = caller_rsp.wrapping_sub(SHADOW_SPACE + (on_stack.len() * word) as u64) & !15;
+        let aligned = caller_rsp.wrapping_sub(reserved) & !15;
         let entry_rsp = aligned.wrapping_sub(word as u64) & mask;
         guest
             .write(entry_rsp, &frame)
@@ -81,6 +84,8 @@ impl Emulator<'_> {
         guest.set_register(Rsp, entry_rsp);
         guest.set_register(Rip, function);
         guest.set_register(Rflags, guest.register(Rflags) & !DF);
+        // A caller pops a floating-point result. Otherwise the ninth would overflow to a NaN.
+        guest.cpu.fx.set_ftw_abridged(0);
         guest.cpu.set_rest_of_block(None);
         guest.progress.hooked = None;
         guest.progress.call = Some(PendingCall {

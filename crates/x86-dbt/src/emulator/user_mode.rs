@@ -6,7 +6,7 @@ use vm_memory::{GuestAddress, GuestMemoryMmap};
 
 use crate::cpu::TableRegister;
 use crate::cpu::control::*;
-use crate::cpu::cpuid::{Cpuid, Features, Vendor};
+use crate::cpu::cpuid::{Cpuid, Features, RandomSource, Vendor};
 use crate::cpu::segment::{BIG, CODE, CS, DPL_SHIFT, FS, GRANULAR, GS, LONG, Segment};
 use crate::exec::Cpu;
 use crate::exec::hooks::SYSTEM_PAGE;
@@ -60,10 +60,8 @@ pub(super) fn new_cpu(mode: Mode, size: u64) -> io::Result<Cpu> {
     let ram = Ram::new(memory).map_err(io::Error::other)?;
     ram.regions().avoid_huge_pages();
     let baseline = || Cpuid::new(Vendor::Amd, Features::ALL, 0);
-    let mut cpu = Cpu::new(
-        baseline().with_x86_64_v3().unwrap_or_else(|_| baseline()),
-        ram,
-    )?;
+    let cpuid = baseline().with_x86_64_v3().unwrap_or_else(|_| baseline());
+    let mut cpu = Cpu::new(cpuid.with_rdrand(RandomSource::Seeded(0)), ram)?;
 
     let mut state = cpu.state();
     state.cr0 = CR0_PE | CR0_MP | CR0_NE | CR0_WP | CR0_AM | CR0_PG;

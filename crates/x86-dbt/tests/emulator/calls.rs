@@ -186,3 +186,24 @@ fn run_until_stops_in_translated_code() {
     assert_eq!(emulator.run(300), Exit::InstructionLimit);
     assert_eq!(emulator.instructions(), 601);
 }
+
+#[test]
+fn floating_point_results_do_not_fill_the_x87_stack() {
+    for (mode, threshold) in MODES.into_iter().zip(THRESHOLDS) {
+        let mut emulator = emulator(mode, threshold, b"\xd9\xe8\xc3"); // fld1; ret
+        for _ in 0..10 {
+            emulator.call(CODE, &[], 9).unwrap();
+            assert_eq!(&emulator.fpu().st(0), b"\0\0\0\0\0\0\0\x80\xff\x3f");
+        }
+    }
+}
+
+#[test]
+fn call_preserves_the_red_zone_of_stopped_code() {
+    // mov [rsp+32], rdi; ret
+    let mut emulator = emulator(Mode::Bits64, None, b"\x48\x89\x7c\x24\x20\xc3");
+    let red_zone = emulator.register(Register::Rsp) - 128;
+    emulator.write(red_zone, &[7; 128]).unwrap();
+    emulator.call(CODE, &[1], 9).unwrap();
+    assert_eq!(emulator.read_vec(red_zone, 128).unwrap(), [7; 128]);
+}

@@ -130,7 +130,7 @@ fn address_hook_is_called_once_despite_stops_faults_and_slices_of_rep() {
         Action::Stop
     });
     emulator.on_memory_fault(|guest, fault| {
-        guest.map(fault.address, 0x1000, Protection::WRITE).unwrap()
+        guest.map(fault.address, 0x1000, Protection::WRITE).unwrap();
     });
     for round in 1..3 {
         emulator.prepare_call(CODE, &[DATA, 0, 0, 0x8000]).unwrap();
@@ -163,4 +163,46 @@ fn panic_of_a_hook_unwinds_through_translated_code() {
     emulator.remove_hook(hook);
     emulator.restore(&start).unwrap();
     assert_eq!(emulator.call(CODE, &[100], 999).unwrap(), 5050);
+}
+
+#[test]
+fn popf_reads_the_stack_once() {
+    for (mode, threshold) in MODES.into_iter().zip(THRESHOLDS) {
+        let reads = Cell::new(0);
+        let mut emulator = emulator(mode, threshold, b"\x9c\x9d\xc3"); // pushf; popf; ret
+        emulator.on_read(.., |_, _| reads.set(reads.get() + 1));
+        emulator.call(CODE, &[], 9).unwrap();
+        assert_eq!(reads.get(), 2);
+    }
+}
+
+#[test]
+fn random_numbers_repeat_after_a_restore_and_when_hooks_interrupt_rep() {
+    let mut results = Vec::new();
+    for mode in MODES {
+        let code = assemble(mode, |a| {
+            a.mov(edi, u32::try_from(DATA).unwrap())?;
+            a.mov(ecx, 5)?;
+            a.rep().stosb()?;
+            a.rdrand(eax)?;
+            a.rdseed(edx)?;
+            a.ret()
+        });
+        for threshold in THRESHOLDS {
+            let mut emulator = emulator(mode, threshold, &code);
+            emulator.prepare_call(CODE, &[]).unwrap();
+            let start = emulator.snapshot();
+            for stops in [0, 5, 5] {
+                for _ in 0..stops {
+                    assert_eq!(emulator.run(99), Exit::Stopped);
+                }
+                assert_eq!(emulator.run(99), Exit::Returned);
+                results.push([Register::Rax, Register::Rdx].map(|name| emulator.register(name)));
+                emulator.restore(&start).unwrap();
+                emulator.on_write(.., |_, _| Action::Stop);
+            }
+        }
+    }
+    assert_ne!(results[0][0], results[0][1]);
+    assert_eq!(results, [results[0]; 12]);
 }

@@ -15,8 +15,9 @@ pub(crate) fn rdrand<T: Width>(cpu: &mut Cpu, _: &mut dyn Platform, op: &Op) -> 
     let number = match cpu.cpuid.random_source().ok_or(UD)? {
         RandomSource::Host => from_host(),
         RandomSource::Seeded(seed) => {
-            // A keyed function of the instruction count has no state of its own to save.
-            let position = u128::from(cpu.cpuid.apic_id()) << 64 | u128::from(cpu.ticks);
+            // A keyed function of the instruction count has no state of its own to save. Ticks
+            // would also count the places where hooks interrupt REP.
+            let position = u128::from(cpu.cpuid.apic_id()) << 64 | u128::from(cpu.retired());
             Some(SipHasher24::new_with_key(&seed.to_le_bytes()).hash(&position.to_le_bytes()))
         }
     };

@@ -148,6 +148,7 @@ pub(crate) fn popf<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Res
         return Err(GP0);
     }
     let value = cpu.peek::<T>(p, 0)?.to_u64();
+    let popped = cpu.stack_pointer().wrapping_add(T::BYTES as u64);
     let mut mask = STATUS | TF | DF | NT;
     if T::BYTES > 2 {
         mask |= AC | flags::ID | RF;
@@ -156,7 +157,7 @@ pub(crate) fn popf<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Res
         if value & TF != 0 || value & IF != 0 && cpu.flags & VIP != 0 {
             return Err(GP0);
         }
-        cpu.pop::<T>(p)?;
+        cpu.set_stack_pointer(popped);
         let vif = if value & IF != 0 { VIF } else { 0 };
         cpu.replace_flags(value & !VIF | vif, mask | VIF);
         return Ok(());
@@ -167,7 +168,7 @@ pub(crate) fn popf<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Res
     if cpu.cpl <= cpu.iopl() {
         mask |= IF;
     }
-    cpu.pop::<T>(p)?;
+    cpu.set_stack_pointer(popped);
     cpu.replace_flags(value & !RF, mask);
     Ok(())
 }
