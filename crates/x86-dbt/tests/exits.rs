@@ -1,15 +1,19 @@
 //! Each reason to end a run has its own exit, and none hides another.
 
 use iced_x86::code_asm::*;
-use x86_dbt::ExitReason;
 use x86_dbt::debug::{StopReason, WatchKind, WatchedAddress, Watchpoint};
+use x86_dbt::{Cpu, ExitReason};
 
 use crate::common::{CODE, Guest};
 
 /// A guest whose first instruction reads and writes watched memory, before a breakpoint.
 pub(crate) fn watched_increment() -> (Guest, [StopReason; 3]) {
+    watched(|a| a.inc(byte_ptr(rbx)).unwrap())
+}
+
+fn watched(instruction: fn(&mut CodeAssembler)) -> (Guest, [StopReason; 3]) {
     let mut guest = Guest::long_mode(|a| {
-        a.inc(byte_ptr(rbx)).unwrap();
+        instruction(a);
         a.hlt().unwrap();
     });
     let mut registers = guest.cpu.registers();
@@ -77,4 +81,54 @@ fn pause_is_reported_at_the_end_of_the_budget() {
     let mut guest = Guest::long_mode(|a| a.pause().unwrap());
     guest.cpu.vmm_mut().set_pause_exit(true);
     assert_eq!(guest.run_for(1), ExitReason::Pause);
+}
+
+#[test]
+fn writing_registers_keeps_a_coinciding_breakpoint() {
+    let writes: [fn(&mut Cpu); 2] = [
+        |cpu| cpu.set_registers(&cpu.registers()),
+        |cpu| cpu.set_state(&cpu.state()),
+    ];
+    for write in writes {
+        let (mut guest, events) = watched_increment();
+        for event in events {
+            assert_eq!(guest.run(), ExitReason::Debug(event));
+            write(&mut guest.cpu);
+        }
+        assert_eq!(guest.run(), ExitReason::Halt);
+    }
+}
+
+#[test]
+fn an_abandoned_instruction_has_no_pending_exception() {
+    let changes: [fn(&mut Cpu); 2] = [
+        |cpu| {
+            let mut registers = cpu.registers();
+            registers.rip += 2;
+            cpu.set_registers(&registers);
+        },
+        |cpu| cpu.vmm_mut().init(),
+    ];
+    for change in changes {
+        let (mut guest, events) = watched(|a| a.div(byte_ptr(rbx)).unwrap());
+        guest.cpu.debug_mut().catch_exceptions(1);
+        assert_eq!(guest.run(), ExitReason::Debug(events[0]));
+        change(&mut guest.cpu);
+        assert_eq!(guest.cpu.pending_exits().next(), None);
+    }
+}
+
+#[test]
+fn a_system_call_with_changed_arguments_is_reported_once() {
+    let mut guest = Guest::long_mode(|a| a.int(0x80).unwrap());
+    guest.cpu.debug_mut().catch_system_calls(true);
+    let call = ExitReason::Debug(StopReason::SystemCall { vector: Some(0x80) });
+    assert_eq!(guest.run(), call);
+    // A whole new state starts the instruction anew.
+    guest.cpu.set_state(&guest.cpu.state());
+    assert_eq!(guest.run(), call);
+    let mut registers = guest.cpu.registers();
+    registers.gpr[3] += 1;
+    guest.cpu.set_registers(&registers);
+    assert_ne!(guest.run_for(1), call);
 }

@@ -1,6 +1,7 @@
 //! Calls of functions by the System V ABI: its AMD64 supplement, 3.2, and its i386 one, 2.2.
 
 use super::Register::{R8, R9, Rax, Rcx, Rdi, Rdx, Rflags, Rip, Rsi, Rsp};
+use super::user_mode::leave_compatibility_mode;
 use super::{Emulator, Error, Exit, Guest, Mode, PAGE_SIZE, Protection, Register};
 use crate::flags::DF;
 
@@ -79,6 +80,7 @@ impl Emulator<'_> {
             guest.set_register(register, value);
         }
         if guest.mode == Mode::Bits64 {
+            leave_compatibility_mode(&mut guest.cpu);
             guest.set_register(Rax, VECTOR_ARGUMENTS_MAX);
         }
         guest.set_register(Rsp, entry_rsp);
@@ -87,6 +89,7 @@ impl Emulator<'_> {
         // A caller pops a floating-point result. Otherwise the ninth would overflow to a NaN.
         guest.cpu.fx.set_ftw_abridged(0);
         guest.cpu.set_rest_of_block(None);
+        guest.cpu.clear_previous_block();
         guest.progress.hooked = None;
         guest.progress.call = Some(PendingCall {
             caller_rsp,
@@ -137,6 +140,7 @@ impl Guest {
                 .wrapping_add(self.mode.word_size() as u64),
         );
         self.set_register(Rax, result);
+        self.progress.hooked = None;
         Ok(())
     }
 

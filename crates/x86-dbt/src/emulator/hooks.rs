@@ -29,7 +29,7 @@ impl From<()> for Action {
 
 /// Identifies a hook, to [remove](Emulator::remove_hook) it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct HookId(u64);
+pub struct HookId(pub(super) u64);
 
 /// Instructions that run in sequence, unless one faults.
 ///
@@ -71,7 +71,7 @@ impl MemoryAccess<'_> {
 }
 
 pub(super) struct Hook<F: ?Sized> {
-    id: HookId,
+    pub(super) id: HookId,
     /// `None` for a hook without addresses.
     range: Option<RangeInclusive<u64>>,
     pub(super) function: Box<F>,
@@ -119,6 +119,7 @@ impl HookTable<'_> {
 impl<'h> Emulator<'h> {
     /// Calls `hook` before each execution of the instruction at `address`, which need not be
     /// mapped. If it changes RIP, the guest continues there, and later hooks are not called.
+    /// A hook that is added while the guest is stopped at `address` is called by the next run.
     pub fn on_address<A: Into<Action>>(
         &mut self,
         address: u64,
@@ -297,7 +298,7 @@ fn add<F: ?Sized>(
     range: Option<RangeInclusive<u64>>,
     function: Box<F>,
 ) -> HookId {
-    // Unique in the process, so that no ID removes a hook of another emulator.
+    // Ascending, and unique in the process, so that no ID removes a hook of another emulator.
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let id = HookId(NEXT.fetch_add(1, Ordering::Relaxed));
     hooks.push(Hook {

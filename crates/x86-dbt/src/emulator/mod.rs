@@ -76,7 +76,8 @@ impl Emulator<'_> {
     }
 
     /// Hit counts of edges since [`reset_coverage`](Self::reset_coverage), hashed as in AFL's map.
-    /// A counter continues at 1 after 255. Snapshots do not include them.
+    /// A counter continues at 1 after 255. Snapshots do not include them. No edge leads across a
+    /// [`restore`](Self::restore) or a [`prepare_call`](Self::prepare_call).
     #[must_use]
     pub fn edges(&self) -> &[u8; 1 << 16] {
         self.guest.cpu.profile().edges()

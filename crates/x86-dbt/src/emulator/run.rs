@@ -5,7 +5,7 @@
 
 use super::call::PendingCall;
 use super::platform::UserPlatform;
-use super::{Action, Emulator, Exit, MemoryFault, Register, SystemCall};
+use super::{Action, Emulator, Exit, HookId, MemoryFault, Register, SystemCall};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_SHADOW, EVENT_SHADOW_DEBUG, EVENT_TRAP};
 use crate::exec::exit::ExitReason;
@@ -15,9 +15,9 @@ use crate::exec::stop_reason::StopReason;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Progress {
     pub(super) call: Option<PendingCall>,
-    /// The instruction count and RIP at which address hooks were last called. An instruction that
-    /// is resumed, after a stop, a fault or some iterations of REP, does not call them again.
-    pub(super) hooked: Option<(u64, u64)>,
+    /// The instruction count and RIP of the latest call of an address hook, and that hook. An
+    /// instruction that is resumed, after a stop, a fault or part of REP, calls only newer hooks.
+    pub(super) hooked: Option<((u64, u64), HookId)>,
 }
 
 impl Emulator<'_> {
@@ -66,10 +66,11 @@ impl Emulator<'_> {
             if ticks >= deadline {
                 return Exit::InstructionLimit;
             }
-            if self.call_address_hooks() {
+            let (stops, has_jumped) = self.call_address_hooks();
+            if stops {
                 return Exit::Stopped;
             }
-            if self.guest.cpu.rip != rip {
+            if has_jumped {
                 deadline -= 1;
                 continue;
             }
@@ -149,23 +150,26 @@ impl Emulator<'_> {
         }
     }
 
-    /// Returns whether a hook has ended the run.
-    fn call_address_hooks(&mut self) -> bool {
+    /// Returns whether a hook has ended the run, and whether one has jumped.
+    fn call_address_hooks(&mut self) -> (bool, bool) {
         let guest = &mut self.guest;
         let rip = guest.cpu.rip;
-        let now = Some((guest.cpu.retired(), rip));
-        if guest.progress.hooked == now {
-            return false;
-        }
+        let now = (guest.cpu.retired(), rip);
         let mut stops = false;
         for hook in self.hooks.addresses.get_mut(&rip).into_iter().flatten() {
+            if matches!(guest.progress.hooked, Some((at, last)) if at == now && hook.id.0 <= last.0)
+            {
+                continue;
+            }
+            guest.progress.hooked = Some((now, hook.id));
             stops |= (hook.function)(guest) == Action::Stop;
-            guest.progress.hooked = now.filter(|_| guest.cpu.rip == rip);
-            if guest.cpu.rip != rip {
-                break;
+            // `return_to_caller` jumps even if the return address is this one.
+            if guest.cpu.rip != rip || guest.progress.hooked.is_none() {
+                guest.progress.hooked = None;
+                return (stops, true);
             }
         }
-        stops
+        (stops, false)
     }
 
     fn call_system_call_hooks(&mut self, call: SystemCall) -> Option<Exit> {

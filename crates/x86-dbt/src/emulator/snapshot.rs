@@ -81,6 +81,7 @@ impl Emulator<'_> {
         cpu.events = snapshot.events;
         (cpu.ticks, cpu.run.partial_reps) = (snapshot.ticks, snapshot.partial_reps);
         cpu.exclude_partial_reps_from_tsc();
+        cpu.clear_previous_block();
         cpu.set_rest_of_block(snapshot.rest_of_block);
         Ok(())
     }

@@ -99,6 +99,14 @@ pub(super) fn new_cpu(mode: Mode, size: u64) -> io::Result<Cpu> {
     Ok(cpu)
 }
 
+/// Returns to 64-bit code, which the guest can leave by a far jump to selector 0x23.
+pub(super) fn leave_compatibility_mode(cpu: &mut Cpu) {
+    if cpu.derived.code_bits != 64 {
+        cpu.system.seg[usize::from(CS)] = CODE64;
+        cpu.mode_changed();
+    }
+}
+
 /// Sets the base of FS or GS, also in the descriptor: 32-bit code may load the selector again.
 pub(super) fn set_base(cpu: &mut Cpu, register: u8, base: u64) {
     let selector = if register == FS {

@@ -103,7 +103,7 @@ impl Profiler {
     /// Sets the counters to 0, and forgets the latest block, so that equal runs have equal counts.
     pub fn clear_edges(&mut self) {
         self.0.tlb.frame.edges_mut().fill(0);
-        self.0.tlb.frame.header().edge = 0;
+        self.0.clear_previous_block();
         self.0.observers.coverage.inside = (NOWHERE, 0);
     }
 
@@ -116,6 +116,11 @@ impl Profiler {
 }
 
 impl Cpu {
+    /// Makes the next edge independent of the code that ran before it.
+    pub(crate) fn clear_previous_block(&mut self) {
+        self.tlb.frame.header().edge = 0;
+    }
+
     /// Whether the guest continues inside a block that is already counted: the interpreter has to
     /// complete it.
     #[inline(always)]

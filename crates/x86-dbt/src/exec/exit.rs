@@ -68,7 +68,7 @@ impl Vmm {
 impl Cpu {
     /// Takes the exits that coincided with the latest one, debug events first. Those that are not
     /// taken come from the next calls of [`resume`](Self::resume); [`restore`](Self::restore)
-    /// discards them.
+    /// discards them. Setting registers discards an exception that is not delivered yet.
     pub fn pending_exits(&mut self) -> impl Iterator<Item = ExitReason> {
         std::iter::from_fn(|| self.next_exit())
     }

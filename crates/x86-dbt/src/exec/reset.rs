@@ -16,6 +16,7 @@ impl Vmm {
     /// which the caller must track: it must not [run](crate::Cpu::resume) the processor before it
     /// has [started](Self::sipi) it.
     pub fn init(&mut self) {
+        self.0.restart_instruction(false);
         self.0.regs = [0; 32];
         self.0.regs[2] = u64::from(self.0.cpuid.signature());
         (self.0.rip, self.0.flags) = (0xfff0, flags::FIXED);

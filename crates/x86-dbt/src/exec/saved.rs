@@ -293,6 +293,7 @@ impl Cpu {
         self.vmm_mut().set_pause_exit(saved.pause_exit);
         (self.ticks, self.run.partial_reps) = (saved.ticks, saved.partial_reps);
         self.run.exits.clear();
+        self.observers.stops.clear_reported();
         self.faulted = (saved.fault_tick, saved.faults);
         self.nmi_blocked = saved.nmi_blocked;
         (self.system.msr.mtrr_default, self.system.msr.mtrr) = (saved.mtrr_default, saved.mtrrs);

@@ -25,12 +25,15 @@ impl Cpu {
     }
 
     /// Replaces the general registers, RIP and RFLAGS.
+    ///
+    /// If RIP is unchanged, a breakpoint that was not reported yet still is, and a caught system
+    /// call is not reported again. A caught exception is, if the instruction still raises it.
     pub fn set_registers(&mut self, registers: &Registers) {
         self.regs[..16].copy_from_slice(&registers.gpr);
+        self.restart_instruction(self.rip == registers.rip);
         self.rip = registers.rip;
         self.flags = registers.rflags & flags::DEFINED | flags::FIXED;
         self.events = self.events & !(EVENT_SHADOW | EVENT_SHADOW_DEBUG) | EVENT_POLL;
-        self.observers.stops.clear_reported();
         self.mode_changed();
     }
 
@@ -112,6 +115,7 @@ impl Cpu {
                 self.user.change(|changes| changes.everything = true);
             }
         }
+        self.restart_instruction(false);
         self.set_registers(&state.registers);
     }
 

@@ -158,6 +158,8 @@ impl Native {
         }
         self.0.system.seg[usize::from(FS)].base = context.fs_base;
         self.0.system.seg[usize::from(GS)].base = context.gs_base;
+        // The program has run elsewhere, so an equal RIP is another execution of the instruction.
+        self.0.observers.stops.clear_reported();
         self.0.set_registers(&context.registers);
     }
 

@@ -250,7 +250,8 @@ impl Watches {
 
 impl Debugger {
     /// Makes runs stop after each instruction that accesses this memory;
-    /// [`StopReason::Watch`] describes each access, up to eight for one instruction.
+    /// [`StopReason::Watch`] describes each access, up to eight for one instruction or 4,096
+    /// iterations of REP. Further accesses are not reported, even those to other watchpoints.
     ///
     /// There may be any number of watchpoints, of any length. Only accesses to their pages are
     /// slower. Reads of descriptor tables and task-state segments count as accesses, and so do the

@@ -207,3 +207,16 @@ fn call_preserves_the_red_zone_of_stopped_code() {
     emulator.call(CODE, &[1], 9).unwrap();
     assert_eq!(emulator.read_vec(red_zone, 128).unwrap(), [7; 128]);
 }
+
+#[test]
+fn a_call_starts_in_64_bit_code_after_one_that_ended_in_32_bit_code() {
+    // push 0x23; push CODE + 9; retfq; int3; then the function: mov rax, rdi; ret
+    let code = b"\x6a\x23\x68\x09\0\x01\0\x48\xcb\xcc\x48\x89\xf8\xc3";
+    for threshold in THRESHOLDS {
+        let mut emulator = emulator(Mode::Bits64, threshold, code);
+        emulator.set_register(Register::Rsp, DATA + 0x1000);
+        assert!(emulator.call(CODE, &[], 10).is_err());
+        assert_eq!(emulator.register(Register::Rip), CODE + 9);
+        assert_eq!(emulator.call(CODE + 10, &[1 << 40], 10).unwrap(), 1 << 40);
+    }
+}

@@ -206,3 +206,48 @@ fn random_numbers_repeat_after_a_restore_and_when_hooks_interrupt_rep() {
     assert_ne!(results[0][0], results[0][1]);
     assert_eq!(results, [results[0]; 12]);
 }
+
+#[test]
+fn a_hook_added_at_a_stop_is_called_before_the_instruction() {
+    let calls = Cell::new(0);
+    let mut emulator = emulator(Mode::Bits32, None, b"\x40\xc3"); // inc eax; ret
+    emulator.on_address(CODE, |_| Action::Stop);
+    emulator.prepare_call(CODE, &[]).unwrap();
+    assert_eq!(emulator.run(10), Exit::Stopped);
+    let stop = emulator.snapshot();
+    emulator.on_address(CODE, |_| calls.set(calls.get() + 1));
+    for runs in 1..3 {
+        assert_eq!((emulator.run(10), calls.get()), (Exit::Returned, runs));
+        emulator.restore(&stop).unwrap();
+    }
+}
+
+#[test]
+fn a_replaced_function_can_return_to_itself() {
+    let code = assemble(Mode::Bits32, |a| {
+        a.push(u32::try_from(CODE + 5).unwrap())?;
+        a.ret()
+    });
+    let mut emulator = emulator(Mode::Bits32, None, &code);
+    emulator.on_address(CODE + 5, |guest| {
+        let calls = guest.register(Register::Rax) + 1;
+        guest.return_to_caller(calls).unwrap();
+    });
+    assert_eq!(emulator.call(CODE, &[], 10).unwrap(), 2);
+}
+
+#[test]
+fn no_edge_leads_from_one_call_or_restore_to_the_next() {
+    for threshold in THRESHOLDS {
+        let mut emulator = emulator(Mode::Bits32, threshold, b"\xeb\x00\xc3"); // jmp next; ret
+        emulator.prepare_call(CODE, &[]).unwrap();
+        let start = emulator.snapshot();
+        emulator.reset_coverage();
+        assert_eq!(emulator.run(10), Exit::Returned);
+        emulator.restore(&start).unwrap();
+        assert_eq!(emulator.run(10), Exit::Returned);
+        emulator.call(CODE, &[], 10).unwrap();
+        let counts = emulator.edges().iter().filter(|&&count| count > 0);
+        assert_eq!(counts.copied().collect::<Vec<_>>(), [3, 3]);
+    }
+}
