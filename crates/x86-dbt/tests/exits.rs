@@ -132,3 +132,30 @@ fn a_system_call_with_changed_arguments_is_reported_once() {
     guest.cpu.set_registers(&registers);
     assert_ne!(guest.run_for(1), call);
 }
+
+#[test]
+fn many_hits_of_one_watchpoint_do_not_hide_another() {
+    // Zeros are stored in bulk.
+    for value in [0, 1] {
+        let mut guest = Guest::long_mode(|a| {
+            a.mov(eax, value).unwrap();
+            a.mov(edi, 0x5000).unwrap();
+            a.mov(ecx, 0x100).unwrap();
+            a.rep().stosb().unwrap();
+            a.hlt().unwrap();
+        });
+        for (start, length) in [(0x5000, 0x40), (0x5020, 4), (0x5080, 4)] {
+            let (start, kind) = (WatchedAddress::Linear(start), WatchKind::Write);
+            guest.cpu.debug_mut().add_watchpoint(Watchpoint {
+                start,
+                length,
+                kind,
+            });
+        }
+        let mut offsets = Vec::new();
+        while let ExitReason::Debug(StopReason::Watch { linear, .. }) = guest.run() {
+            offsets.push(linear - 0x5000);
+        }
+        assert_eq!(offsets, [0, 1, 2, 3, 4, 5, 6, 7, 0x20, 0x80]);
+    }
+}

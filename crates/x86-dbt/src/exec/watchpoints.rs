@@ -28,6 +28,17 @@ impl Watchpoint {
         (start, start.saturating_add(self.length))
     }
 
+    /// The offset of the first watched byte in an access.
+    fn offset_in(&self, (linear, gpa, length): (u64, u64, u64), kind: Kind) -> Option<u64> {
+        let address = match self.start {
+            WatchedAddress::Linear(_) => linear,
+            WatchedAddress::Physical(_) => gpa,
+        };
+        let (start, end) = self.range();
+        let first = start.max(address);
+        (self.kind.has(kind) && first < end && first - address < length).then(|| first - address)
+    }
+
     /// The watchpoint's linear pages, if they are known and few.
     fn few_pages(&self) -> Option<impl Iterator<Item = u64>> {
         match self.start {
@@ -157,6 +168,32 @@ impl Watches {
         self.linear.hit(kind, linear, length) || self.physical.hit(kind, gpa, length)
     }
 
+    /// The offset in an access of the first watchpoint that none of `reported` has hit.
+    pub(super) fn first_unreported(
+        &self,
+        reported: &[StopReason],
+        access: (u64, u64, u64),
+        kind: Kind,
+    ) -> Option<u64> {
+        let hits = |watch: &Watchpoint, reason: &StopReason| match *reason {
+            StopReason::Watch {
+                linear,
+                gpa,
+                length,
+                write,
+            } => {
+                write == (kind == Kind::Write)
+                    && watch.offset_in((linear, gpa, length), kind).is_some()
+            }
+            _ => false,
+        };
+        let offsets = self.all.iter().filter_map(|watch| {
+            let offset = watch.offset_in(access, kind)?;
+            (!reported.iter().any(|reason| hits(watch, reason))).then_some(offset)
+        });
+        offsets.min()
+    }
+
     /// Offsets in a page at which an access of at most `reach` bytes may begin without touching
     /// watched memory, a bit for each 64 bytes.
     pub(crate) fn open(&self, linear: u64, gpa: u64, reach: u64) -> u64 {
@@ -250,8 +287,8 @@ impl Watches {
 
 impl Debugger {
     /// Makes runs stop after each instruction that accesses this memory;
-    /// [`StopReason::Watch`] describes each access, up to eight for one instruction or 4,096
-    /// iterations of REP. Further accesses are not reported, even those to other watchpoints.
+    /// [`StopReason::Watch`] describes the first eight accesses of an instruction, or of 4,096
+    /// iterations of REP, and after those the first read and the first write of each watchpoint.
     ///
     /// There may be any number of watchpoints, of any length. Only accesses to their pages are
     /// slower. Reads of descriptor tables and task-state segments count as accesses, and so do the
@@ -330,6 +367,7 @@ impl Cpu {
             let stops = &mut self.observers.stops;
             if stops.watches.hit(linear, gpa, length, kind)
                 && !stops.exempt.takes(code, linear, length)
+                && stops.next_hit(linear, gpa, length, kind).is_some()
             {
                 self.stop_for(StopReason::Watch {
                     linear,
