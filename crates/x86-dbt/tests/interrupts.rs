@@ -1,7 +1,7 @@
 //! Interrupts at arbitrary times, in code that enables and disables them: translated code behaves
 //! like interpreted code.
 
-use crate::common::Guest;
+use crate::common::{CODE, Guest, STACK};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use x86_dbt::{Clock, ExitReason, InterruptSource, Mmio, PortIo, State, TableRegister};
@@ -12,7 +12,8 @@ const HANDLER: u64 = 0x2_2000;
 const VECTOR: u8 = 0x20;
 const INSTRUCTIONS: u64 = 4000;
 
-/// Raises its interrupt line every `period` instructions, until the interrupt is accepted.
+/// Raises its interrupt line every `period` instructions and at each write to it, until the
+/// interrupt is accepted.
 struct Timer {
     retired: u64,
     period: u64,
@@ -23,14 +24,20 @@ impl PortIo for Timer {
     fn port_read(&mut self, _: u16, data: &mut [u8]) {
         data.fill(0xff);
     }
-    fn port_write(&mut self, _: u16, _: &[u8]) {}
+    fn port_write(&mut self, port: u16, _: &[u8]) {
+        if port == 0x40 {
+            self.next = 0;
+        }
+    }
 }
 
 impl Mmio for Timer {
     fn mmio_read(&mut self, _: u64, data: &mut [u8]) {
         data.fill(0xff);
     }
-    fn mmio_write(&mut self, _: u64, _: &[u8]) {}
+    fn mmio_write(&mut self, _: u64, _: &[u8]) {
+        self.next = 0;
+    }
 }
 
 impl InterruptSource for Timer {
@@ -79,6 +86,21 @@ fn step() -> impl Strategy<Value = Vec<u8>> {
     ])
 }
 
+fn set_handler(guest: &mut Guest, handler: u64) {
+    for (n, descriptor) in [0, 0x00af_9b00_0000_ffffu64, 0x00cf_9300_0000_ffff]
+        .iter()
+        .enumerate()
+    {
+        guest.load(GDT + n as u64 * 8, &descriptor.to_le_bytes());
+    }
+    let gate = handler & 0xffff | 8 << 16 | 0x8e00 << 32 | (handler >> 16) << 48;
+    guest.load(IDT + u64::from(VECTOR) * 16, &gate.to_le_bytes());
+    let mut state = guest.cpu.state();
+    let table = |base| TableRegister { base, limit: 0xfff };
+    (state.gdtr, state.idtr) = (table(GDT), table(IDT));
+    guest.cpu.set_state(&state);
+}
+
 /// Repeats `steps` in a loop. The handler combines the addresses at which it was called in R8 and
 /// R9.
 fn run(steps: &[Vec<u8>], period: u64, translate: Option<u32>) -> (State, u64) {
@@ -87,23 +109,14 @@ fn run(steps: &[Vec<u8>], period: u64, translate: Option<u32>) -> (State, u64) {
     let back = i32::try_from(code.len() + 5).unwrap();
     code.push(0xe9);
     code.extend((-back).to_le_bytes());
-    guest.load(crate::common::CODE, &code);
+    guest.load(CODE, &code);
     // add r8, [rsp]; rol r8, 7; inc r9; iretq
     let handler = [
         0x4c, 0x03, 0x04, 0x24, 0x49, 0xc1, 0xc0, 7, 0x49, 0xff, 0xc1, 0x48, 0xcf,
     ];
     guest.load(HANDLER, &handler);
-    for (n, descriptor) in [0, 0x00af_9b00_0000_ffffu64, 0x00cf_9300_0000_ffff]
-        .iter()
-        .enumerate()
-    {
-        guest.load(GDT + n as u64 * 8, &descriptor.to_le_bytes());
-    }
-    let gate = HANDLER & 0xffff | 8 << 16 | 0x8e00 << 32 | (HANDLER >> 16) << 48;
-    guest.load(IDT + u64::from(VECTOR) * 16, &gate.to_le_bytes());
+    set_handler(&mut guest, HANDLER);
     let mut state = guest.cpu.state();
-    let table = |base| TableRegister { base, limit: 0xfff };
-    (state.gdtr, state.idtr) = (table(GDT), table(IDT));
     state.segments[5].base = 0x1_0000;
     guest.cpu.set_state(&state);
     guest.cpu.jit_mut().set_threshold(translate);
@@ -148,4 +161,54 @@ fn rip_at_the_end_of_64_bits_faults_in_protected_mode() {
     guest.cpu.set_registers(&registers);
     guest.run_for(1);
     assert_ne!(guest.cpu.counters().exceptions[13], 0);
+}
+
+/// Runs until HLT, with interrupts enabled and a timer that fires only when it is written.
+fn run_to_halt(guest: &mut Guest, translate: Option<u32>) {
+    let mut registers = guest.cpu.registers();
+    registers.rflags |= 0x200;
+    guest.cpu.set_registers(&registers);
+    guest.cpu.jit_mut().set_threshold(translate);
+    let mut timer = Timer {
+        retired: 0,
+        period: INSTRUCTIONS,
+        next: INSTRUCTIONS,
+    };
+    assert_eq!(guest.cpu.resume(&mut timer, 1000), ExitReason::Halt);
+}
+
+#[test]
+fn handler_at_the_next_instruction_checks_its_stack() {
+    // mov ebx, 0x200000; mov rax, [rsp]; mov [rbx], eax
+    let before = b"\xbb\0\0\x20\0\x48\x8b\x04\x24\x89\x03";
+    // mov rdx, [rsp]; hlt
+    let handler = b"\x48\x8b\x14\x24\xf4";
+    let next = CODE + before.len() as u64;
+    for translate in [None, Some(0)] {
+        let mut guest = Guest::long_mode(|a| a.db(&[&before[..], handler].concat()).unwrap());
+        // The interrupt's frame is in the page below RSP, which is not adjacent in RAM.
+        let mut pages = Vec::from_iter((0..512).map(|page| page << 12 | 0x67));
+        pages[(STACK >> 12) as usize - 1] = 0x5_0067;
+        guest.load_words(0x10_3000, 8, &pages);
+        guest.load_words(0x10_2000, 8, &[0x10_3027, 0x20_00e7]);
+        set_handler(&mut guest, next);
+        run_to_halt(&mut guest, translate);
+        assert_eq!(guest.gpr(2), next, "{translate:?}");
+    }
+}
+
+#[test]
+fn handler_at_the_next_offset_of_another_segment_runs() {
+    // out 0x40, al, and int 0x20
+    for first in [[0xe6, 0x40], [0xcd, VECTOR]] {
+        for translate in [None, Some(0)] {
+            let mut guest = Guest::real_mode(|a| a.db(&first).unwrap());
+            // mov dl, 1 or 2; hlt
+            guest.load(CODE + 2, b"\xb2\x01\xf4");
+            guest.load(0x2_0000 + CODE + 2, b"\xb2\x02\xf4");
+            guest.load_words(u64::from(VECTOR) * 4, 2, &[CODE + 2, 0x2000]);
+            run_to_halt(&mut guest, translate);
+            assert_eq!(guest.gpr(2), 2, "{first:x?} {translate:?}");
+        }
+    }
 }

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use crate::codegen::site::Site;
 use crate::cpu::exception::Origin;
+use crate::cpu::segment::CS;
 use crate::exec::block::Block;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
 use crate::exec::{Call, Cpu};
@@ -139,6 +140,7 @@ impl Cpu {
         let op = &block.ops[at];
         self.run.call = Call::None;
         let next = self.rip.wrapping_add(u64::from(op.len)) & self.derived.ip_mask;
+        let code_base = self.derived.base[usize::from(CS)];
         let traps = self.trapped_accesses();
         self.translator.stats.simulated += 1;
         self.begin_instruction(next);
@@ -160,11 +162,25 @@ impl Cpu {
             self.translator
                 .adapt(&mut self.tlb.frame, site.unit(), at, trapped);
         }
-        let is_settled = self.events == 0 || self.has_settled(p);
+        let (is_settled, is_diverted) = match self.events {
+            0 => (true, false),
+            // RIP does not show an interrupt or VM exit whose handler starts at `next`. The unit
+            // would then use its shared TLB checks with another RSP (invariant 16).
+            _ => {
+                let before = self.integer_state();
+                (self.has_settled(p), self.integer_state() != before)
+            }
+        };
+        let is_at_next = self.rip == next && self.derived.base[usize::from(CS)] == code_base;
         After {
             is_settled,
-            is_straight: is_settled && !faulted && self.rip == next,
+            is_straight: is_settled && !faulted && !is_diverted && is_at_next,
         }
+    }
+
+    /// The general registers and RFLAGS.
+    fn integer_state(&self) -> ([u64; 16], u64) {
+        (std::array::from_fn(|number| self.regs[number]), self.flags)
     }
 }
 
