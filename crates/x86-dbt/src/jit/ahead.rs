@@ -118,7 +118,7 @@ impl Cpu {
     fn make_ahead(&mut self, hot: HotBlock, page: &[u8]) -> Option<UnitId> {
         let mode = hot.mode()?;
         let block = self.block_ahead(hot, mode, page)?;
-        if block.unit(mode).is_some() || !fits(&block, mode) {
+        if block.unit(mode).is_some() || !fits(&block, mode) || block.is_rejected.get() {
             return None;
         }
         let unit = self.place(&block, (mode, false), fetch_bank(mode))?;
