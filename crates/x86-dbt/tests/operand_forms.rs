@@ -116,3 +116,42 @@ fn stack_is_checked_after_interpreted_push_from_memory() {
     guest.run();
     assert_eq!(guest.gpr(2), 0x1122_3344_5566_7788);
 }
+
+#[test]
+fn unusual_operands_match_the_interpreter() {
+    for (bits, code) in [
+        (64, &b"\x41\x89\xc6\x41\x0f\xb1\xce"[..]), // mov r14d, eax; cmpxchg r14d, ecx
+        (64, b"\x44\x0f\xb1\xf0"),                  // cmpxchg eax, r14d
+        (64, b"\x45\x0f\xb1\xf7"),                  // cmpxchg r15d, r14d
+        (64, b"\x89\x03\x89\x53\x04\x0f\xc7\x0b"),  // cmpxchg8b [rbx], which equals EDX:EAX
+        (64, b"\xf0\x44\x0f\xb1\x33"),              // lock cmpxchg [rbx], r14d
+        (64, b"\x50\x87\x4c\x24\x03"),              // push rax; xchg [rsp + 3], ecx
+        (64, b"\x50\x48\x8c\x24\x24\x58"),          // push rax; mov [rsp], fs; pop rax
+        (64, b"\xff\x35\xf0\xff\xff\xff\x58"),      // push [rip - 16]; pop rax
+        (64, b"\x48\xc1\xe1\x20\x67\xe3\x01\x99"),  // shl rcx, 32; jecxz +1; cdq
+        (64, b"\x0f\xb6\xc0\x40\xf6\xf6"),          // movzx eax, al; div sil
+        (64, b"\x8b\x03\x0f\x58\x43\x04"),          // mov eax, [rbx]; addps xmm0, [rbx + 4]
+        (32, b"\x65\x67\x8b\x00"),                  // mov eax, gs:[bx + si]
+        (32, b"\x64\x67\xff\x36\x00\x10\x58"),      // push fs:[word 0x1000]; pop eax
+    ] {
+        let [interpreted, translated] = [None, Some(0)].map(|threshold| {
+            let assemble = |a: &mut CodeAssembler| a.db(code).unwrap();
+            let mut guest = match bits {
+                64 => Guest::long_mode(assemble),
+                _ => Guest::protected_mode(assemble),
+            };
+            let mut registers = guest.cpu.registers();
+            registers.gpr = std::array::from_fn(|n| 0x0f0e_0d0c_0b0a_0908 * (n as u64 + 1));
+            (registers.gpr[3], registers.gpr[4]) = (DATA, STACK - 64);
+            guest.load(DATA, &[0x5a; 0x4000]);
+            guest.cpu.jit_mut().set_threshold(threshold);
+            guest.cpu.debug_mut().catch_exceptions(u32::MAX);
+            // pushf; pop rbp; jmp to the start. Only later iterations hit the TLB.
+            let back = (code.len() as u8 + 4).wrapping_neg();
+            guest.load(CODE + code.len() as u64, &[0x9c, 0x5d, 0xeb, back]);
+            guest.cpu.set_registers(&registers);
+            (guest.run_for(100), guest.cpu.state(), guest.read_u64(DATA))
+        });
+        assert_eq!(interpreted, translated, "{code:02x?}");
+    }
+}

@@ -41,6 +41,44 @@ const BODY: &[&[u8]] = &[
     b"\x74\x70",                 // jz
 ];
 
+/// Templates and operands that random bytes seldom or never produce.
+const RARE: &[&[u8]] = &[
+    b"\xf3\x48\x0f\xae\xc3",         // rdfsbase rbx
+    b"\xf3\x49\x0f\xae\xde",         // wrgsbase r14
+    b"\x0f\x01\xf8",                 // swapgs
+    b"\x0f\x01\xf9",                 // rdtscp
+    b"\xf3\x90",                     // pause
+    b"\x0f\xae\xf0",                 // mfence
+    b"\xfb",                         // sti
+    b"\x9c",                         // pushf
+    b"\x5c",                         // pop rsp
+    b"\x0f\xa0",                     // push fs
+    b"\xff\x74\x24\x08",             // push [rsp + 8]
+    b"\x66\x8d\x0d\x90\x90\x90\x90", // lea cx, [rip + ...]
+    b"\x48\x8d\x1d\x90\x90\x90\x90", // lea rbx, [rip + ...]
+    b"\x4c\x8d\x6b\x08",             // lea r13, [rbx + 8]
+    b"\x48\x89\xe5",                 // mov rbp, rsp
+    b"\x48\x89\xdc",                 // mov rsp, rbx
+    b"\x48\x0f\xc7\x0b",             // cmpxchg16b [rbx]
+    b"\x66\x45\x0f\xbb\x37",         // btc [r15], r14w
+    b"\x48\xf7\xfa",                 // idiv rdx
+    b"\x49\xd3\xe6",                 // shl r14, cl
+    b"\xf3\x48\xa5",                 // rep movsq
+    b"\xc5\xfd\x7f\x03",             // vmovdqa [rbx], ymm0
+    b"\xe2\x70",                     // loop
+    b"\x67\xe3\x70",                 // jecxz
+];
+
+const RARE_ENDS: &[&[u8]] = &[
+    b"\x0f\x05",             // syscall
+    b"\x48\x0f\x07",         // sysretq
+    b"\xc2\x08\x00",         // ret 8
+    b"\x48\x89\x04\x24\xc3", // mov [rsp], rax; ret
+    b"\xff\xd4",             // call rsp
+    b"\xff\x54\x24\x08",     // call [rsp + 8]
+    b"\xff\x63\x08",         // jmp [rbx + 8]
+];
+
 const ENDS: &[&[u8]] = &[
     b"\xeb\x70",             // jmp
     b"\xe8\x00\x10\x00\x00", // call
@@ -97,6 +135,8 @@ pub(super) struct Generator {
     rng: Rng,
     native: NativeUnit,
     is_hooked: bool,
+    /// Some instructions are interpreted although they have a template.
+    has_traps: bool,
 }
 
 impl Generator {
@@ -107,6 +147,7 @@ impl Generator {
             rng: rng(),
             native,
             is_hooked: false,
+            has_traps: false,
         }
     }
 
@@ -127,14 +168,22 @@ impl Generator {
             if any_instruction && i.flow_control() == FlowControl::Next {
                 guest.extend(&bytes[..i.len()]);
             }
+            if any_instruction && rng.below(2) == 0 {
+                guest.extend(if_valid(bits, pick(rng, RARE)).unwrap_or_default());
+            }
         }
         if rng.below(3) == 0 {
             // A loop: jnz to the start.
             guest.extend([0x75, ((guest.len() + 2) as u8).wrapping_neg()]);
         }
         let end = pick(rng, ENDS);
-        guest.extend(&end[..Decoder::new(bits, end, DecoderOptions::NONE).decode().len()]);
+        let end = &end[..Decoder::new(bits, end, DecoderOptions::NONE).decode().len()];
+        match any_instruction && bits > 16 && rng.below(2) == 0 {
+            true => guest.extend(pick(rng, RARE_ENDS)),
+            false => guest.extend(end),
+        }
         self.is_hooked = any_instruction && rng.below(8) == 0;
+        self.has_traps = any_instruction && rng.below(4) == 0;
         let unit = self.unit(&guest, (bank, shape));
         (guest, unit)
     }
@@ -185,8 +234,7 @@ impl Generator {
             is_exchange: false,
             native: natives.get(op).and_then(Option::as_ref),
             x87_opcode: 0,
-
-            is_trapping: false,
+            is_trapping: self.has_traps && self.rng.below(8) == 0,
             is_taken: self.rng.below(2) == 0,
         });
         let guest = GuestCode {
@@ -232,6 +280,12 @@ impl Generator {
             is_relocatable,
         )
     }
+}
+
+/// `code`, if it consists of whole instructions in this code size.
+fn if_valid(bits: u32, code: &[u8]) -> Option<&[u8]> {
+    let mut decoder = Decoder::new(bits, code, DecoderOptions::NONE);
+    decoder.iter().all(|i| !i.is_invalid()).then_some(code)
 }
 
 fn address_mask(i: &Instruction, mode: Mode) -> u64 {

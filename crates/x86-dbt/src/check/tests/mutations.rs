@@ -137,6 +137,18 @@ const MUTATIONS: &[Mutation] = &[
     ("XLAT, LODS, MASKMOVQ, a gather, PUSH", Instruction, is_long, |p| {
         p.replace(&[b"\xd7", b"\xac", b"\x0f\xf7\xc1", b"\xc4\xc2\x69\x90\x04\x0e", b"\x50"]);
     }),
+    ("XRSTOR, LSS, RETF, ENTER, REP CMPS", Instruction, is_long, |p| {
+        p.replace(&[b"\x41\x0f\xae\x2e", b"\x41\x0f\xb2\x06", b"\xcb", b"\xc8\0\0\0", b"\xf3\xa6"]);
+    }),
+    ("string with FS or 32-bit addresses", Prefix, is_long, |p| {
+        p.replace(&[b"\x64\xf3\xa4", b"\x67\xf3\xaa"]);
+    }),
+    ("R15 as base, scaled addend", Operand, is_long, |p| {
+        p.replace(&[b"\x41\x8b\x07", b"\x42\x8b\x04\x73"]);
+    }),
+    ("RSP in a VEX prefix or from a vector", StackPointer, is_long, |p| {
+        p.replace(&[b"\xc4\xe2\xd8\xf3\xc8", b"\x66\x0f\x7e\xc4"]);
+    }),
     ("FS, GS or 32-bit address", Prefix, is_long, |p| {
         p.replace(&[b"\x64\x8b\x04\x24", b"\x65\x41\x89\x06", b"\x67\x41\x8b\x06"]);
     }),
