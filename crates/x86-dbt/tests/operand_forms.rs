@@ -147,7 +147,7 @@ fn unusual_operands_match_the_interpreter() {
             guest.cpu.jit_mut().set_threshold(threshold);
             guest.cpu.debug_mut().catch_exceptions(u32::MAX);
             // pushf; pop rbp; jmp to the start. Only later iterations hit the TLB.
-            let back = (code.len() as u8 + 4).wrapping_neg();
+            let back = u8::try_from(code.len() + 4).unwrap().wrapping_neg();
             guest.load(CODE + code.len() as u64, &[0x9c, 0x5d, 0xeb, back]);
             guest.cpu.set_registers(&registers);
             (guest.run_for(100), guest.cpu.state(), guest.read_u64(DATA))
