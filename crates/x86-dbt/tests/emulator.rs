@@ -76,3 +76,28 @@ fn example_finds_the_read_past_the_input() {
     assert!(fuzzer::fuzz(&library, "absent", 1).is_err());
     assert!(fuzzer::fuzz(&library[..200], "parse_record", 1).is_err());
 }
+
+#[test]
+fn example_refuses_resolvers_and_finds_an_overflow_with_zeros() {
+    const SOURCE: &str = r#"
+        static void clear(void) {
+            volatile char bytes[8];
+            for (volatile int i = 0; i < 10; i++) bytes[i] = 0;
+        }
+        static void *resolve(void) { return clear; }
+        void indirect(void) __attribute__((ifunc("resolve")));
+        void direct(void) { clear(); }
+    "#;
+    test_support::require!(program "cc");
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("a.c"), SOURCE).unwrap();
+    let mut cc = std::process::Command::new("cc");
+    cc.args(["-shared", "-fPIC", "-fstack-protector-all", "a.c"]);
+    assert!(cc.current_dir(&directory).status().unwrap().success());
+    let library = std::fs::read(directory.path().join("a.out")).unwrap();
+    assert!(fuzzer::fuzz(&library, "direct", 1).unwrap().is_some());
+    for name in ["indirect", "__stack_chk_fail"] {
+        let error = fuzzer::fuzz(&library, name, 1).unwrap_err();
+        assert!(error.to_string().contains("an import or an IFUNC"));
+    }
+}

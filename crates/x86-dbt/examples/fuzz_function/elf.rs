@@ -5,16 +5,22 @@ use std::error::Error;
 
 use object::elf::{
     PF_W, PF_X, R_X86_64_64, R_X86_64_GLOB_DAT, R_X86_64_JUMP_SLOT, R_X86_64_RELATIVE,
+    STT_GNU_IFUNC,
 };
 use object::{
     Architecture, Object, ObjectKind, ObjectSegment, ObjectSymbol, ObjectSymbolTable,
-    RelocationFlags, RelocationTarget, SegmentFlags,
+    RelocationFlags, RelocationTarget, SegmentFlags, SymbolFlags,
 };
 use x86_dbt::emulator::{Guest, PAGE_SIZE, Protection};
 
 const BASE: u64 = 0x5555_0000_0000;
-/// Each imported symbol gets an unmapped page from here on.
+/// Each imported symbol and each IFUNC gets an unmapped page from here on.
 pub(crate) const IMPORTS: u64 = 0x6000_0000_0000;
+
+/// Whether the symbol's address is that of a resolver, which only selects an implementation.
+fn is_ifunc(symbol: &object::Symbol<'_, '_>) -> bool {
+    matches!(symbol.flags(), SymbolFlags::Elf { st_info, .. } if st_info & 0xf == STT_GNU_IFUNC)
+}
 
 /// Returns the addresses of the symbols that the library exports or imports.
 pub(crate) fn load(
@@ -44,7 +50,8 @@ pub(crate) fn load(
         )?;
         guest.write(start, segment.data()?)?;
     }
-    let address = |symbol: &object::Symbol<'_, '_>| match symbol.is_undefined() {
+    let address = |symbol: &object::Symbol<'_, '_>| match symbol.is_undefined() || is_ifunc(symbol)
+    {
         true => IMPORTS + symbol.index().0 as u64 * PAGE_SIZE,
         false => BASE.wrapping_add(symbol.address()),
     };

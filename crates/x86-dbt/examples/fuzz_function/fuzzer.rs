@@ -22,6 +22,9 @@ pub(crate) fn fuzz(library: &[u8], name: &str, runs: u64) -> Result<Option<Crash
     let function = *symbols
         .get(name)
         .ok_or_else(|| format!("the library does not export {name}"))?;
+    if function >= elf::IMPORTS {
+        return Err(format!("{name} is an import or an IFUNC; name its implementation").into());
+    }
     // Supply other imports like this, or by a hook: see `Emulator::on_address`.
     for (import, code) in [("memcpy", MEMCPY), ("__stack_chk_fail", b"\xcc")] {
         if let Some(&address) = symbols
@@ -35,6 +38,8 @@ pub(crate) fn fuzz(library: &[u8], name: &str, runs: u64) -> Result<Option<Crash
     emulator.map_stack(8 << 20)?;
     let thread = emulator.map_anywhere(PAGE_SIZE, Protection::WRITE)?;
     emulator.set_register(Register::FsBase, thread);
+    // The stack canary. If it were 0, an overflow with zeros would pass.
+    emulator.write(thread + 0x28, &0x9e37_79b9_7f4a_7c15_u64.to_le_bytes())?;
     // The input ends at an unmapped page, so that a read past its end faults.
     let end = emulator.map_anywhere(PAGE_SIZE, Protection::READ)? + PAGE_SIZE;
     let start = emulator.snapshot();

@@ -16,7 +16,7 @@ pub enum Action {
     /// Continue the run.
     Continue,
     /// End the run with [`Exit::Stopped`](super::Exit::Stopped), after the other hooks of this
-    /// event. The next run does not report the event again.
+    /// event. The next run does not report the event again, unless it is a fault that recurs.
     Stop,
 }
 
@@ -44,7 +44,8 @@ pub struct BasicBlock {
     pub size: usize,
 }
 
-/// A completed read or write of one operand, or of one element of a string or gather instruction.
+/// A completed read or write of one operand, or of one element of a string instruction, a gather
+/// or a masked move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemoryAccess<'a> {
@@ -151,7 +152,8 @@ impl<'h> Emulator<'h> {
     /// speed.
     ///
     /// RIP is the instruction's address; the registers that it changes may be old or new.
-    /// [`Action::Stop`] takes effect after the instruction, or after this iteration of REP. An
+    /// [`Action::Stop`] takes effect after the instruction, or after this iteration of REP. If the
+    /// instruction faults, the run ends before it: with the fault, unless a hook corrects that. An
     /// instruction that is repeated after a fault repeats its accesses, as on the processor.
     pub fn on_read<A: Into<Action>>(
         &mut self,

@@ -5,7 +5,7 @@
 
 use super::call::PendingCall;
 use super::platform::UserPlatform;
-use super::{Action, Emulator, Exit, HookId, MemoryFault, Register, SystemCall};
+use super::{Action, Emulator, Exit, Guest, HookId, MemoryFault, Register, SystemCall};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_SHADOW, EVENT_SHADOW_DEBUG, EVENT_TRAP};
 use crate::exec::exit::ExitReason;
@@ -55,6 +55,7 @@ impl Emulator<'_> {
     fn run_loop(&mut self, limit: u64) -> Exit {
         let mut deadline = self.guest.cpu.ticks.saturating_add(limit);
         let mut faults = RecentFaults::default();
+        let mut has_stopped = false;
         loop {
             if self.guest.complete_call() {
                 return Exit::Returned;
@@ -63,7 +64,7 @@ impl Emulator<'_> {
             if self.until == Some(rip) {
                 return Exit::Reached;
             }
-            if ticks >= deadline {
+            if ticks >= deadline && !has_stopped {
                 return Exit::InstructionLimit;
             }
             let (stops, has_jumped) = self.call_address_hooks();
@@ -74,16 +75,26 @@ impl Emulator<'_> {
                 deadline -= 1;
                 continue;
             }
-            let exit = match self.run_cpu(deadline - ticks) {
+            let is_retry = has_stopped;
+            let event = self.run_cpu(if is_retry { 1 } else { deadline - ticks });
+            has_stopped |= self.guest.cpu.observers.hooks.has_stopped;
+            let exit = match event {
                 Some(Exit::MemoryFault(_)) if self.guest.has_returned() => None,
                 Some(Exit::MemoryFault(fault)) if faults.is_new(&self.guest.cpu, fault) => {
-                    deadline -= u64::from(faults.count > FAULTS_PER_INSTRUCTION_MAX);
-                    self.call_fault_hooks(fault)
+                    let cost = u64::from(faults.count > FAULTS_PER_INSTRUCTION_MAX);
+                    deadline = deadline.saturating_sub(cost);
+                    let rip = self.guest.cpu.rip;
+                    let exit = self.call_fault_hooks(fault);
+                    // Find out whether the fault recurs before honouring a stop: the next run
+                    // would repeat the instruction's earlier access, and stop again.
+                    if exit.is_none() && !is_retry && !self.guest.has_corrected(rip, fault) {
+                        continue;
+                    }
+                    exit
                 }
                 Some(Exit::SystemCall(call)) => self.call_system_call_hooks(call),
                 exit => exit,
             };
-            let has_stopped = self.guest.cpu.observers.hooks.has_stopped;
             if let Some(exit) = exit.or_else(|| has_stopped.then_some(Exit::Stopped)) {
                 return exit;
             }
@@ -197,12 +208,19 @@ impl Emulator<'_> {
             if (hook.function)(&mut self.guest, fault) == Action::Stop {
                 exit = Some(Exit::Stopped);
             }
-            let page = self.guest.space().translate(fault.address);
-            if self.guest.cpu.rip != rip || page.is_some_and(|(_, page)| page.permits(fault.kind)) {
+            if self.guest.has_corrected(rip, fault) {
                 break;
             }
         }
         exit
+    }
+}
+
+impl Guest {
+    /// Whether a hook has left the instruction at `rip`, or has made its access possible.
+    fn has_corrected(&self, rip: u64, fault: MemoryFault) -> bool {
+        let page = self.space().translate(fault.address);
+        self.cpu.rip != rip || page.is_some_and(|(_, page)| page.permits(fault.kind))
     }
 }
 

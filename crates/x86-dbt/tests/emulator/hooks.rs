@@ -251,3 +251,14 @@ fn no_edge_leads_from_one_call_or_restore_to_the_next() {
         assert_eq!(counts.copied().collect::<Vec<_>>(), [3, 3]);
     }
 }
+
+#[test]
+fn a_stop_at_a_read_does_not_hide_an_uncorrected_fault() {
+    for threshold in THRESHOLDS {
+        let mut emulator = emulator(Mode::Bits64, threshold, b"\xa4"); // movsb
+        emulator.set_register(Register::Rsi, DATA);
+        emulator.on_read(.., |_, _| Action::Stop);
+        emulator.on_memory_fault(|_, _| ());
+        assert_eq!(fault(emulator.run(10)), (0, Write, false));
+    }
+}
