@@ -1,4 +1,4 @@
-//! The reserved NOPs do nothing, under any name.
+//! The reserved NOPs and hint prefixes do nothing, under any name.
 
 use crate::common::{CODE, Guest};
 
@@ -24,4 +24,27 @@ fn every_encoding_from_0f18_to_0f1f_is_a_nop() {
         Err((6, 0)),
         "LOCK"
     );
+}
+
+#[test]
+fn xacquire_xrelease_and_wbnoinvd_act_as_without_their_prefix() {
+    const DS: u8 = 0x3e;
+    // lock xadd [rbx], eax; xchg [rbx], eax; mov [rbx], eax; lock cmpxchg8b [rbx]; wbinvd
+    for code in [
+        &[0xf0, 0x0f, 0xc1, 3][..],
+        &[0x87, 3],
+        &[0x89, 3],
+        &[0xf0, 0x0f, 0xc7, 0x0b],
+        &[0x0f, 9],
+    ] {
+        let [plain, acquire, release] = [DS, 0xf2, 0xf3].map(|prefix| {
+            let mut guest = Guest::long_mode(|a| a.hlt().unwrap());
+            let mut state = guest.cpu.state();
+            state.registers.gpr = [CODE + 0x800; 16];
+            let state = guest.execute(&state, &[&[prefix], code].concat()).unwrap();
+            // mov esi, [rbx]
+            guest.execute(&state, &[0x8b, 0x33]).unwrap()
+        });
+        assert_eq!([&acquire, &release], [&plain; 2], "{code:x?}");
+    }
 }

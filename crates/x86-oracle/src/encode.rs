@@ -41,6 +41,11 @@ pub(crate) fn encode(
     if vary && form.memory && form.code.op_code().can_use_lock_prefix() && rng.chance(15) {
         bytes.push(LOCK);
     }
+    // XACQUIRE, XRELEASE and MPX's BND are hints. A form's first templates rarely have them.
+    let info = form.code.op_code();
+    if vary && (info.can_use_xrelease_prefix() || info.can_use_bnd_prefix()) && rng.chance(20) {
+        bytes.push(rng.pick(&[0xf2, 0xf3]));
+    }
     let prefix_len = bytes.len();
     bytes.extend_from_slice(template.bytes());
     if vary && template.is_vex {

@@ -180,7 +180,7 @@ pub fn reason_left_out(code: Code) -> Option<&'static str> {
         M::Rdfsbase | M::Wrfsbase => return Some("FS is the harness's own"),
         M::Int1 => return Some("its trap looks like the harness's single step"),
         M::Bswap if op_code.operand_size() == 16 => return Some("the result is undefined"),
-
+        M::Clui | M::Stui => return Some("AMD runs RDPKRU or WRPKRU, and PKRU is the harness's"),
         _ => {}
     }
     if matches!(
@@ -194,6 +194,10 @@ pub fn reason_left_out(code: Code) -> Option<&'static str> {
     // Hints run on processors without their feature, too. Some opcodes include their ModRM byte.
     let opcode = op_code.op_code() >> (8 * op_code.op_code_len().saturating_sub(1));
     if op_code.table() == OpCodeTableKind::T0F && matches!(opcode, 0x0d | 0x18..=0x1f) {
+        return None;
+    }
+    let is_inactive = |feature| INACTIVE.contains(feature);
+    if op_code.table() == OpCodeTableKind::T0F && code.cpuid_features().iter().all(is_inactive) {
         return None;
     }
     let has_gfni = code.cpuid_features().contains(&CpuidFeature::GFNI);
@@ -243,6 +247,23 @@ const COMPAT_PREFIXES: [&[u8]; 8] = [
 ];
 
 const TEMPLATES_MAX: usize = 64;
+
+/// Features that guests lack, and that change nothing in the harness's process on AMD either. Most
+/// of their encodings are older instructions with a prefix, so the host shows what remains of them.
+const INACTIVE: [CpuidFeature; 12] = [
+    CpuidFeature::WBNOINVD,
+    CpuidFeature::CET_SS,
+    CpuidFeature::WAITPKG,
+    CpuidFeature::PTWRITE,
+    CpuidFeature::UINTR,
+    CpuidFeature::TSXLDTRK,
+    CpuidFeature::SERIALIZE,
+    CpuidFeature::RTM,
+    CpuidFeature::HLE_or_RTM,
+    CpuidFeature::MSRLIST,
+    CpuidFeature::PCONFIG,
+    CpuidFeature::TDX,
+];
 
 const OFFERED: [CpuidFeature; 52] = [
     CpuidFeature::INTEL8086,
