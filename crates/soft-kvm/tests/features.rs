@@ -48,6 +48,34 @@ fn tsc_and_kvmclock_follow_the_requested_rate() {
 }
 
 #[test]
+fn cpuid_reports_no_wrong_tsc_frequency() {
+    let supported = Kvm::new()
+        .unwrap()
+        .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
+        .unwrap();
+    // Each step sets a rate, or else the CPUID entries.
+    let scaled = Some(2_500_000);
+    for (steps, hz) in [
+        (&[scaled][..], None),
+        (&[scaled, None], None),
+        (&[None, scaled], None),
+        (&[scaled, None, Some(0)], Some(1_000_000_000)),
+    ] {
+        // mov eax, 0x15; cpuid; hlt
+        let mut guest = Guest::new(&[0x66, 0xb8, 0x15, 0, 0, 0, 0x0f, 0xa2, 0xf4]);
+        for step in steps {
+            match *step {
+                Some(khz) => guest.vcpu.set_tsc_khz(khz).unwrap(),
+                None => guest.vcpu.set_cpuid2(&supported).unwrap(),
+            }
+        }
+        guest.expect_halt();
+        let leaf = guest.vcpu.get_regs().unwrap();
+        assert_eq!((leaf.rcx * leaf.rbx).checked_div(leaf.rax), hz, "{steps:?}");
+    }
+}
+
+#[test]
 fn all_vcpus_share_the_coalesced_ring() {
     // out dx, al; inc ax; out dx, al; hlt
     let mut guest = Guest::new(&[0xee, 0x40, 0xee, 0xf4]);

@@ -39,7 +39,6 @@ pub struct VcpuFile {
     id: u32,
     handle: Arc<VcpuHandle>,
     page: Arc<RunPage>,
-
     /// The CPU's kicker, cached after the first run, when the CPU can no longer be replaced.
     kicker: OnceLock<Kicker>,
     /// The entries from `KVM_SET_CPUID2`.
@@ -171,12 +170,17 @@ impl VcpuFile {
         if vcpu.has_run {
             return require(entries == *known);
         }
-        let cpuid = cpuid::from_entries(&entries)?;
+        self.set_model(vcpu, cpuid::from_entries(&entries, vcpu.context.tsc_rate)?)?;
+        *known = entries;
+        Ok(0)
+    }
+
+    /// Only before the first run.
+    fn set_model(&self, vcpu: &mut Vcpu, cpuid: x86_dbt::Cpuid) -> IoctlResult {
         if cpuid != vcpu.cpuid {
             vcpu.replace_model(cpuid)?;
             self.handle.update_kicker(vcpu);
         }
-        *known = entries;
         Ok(0)
     }
 }

@@ -8,12 +8,16 @@ use x86_dbt::{Cpuid, Features, Vendor};
 
 use crate::require;
 use crate::sys::clock::HZ;
+use crate::vm::tsc::TscRate;
 
 /// The first hypervisor leaf, with the signature. The next leaf has the features.
 const HYPERVISOR: u32 = 0x4000_0000;
 /// kvmclock (old and new MSRs), no I/O delay, asynchronous page faults, steal time, paravirtual
 /// EOI, and the stable-clock bit.
 const KVM_FEATURES: u32 = 0b111_1011 | 1 << 24;
+/// The leaf with the TSC's frequency. It is empty for a scaled TSC, as it always is in KVM: Linux's
+/// 32-bit arithmetic overflows for most exact ratios.
+const TSC_LEAF: u32 = 0x15;
 /// The same limit as in KVM.
 const ENTRIES_MAX: usize = 256;
 
@@ -25,16 +29,21 @@ const RDRAND: u32 = 1 << 30;
 /// In leaf 7's EBX.
 const TSC_ADJUST: u32 = 1 << 1;
 const RDSEED: u32 = 1 << 18;
+const SMAP: u32 = 1 << 20;
 const BMI: u32 = 1 << 3 | 1 << 8;
 /// In leaf 80000001's ECX: the package has several cores. QEMU 10 needs it for such a topology.
 const CMP_LEGACY: u32 = 1 << 1;
+/// In the same register. Every model executes the instruction.
+const PREFETCHW: u32 = 1 << 8;
 
 /// The model of vCPU `id` before `KVM_SET_CPUID2`, with all supported features.
-pub(crate) fn default_model(id: u32) -> Cpuid {
+pub(crate) fn default_model(id: u32, rate: TscRate) -> Cpuid {
     let [a, b, c] = [*b"KVMK", *b"VMKV", *b"M\0\0\0"].map(u32::from_le_bytes);
     let mut features = Features::DEFAULT;
     features.leaf1_edx |= MTRR;
-    let cpuid = Cpuid::new(host_vendor(), features, HZ.into())
+    features.leaf7_ebx |= SMAP;
+    let tsc_hz = if rate.is_scaled() { 0 } else { rate.hz() };
+    let cpuid = Cpuid::new(host_vendor(), features, tsc_hz)
         .with_apic_id(id as u8)
         .with_rdrand(RandomSource::Host)
         .with_tsc_adjust()
@@ -62,8 +71,8 @@ fn vendor(ebx: u32) -> Vendor {
 }
 
 /// The model for `KVM_SET_CPUID2`. As in KVM, CPUID returns the VMM's values even if they advertise
-/// a feature that is not [`supported`].
-pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int> {
+/// a feature that is not [`supported`]. Only a copy of our own [`TSC_LEAF`] depends on `rate`.
+pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2], rate: TscRate) -> Result<Cpuid, c_int> {
     if entries.len() > ENTRIES_MAX {
         return Err(libc::E2BIG);
     }
@@ -91,10 +100,15 @@ pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int>
     };
     let [physical_bits, linear_bits, ..] = leaf(0x8000_0008).eax.to_le_bytes();
     require(matches!(linear_bits, 0 | 48 | 57))?;
-    let responses = entries.iter().map(|entry| CpuidEntry {
-        leaf: entry.function,
-        subleaf: subleaf(entry),
-        registers: [entry.eax, entry.ebx, entry.ecx, entry.edx],
+    let unscaled = default_model(0, TscRate::default()).leaf(TSC_LEAF, 0, 0);
+    let responses = entries.iter().map(|entry| {
+        let registers = [entry.eax, entry.ebx, entry.ecx, entry.edx];
+        let is_stale = rate.is_scaled() && entry.function == TSC_LEAF && registers == unscaled;
+        CpuidEntry {
+            leaf: entry.function,
+            subleaf: subleaf(entry),
+            registers: if is_stale { [0; 4] } else { registers },
+        }
     });
     let mut cpuid = Cpuid::new(vendor(leaf(0).ebx), features, HZ.into())
         .with_entries(responses)
@@ -129,13 +143,13 @@ fn with_avx2(cpuid: Cpuid) -> Cpuid {
 
 /// The entries for `KVM_GET_SUPPORTED_CPUID`.
 pub(crate) fn supported() -> Vec<kvm_cpuid_entry2> {
-    let processor = default_model(0);
+    let processor = default_model(0, TscRate::default());
     let indexes = |leaf: u32| match leaf {
         4 | 0xb | 0xd => vec![Some(0), Some(1), Some(2)],
         7 => vec![Some(0)],
         _ => vec![None],
     };
-    let leaves = (0..=0x15)
+    let leaves = (0..=TSC_LEAF)
         .chain(HYPERVISOR..=HYPERVISOR + 1)
         .chain(0x8000_0000..=0x8000_0008);
     let leaves = leaves.flat_map(|leaf| indexes(leaf).into_iter().map(move |index| (leaf, index)));
@@ -143,8 +157,11 @@ pub(crate) fn supported() -> Vec<kvm_cpuid_entry2> {
         .map(|(function, index)| {
             let subleaf = index.unwrap_or(0);
             let [eax, ebx, mut ecx, edx] = processor.leaf(function, subleaf, 0);
-            if function == 0x8000_0001 && processor.vendor() == Vendor::Amd {
-                ecx |= CMP_LEGACY;
+            if function == 0x8000_0001 {
+                ecx |= PREFETCHW;
+                if processor.vendor() == Vendor::Amd {
+                    ecx |= CMP_LEGACY;
+                }
             }
             kvm_cpuid_entry2 {
                 function,

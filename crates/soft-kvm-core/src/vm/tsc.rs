@@ -26,6 +26,10 @@ impl TscRate {
         }
     }
 
+    pub(crate) fn is_scaled(self) -> bool {
+        self != Self::default()
+    }
+
     pub(crate) fn hz(self) -> u64 {
         u64::from(self.khz) * 1000
     }

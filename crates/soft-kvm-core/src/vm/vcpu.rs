@@ -11,6 +11,7 @@ use crate::vm::context::VcpuContext;
 use crate::vm::cpuid;
 use crate::vm::debug::GuestDebug;
 use crate::vm::native::NativeExecution;
+use crate::vm::tsc::TscRate;
 
 #[derive(Debug)]
 pub(crate) struct Vcpu {
@@ -45,7 +46,7 @@ impl Vcpu {
     pub(crate) fn new(id: u32, ram: Ram) -> Result<Self, c_int> {
         const APIC_ON: u64 = 0xfee0_0800;
         const BOOTSTRAP: u64 = 0x100;
-        let cpuid = cpuid::default_model(id);
+        let cpuid = cpuid::default_model(id, TscRate::default());
         let cpu = Cpu::new(cpuid.clone(), ram).map_err(|_| libc::ENOMEM)?;
         let is_first = id == 0;
         let mut context = VcpuContext::default();

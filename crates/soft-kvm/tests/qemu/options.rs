@@ -13,7 +13,7 @@ const WORKING: &[&str] = &[
     "-mem-path . -mem-prealloc -global kvm-pit.lost_tick_policy=discard -cpu host,x2apic=off",
     "-cpu qemu64,enforce",
     "-cpu IvyBridge,enforce -smp 2,maxcpus=30,sockets=3,cores=5,threads=2",
-    "-cpu Haswell-noTSX,enforce,tsc-frequency=2500000000",
+    "-cpu Broadwell-noTSX,enforce,tsc-frequency=2500000000",
     "-cpu host,migratable=off,host-cache-info=on,pmu=off",
     "-accel kvm,notify-vmexit=run,kvm-shadow-mem=1048576,dirty-ring-size=4096",
 ];

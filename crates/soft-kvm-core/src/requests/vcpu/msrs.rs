@@ -10,6 +10,7 @@ use super::registers::EFER_KNOWN;
 use crate::IoctlResult;
 use crate::requests::argument::Argument;
 use crate::sys::clock::now;
+use crate::vm::cpuid;
 use crate::vm::msrs::{APIC_BASE, EFER, EmulatedMsrs, TSC, TSC_ADJUST};
 use crate::vm::tsc::{TscRate, synchronize_tsc};
 use crate::vm::vcpu::Vcpu;
@@ -82,7 +83,16 @@ impl VcpuFile {
 
     /// `KVM_SET_TSC_KHZ`. As in KVM the offset stays, so vCPUs of one rate remain synchronized.
     pub(super) fn set_tsc_khz(&self, vcpu: &mut Vcpu, khz: u32) -> IoctlResult {
-        vcpu.context.tsc_rate = TscRate::from_khz(khz)?;
+        let (old, rate) = (vcpu.context.tsc_rate, TscRate::from_khz(khz)?);
+        if !vcpu.has_run {
+            let model = if vcpu.cpuid == cpuid::default_model(self.id, old) {
+                cpuid::default_model(self.id, rate)
+            } else {
+                cpuid::from_entries(&self.cpuid.lock(), rate)?
+            };
+            self.set_model(vcpu, model)?;
+        }
+        vcpu.context.tsc_rate = rate;
         vcpu.context.emulated.paravirt.clock_changed();
         if let Ok(mut irqchip) = self.vm.irqchip() {
             irqchip.set_tsc_hz(self.id, vcpu.context.tsc_rate.hz());
