@@ -83,7 +83,13 @@ impl NativeUnit {
     /// Checks `code` and makes it executable; `None` if it is rejected.
     pub(super) fn place<C: Convention>(&mut self, code: &[u8]) -> Option<Stub<C>> {
         if let Err(violation) = check::<C>(code, &mut self.factory) {
-            log::error!("the stub {code:02x?} is rejected: {violation}; please report this bug");
+            self.rejected += 1;
+            // A guest that has found such a bug must not fill the host's log.
+            if self.rejected.is_power_of_two() {
+                log::error!(
+                    "the stub {code:02x?} is rejected: {violation}; please report this bug"
+                );
+            }
             if cfg!(any(debug_assertions, fuzzing)) {
                 panic!("the stub {code:02x?} is rejected: {violation}");
             }

@@ -70,6 +70,8 @@ pub struct NativeUnit {
     arena: Arena,
     prepared: HashMap<Shape, NativeOp>,
     factory: InstructionInfoFactory,
+    /// Number of stubs that the checker has rejected.
+    rejected: u64,
     offers_vex: bool,
 }
 
@@ -97,6 +99,7 @@ impl NativeUnit {
             arena: Arena::new(bytes)?,
             prepared: HashMap::new(),
             factory: InstructionInfoFactory::new(),
+            rejected: 0,
             offers_vex: false,
         })
     }
