@@ -313,9 +313,9 @@ pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: JumpEntry) {
     header.refill = refill_entry as *const () as usize;
     let header = cpu.tlb.frame.base().cast::<Header>();
     // SAFETY: the caller took `code` from the arena's present generation, and code of it is not
-    // resumed after a flush: every flush sets an event, at which `Cpu::interpret` leaves, or is
-    // `Cpu::host_code`, after which it resumes in new code. The header's pointers were set just
-    // above.
+    // resumed after a flush: every flush invalidates all blocks, which `Cpu::interpret` tests, or
+    // is in `Cpu::host_code`, after which it resumes in new code. The header's pointers were set
+    // just above.
     unsafe { enter(header, code.address()) };
     if let Some(panic) = call.panic {
         resume_unwind(panic);

@@ -31,9 +31,9 @@ impl Cpu {
         self.ticks = start + first as u64;
         self.rip = block.rip().wrapping_add(block.start(first));
         let (epoch, protections) = (self.tlb.epoch, self.tlb.protections);
+        let fetches = (self.derived.code_bits, self.fetch_bank());
         let mut at = first;
         let mut after = self.interpret_instruction(p, &block, site, at);
-        let fetches = (self.derived.code_bits, self.fetch_bank());
         while after.is_straight
             && at + 1 < end
             && block.is_valid()
