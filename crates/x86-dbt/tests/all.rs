@@ -40,6 +40,7 @@ mod prewalk;
 mod processors;
 mod refills;
 mod regions;
+mod resumption;
 mod retranslation;
 mod rings;
 mod saved;

@@ -49,6 +49,13 @@ impl Jit {
         self.0.translator.threshold = after;
     }
 
+    /// Makes the checker reject the unit at `linear`, without a panic. Only for this crate's tests.
+    #[cfg(debug_assertions)]
+    #[doc(hidden)]
+    pub fn corrupt_unit_for_test(&mut self, linear: u64) {
+        self.0.translator.corrupted = Some(linear);
+    }
+
     /// Work counters since construction.
     #[must_use]
     pub fn counters(&self) -> TranslatorCounters {

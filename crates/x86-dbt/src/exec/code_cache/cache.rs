@@ -69,6 +69,8 @@ pub(crate) struct Translator {
     pub(crate) stats: TranslatorCounters,
     /// Number of units that the checker has rejected.
     pub(crate) rejected: u64,
+    /// For tests: the unit at this linear address gets code that the checker rejects.
+    pub(crate) corrupted: Option<u64>,
     /// Units of 16-, 32- and 64-bit code.
     pub(crate) by_width: [u64; 3],
 }
@@ -97,6 +99,7 @@ impl Translator {
             links: Vec::new(),
             has_moved: false,
             rejected: 0,
+            corrupted: None,
             all_chained: 0,
             pending: None,
             end: 0,
@@ -284,7 +287,11 @@ impl Translator {
             && relocation::is_in_range(block.linear())
             && !self.counts_edges
             && !split.is_fixed();
-        let unchecked = split.into_unit(at, mode, entries, &lowered.links, is_relocatable);
+        let mut unchecked = split.into_unit(at, mode, entries, &lowered.links, is_relocatable);
+        if self.is_corrupted(block) {
+            const HLT: u8 = 0xf4;
+            unchecked.hot.fill(HLT);
+        }
         if let Err(violation) = self.code.insert(unchecked) {
             self.reject(block, mode, violation);
             return None;
@@ -331,6 +338,10 @@ impl Translator {
         Some(id)
     }
 
+    fn is_corrupted(&self, block: &Block) -> bool {
+        cfg!(debug_assertions) && self.corrupted == Some(block.linear())
+    }
+
     /// Leaves `block` to the interpreter, because of a bug in the code generator.
     #[cold]
     fn reject(&mut self, block: &Block, mode: Mode, violation: Violation) {
@@ -344,7 +355,7 @@ impl Translator {
         if self.rejected.is_power_of_two() {
             log::error!("{message}. The code is interpreted; please report this bug");
         }
-        if cfg!(any(debug_assertions, fuzzing)) {
+        if cfg!(any(debug_assertions, fuzzing)) && !self.is_corrupted(block) {
             panic!("{message}");
         }
     }
