@@ -58,6 +58,12 @@ pub fn watch(roots: &[Fd]) -> Result<()> {
 /// This process sleeps only in `poll`, or it would miss a caller. Its children talk to the server.
 fn watch_cpu(id: u64, cpu: usize, events: &[Option<Fd>], ready: Fd, roots: &[Fd]) -> Result<()> {
     move_to(cpu);
+    // Stays open: its release, with these flags, tells the server that this process was killed.
+    open(
+        roots[roots.len() - 1],
+        format_args!("."),
+        O_APPEND | O_DSYNC | O_NOATIME,
+    )?;
     let rings = &mut [None; CPUS_MAX][..events.len()];
     for (ring, event) in rings.iter_mut().zip(events) {
         *ring = event.map(Ring::map).transpose()?;

@@ -200,6 +200,24 @@ fn shell_without_a_command_has_the_agent() {
 
 #[test]
 #[ignore = "system test"]
+fn run_warns_if_the_agent_is_killed() {
+    let Some(account) = Account::new(false, "6.1") else {
+        return;
+    };
+    let kill = "for name in $(grep -lx share-agent /proc/[0-9]*/comm); do \
+        kill -9 $(echo $name | tr -dc 0-9); while [ -e ${name%comm}exe ]; do :; done; done";
+    for (first, warns) in [("true", false), (kill, true)] {
+        let ended = account.succeed(&format!("$RUN -- sh -c '{first}; flock . true'"));
+        assert_eq!(
+            ended.errors.contains("share-agent was killed"),
+            warns,
+            "{ended:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "system test"]
 fn deterministic_run_warns_of_a_directory_lock() {
     if let Some(account) = Account::new(false, "6.1") {
         let ended = account.succeed("$RUN --icount -- flock . true");

@@ -516,6 +516,30 @@ fn change_in_a_static_tree_delays_all_replies_once() {
 }
 
 #[test]
+fn static_tree_covers_writes_that_cause_no_modify_event() {
+    let top = tempfile::tempdir().unwrap();
+    let path = |name| top.path().join(name);
+    fs::create_dir(path("etc")).unwrap();
+    let writer = File::create(path("etc/mapped")).unwrap();
+    fs::write(path("elsewhere"), "").unwrap();
+    fs::hard_link(path("elsewhere"), path("etc/linked")).unwrap();
+    let mut root = ReadOnlyFolder::open(&top)
+        .unwrap()
+        .with_static_trees(&["etc"]);
+    // The node, and how many seconds its attributes are valid.
+    let mut look_up = |node, name: &[u8]| {
+        let mut reply = Vec::new();
+        let result = root.handle(Request::new(1, node, name), &mut reply);
+        result.map(|()| (word(&reply, 0), reply[24]))
+    };
+    let (etc, _) = look_up(ROOT, b"etc\0").unwrap();
+    assert_eq!(look_up(etc, b"linked\0").unwrap().1, 0);
+    assert_eq!(look_up(etc, b"mapped\0").unwrap().1, 5);
+    drop(writer);
+    assert_eq!(look_up(etc, b"mapped\0"), Err(RETRY));
+}
+
+#[test]
 fn write_back_is_still_checked_after_truncate_punch_and_copy() {
     for opcode in [4, 43, 47] {
         for host_writes in [false, true] {

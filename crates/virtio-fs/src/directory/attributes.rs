@@ -43,7 +43,7 @@ impl Directory {
     ) -> Result<()> {
         let may_cache = self.watch_node(request.node);
         let (id, mut status) = (request.node, self.status(request.node)?);
-        let seconds = self.attribute_seconds(id, may_cache);
+        let seconds = self.attribute_seconds(id, &status, may_cache);
         if host::kind(&status).is_dir() {
             self.note_activity(request.pid, Activity::Searching(id));
         } else if let Some(handle) = read_handle(request).filter(|_| seconds == 0) {

@@ -3,6 +3,7 @@
 use host_directory::{Lock, LockClass, LockKind};
 use rustix::io::{Errno, Result};
 
+use super::nodes::ROOT;
 use super::wire::{Fields, put};
 use super::{Directory, POSTPONE};
 use crate::Request;
@@ -14,6 +15,10 @@ const LATE: u64 = 1 << 8;
 const LOCK_SH: u64 = 1;
 const LOCK_EX: u64 = 2;
 const LOCK_UN: u64 = 8;
+/// `O_APPEND | O_DSYNC | O_NOATIME`: each process of the agent keeps a root open like this.
+const AGENT_FLAGS: u32 = 0o1_012_000;
+const KILLED: &str = "share-agent was killed in the guest, so flock of a shared directory no longer \
+    excludes the host: do not kill it, or lock a file instead";
 
 impl Directory {
     pub(super) fn ioctl(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
@@ -49,8 +54,23 @@ impl Directory {
         result.map(|()| put(reply, &[], &[0; 4]))
     }
 
+    /// Call when the guest uses the directory: a shutdown kills the agent too, and needs no warning.
+    pub(super) fn warn_if_agent_is_killed(&mut self) {
+        if self.guest.state().is_agent_killed {
+            self.warnings.insert(KILLED);
+        }
+    }
+
     pub(super) fn release_directory(&mut self, request: Request<'_>) -> Result<()> {
-        let (id, handle) = (request.node, Fields(request.arguments).u64()?);
+        let mut fields = Fields(request.arguments);
+        let (id, handle) = (request.node, fields.u64()?);
+        if id == ROOT
+            && fields
+                .u32()
+                .is_ok_and(|flags| flags & AGENT_FLAGS == AGENT_FLAGS)
+        {
+            self.guest.state().is_agent_killed = true;
+        }
         self.release_locks(request.unique, id, |lock| lock.handle == handle)?;
         if self
             .locks

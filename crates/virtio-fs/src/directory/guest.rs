@@ -32,6 +32,8 @@ pub(super) struct GuestState {
     pub(super) grants: u64,
     pub(super) files: FxHashMap<NodeKey, OpenFile>,
     pub(super) watches: Watches,
+    /// A process of the agent that forwards directory locks has ended.
+    pub(super) is_agent_killed: bool,
 }
 
 impl Guest {

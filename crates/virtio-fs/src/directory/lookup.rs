@@ -57,6 +57,7 @@ impl Directory {
         if let Some(result) = self.look_up_alias(request.pid, name, reply) {
             return result;
         }
+        self.warn_if_agent_is_killed();
         let may_cache = self.watch(name);
         match self.look_up_name(name, may_cache, reply) {
             Err(Errno::NOENT) if may_cache => {
@@ -127,12 +128,14 @@ impl Directory {
     }
 
     /// How long the guest may cache the attributes of a node.
-    pub(super) fn attribute_seconds(&self, id: u64, may_cache: bool) -> u64 {
+    pub(super) fn attribute_seconds(&self, id: u64, status: &Statx, may_cache: bool) -> u64 {
         match self.nodes.peek(id).filter(|_| may_cache) {
             // A listing is cached until the directory's mtime changes.
             Some(node) if self.static_part == Static::Everything && !node.kind.is_dir() => {
                 UNLIMITED_SECONDS
             }
+            // inotify reports a write only in the directory of the name that the writer has used.
+            Some(node) if !node.kind.is_dir() && status.stx_nlink > 1 => 0,
             Some(_) => STATIC_SECONDS,
             None => 0,
         }
@@ -166,7 +169,12 @@ impl Directory {
         };
         put(
             reply,
-            &[id, 0, seconds, self.attribute_seconds(id, has_attributes)],
+            &[
+                id,
+                0,
+                seconds,
+                self.attribute_seconds(id, status, has_attributes),
+            ],
             &[nanoseconds, 0],
         );
         self.put_attributes(id, status, reply)
@@ -179,6 +187,7 @@ impl Directory {
             // Linux then opens directories without a request, and caches their entries.
             return Err(Errno::NOSYS);
         }
+        self.warn_if_agent_is_killed();
         self.nodes.check_not_removed(id)?;
         self.handles.latest += 1;
         let is_cached = id != ROOT && self.watch_node(id);

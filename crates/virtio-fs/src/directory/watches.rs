@@ -31,7 +31,22 @@ const NODES_MAX: usize = 1 << 16;
 /// A directory with more is watched for all names.
 const NAMES_MAX: usize = 1024;
 const UNWATCHED: &str = "the host's new files may appear late in the overlay: raise the limits in \
-    /proc/sys/fs/inotify";
+    /proc/sys/fs/inotify, or share the directory if it is on a network file system";
+/// File systems that other machines change without an event, by their type in `statfs`: NFS, SMB2,
+/// CIFS, Ceph, two of AFS, 9p, FUSE, Lustre, GFS2 and OCFS2.
+const REMOTE_TYPES: [u32; 11] = [
+    0x6969,
+    0xfe53_4d42,
+    0xff53_4d42,
+    0x00c3_6400,
+    0x5346_414f,
+    0x6b41_4653,
+    0x0102_1997,
+    0x6573_5546,
+    0x0bd0_0bd0,
+    0x0116_1970,
+    0x7461_636f,
+];
 
 #[derive(Debug, Default)]
 pub(super) struct Watches {
@@ -69,13 +84,18 @@ impl Watches {
         if is_static && self.by_descriptor.len() >= STATIC_WATCHES_MAX {
             return Err(Errno::NOSPC);
         }
+        let kind = u32::try_from(rustix::fs::fstatfs(directory)?.f_type);
+        if kind.is_ok_and(|kind| REMOTE_TYPES.contains(&kind)) {
+            return Err(Errno::REMOTE);
+        }
         let inotify = match &mut self.inotify {
             Some(inotify) => inotify,
             none => none.insert(inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?),
         };
         let mut flags =
             WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::ATTRIB;
-        flags.set(WatchFlags::MODIFY, is_static);
+        // Stores to a mapping cause no event until it is removed.
+        flags.set(WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE, is_static);
         let path = format!("{}/{}", host::DESCRIPTORS, directory.as_raw_fd());
         let descriptor = inotify::add_watch(inotify, path, flags | WatchFlags::MASK_ADD)?;
         if self.by_node.len() == NODES_MAX {
@@ -99,7 +119,7 @@ impl Watches {
             } else if let Some(watch) = self.by_descriptor.get_mut(&event.wd()) {
                 let changes_listing = !event
                     .events()
-                    .intersects(ReadFlags::ATTRIB | ReadFlags::MODIFY);
+                    .intersects(ReadFlags::ATTRIB | ReadFlags::MODIFY | ReadFlags::CLOSE_WRITE);
                 let is_known = event.file_name().is_none_or(|name| {
                     watch.names.len() == NAMES_MAX || watch.names.remove(name.to_bytes())
                 });
