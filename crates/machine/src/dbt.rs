@@ -232,8 +232,8 @@ impl DbtEngine {
         self.with_cpuid(cpuid)
     }
 
-    /// Enables RDRAND and RDSEED. Recording, replication and lockstep need a seeded `source`. Call
-    /// before the first run. Snapshots do not store this setting.
+    /// Enables RDRAND and RDSEED. Without a seeded `source`, recording, replay and replication
+    /// panic, and lockstep fails. Call before the first run. Snapshots do not store this setting.
     ///
     /// # Errors
     ///
@@ -390,6 +390,20 @@ impl DbtEngine {
 
     pub(crate) fn idle_time(&self) -> IdleTime {
         self.idling
+    }
+
+    /// Panics for settings with which a replay would differ from its recording.
+    #[cfg(feature = "replay")]
+    pub(crate) fn assert_can_replay(&self) {
+        // Replays begin at snapshots. These lack the shadow, whose stale entries a guest can see.
+        assert!(
+            (self.processors.cpus()).all(|cpu| cpu.mmu().shadow_config().is_none()),
+            "runs on shadow page tables cannot be recorded or replayed; disable shadow paging"
+        );
+        assert!(
+            self.cpuid.random_source() != Some(RandomSource::Host),
+            "RDRAND from the host cannot be recorded or replayed; use RandomSource::Seeded"
+        );
     }
 
     /// Makes runs deterministic by selecting [`IdleTime::AtOnce`].

@@ -55,7 +55,7 @@ impl Recording {
     /// Runs until the guest stops the machine, or for `limit` of host time. Idle time follows the
     /// host clock.
     pub fn run(&mut self, engine: &mut DbtEngine, board: &mut Board, limit: Duration) -> Stop {
-        engine.refuse_shadow_paging_in_recordings();
+        engine.assert_can_replay();
         engine.run_recorded(board, limit)
     }
 

@@ -30,15 +30,6 @@ impl DbtEngine {
             .set_shadow_paging(config)
     }
 
-    /// Replays begin at snapshots. These lack the shadow, whose stale entries a guest can notice.
-    #[cfg(feature = "replay")]
-    pub(crate) fn refuse_shadow_paging_in_recordings(&self) {
-        assert!(
-            (self.processors.cpus()).all(|cpu| cpu.mmu().shadow_config().is_none()),
-            "runs on shadow page tables cannot be recorded or replayed; disable shadow paging"
-        );
-    }
-
     /// Gives a BSP that may be new the setting of its predecessor.
     pub(super) fn keep_shadow_paging(&mut self, config: Option<Config>) {
         if self.processors.bootstrap().mmu().shadow_config() != config

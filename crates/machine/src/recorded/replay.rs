@@ -105,7 +105,7 @@ impl Replay {
         ticks: u64,
         exactly: bool,
     ) -> Result<ReplayOutcome, MachineStateError> {
-        engine.refuse_shadow_paging_in_recordings();
+        engine.assert_can_replay();
         let mut same = None;
         while engine.ticks() < ticks {
             let next = self.peek();

@@ -149,7 +149,7 @@ impl Replicated {
         ticks: u64,
         max_sleep: Duration,
     ) -> RunOutcome {
-        engine.refuse_shadow_paging_in_recordings();
+        engine.assert_can_replay();
         match engine.run_awake(board, ticks) {
             SliceOutcome::Ended(stop) => RunOutcome::Ended(stop),
             SliceOutcome::Idle if self.output_queue.is_empty() => {
@@ -247,7 +247,7 @@ impl Replicated {
         bytes: &[u8],
         log: Progress,
     ) -> Result<Vec<(u64, Output)>, Divergence> {
-        engine.refuse_shadow_paging_in_recordings();
+        engine.assert_can_replay();
         let to = log.pos;
         if let EventLog::Replayer(replayer) = &mut *self.recording.source.borrow_mut() {
             replayer.push(bytes);

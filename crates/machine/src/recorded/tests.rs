@@ -69,6 +69,16 @@ fn replay_reproduces_console_input() {
 }
 
 #[test]
+#[should_panic = "RDRAND from the host"]
+fn recording_refuses_the_hosts_entropy() {
+    let (engine, mut board) = machine();
+    let mut engine = engine
+        .with_rdrand(x86_dbt::cpuid::RandomSource::Host)
+        .unwrap();
+    Recording::new(&Header::default()).run(&mut engine, &mut board, Duration::ZERO);
+}
+
+#[test]
 fn log_version_selects_invlpg_behaviour() {
     let code = [
         0x8a, 0x04, 0x25, 0x00, 0x10, 0x30, 0x00, // mov al, [0x30_1000]
