@@ -16,7 +16,8 @@ run_long_tests() { nextest --run-ignored only -E "$long_tests and ($1)"; }
 step_slow() {
   step_peers
   install_programs make runsc
-  run_long_tests "not ($toolchain_tests or $tool_tests or $dpdk_tests or $pyspark_tests)"
+  SOFTMETAL_CHECK_DATA_FLOW=1 \
+    run_long_tests "not ($toolchain_tests or $tool_tests or $dpdk_tests or $pyspark_tests)"
 }
 
 step_seeds() {

@@ -13,6 +13,9 @@ use vmm_sandbox::{Access, Calls, Landlock, Sandbox};
 use crate::config::{Config, Mode};
 use crate::{engines, payload, recording};
 
+/// Makes `x86-dbt` prove that each access of translated code stays in guest memory.
+const CHECK_DATA_FLOW: &str = "SOFTMETAL_CHECK_DATA_FLOW";
+
 /// The variables that locate the cache and its packages, or configure this program.
 const OWN_VARIABLES: [&str; 10] = [
     "APT_CONFIG",
@@ -21,7 +24,7 @@ const OWN_VARIABLES: [&str; 10] = [
     "PATH",
     "RUST_BACKTRACE",
     "RUST_LOG",
-    "SOFTMETAL_CHECK_DATA_FLOW",
+    CHECK_DATA_FLOW,
     "SOFTMETAL_DEBIAN_MIRROR",
     "TMPDIR",
     "XDG_CACHE_HOME",
@@ -59,7 +62,7 @@ pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
         named.chain(OWN_VARIABLES).any(|kept| name == kept)
             || name.as_encoded_bytes().starts_with(b"SOFT_KVM")
     };
-    if env::vars_os().all(|(name, _)| is_kept(&name)) {
+    if env::vars_os().all(|(name, _)| is_kept(&name)) && env::var_os(CHECK_DATA_FLOW).is_some() {
         return Ok(());
     }
     // Downloads may need the variables of a proxy. The new process repeats these messages.
@@ -73,6 +76,8 @@ pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
         .arg0(line.next().unwrap_or_default())
         .args(line)
         .env_clear()
+        // A value of the user replaces this one.
+        .env(CHECK_DATA_FLOW, "1")
         .envs(env::vars_os().filter(|(name, _)| is_kept(name)))
         .exec();
     Err(error).context("--isolate cannot restart this program")

@@ -57,6 +57,7 @@ fn probe(account: &Account, options: &str) -> (String, bool) {
     }
     let environment = fs::read_to_string(format!("/proc/{}/environ", vmm.id())).unwrap();
     assert!(vmm.wait().unwrap().success());
+    assert!(environment.contains("SOFTMETAL_CHECK_DATA_FLOW=1") || !options.contains("--isolate"));
     (found.join(" "), environment.contains("PRIVATE"))
 }
 
