@@ -293,14 +293,19 @@ impl<'s> DebugTarget<'s> {
         let tid = tid(self.engine.stopped_processor());
         match reason {
             StopReason::Address(_) => Stopped::SwBreak(tid),
-            StopReason::Watch { linear, write, .. } => Stopped::Watch {
+            StopReason::Watch {
+                linear,
+                length,
+                write,
+                ..
+            } => Stopped::Watch {
                 tid,
                 kind: if write {
                     WatchKind::Write
                 } else {
                     WatchKind::Read
                 },
-                addr: linear,
+                addr: watched_address(&self.watchpoints, (linear, length), write),
             },
             _ => self.stopped_by(Signal::SIGTRAP),
         }
@@ -353,3 +358,34 @@ const BEGIN: Stopped = Stopped::ReplayLog {
     tid: None,
     pos: ReplayLogPosition::Begin,
 };
+
+/// The first watched byte of an access: gdb ignores a hit at an address outside its watchpoints.
+fn watched_address(watchpoints: &[Watchpoint], (linear, length): (u64, u64), write: bool) -> u64 {
+    let other_kind = match write {
+        true => x86_dbt::debug::WatchKind::Read,
+        false => x86_dbt::debug::WatchKind::Write,
+    };
+    let hits = watchpoints.iter().filter_map(|watch| {
+        let (WatchedAddress::Linear(start) | WatchedAddress::Physical(start)) = watch.start;
+        let first = start.max(linear);
+        (watch.kind != other_kind && first - start < watch.length && first - linear < length)
+            .then_some(first)
+    });
+    hits.min().unwrap_or(linear)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wide_access_is_reported_inside_its_watchpoint() {
+        let watchpoints = [
+            watchpoint(0x100, 2, WatchKind::Read),
+            watchpoint(0x104, 4, WatchKind::Write),
+        ];
+        assert_eq!(watched_address(&watchpoints, (0x100, 16), true), 0x104);
+        assert_eq!(watched_address(&watchpoints, (0x106, 16), true), 0x106);
+        assert_eq!(watched_address(&watchpoints, (0xf8, 16), false), 0x100);
+    }
+}
