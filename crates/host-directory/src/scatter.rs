@@ -78,7 +78,7 @@ fn write_mapped(file: &File, offset: u64, data: &[u8], ranges: &[Range<usize>]) 
         };
         let targets: Vec<_> = ranges.iter().map(target).collect();
         let count = targets.len().try_into().ok()?;
-        // SAFETY: Each range has indexed `data`, so it lies in the mapping, which has no references.
+        // SAFETY: Each range has indexed `data`, so it lies in the unreferenced mapping.
         let read = unsafe { libc::preadv(source.as_raw_fd(), targets.as_ptr(), count, done) };
         (read.cast_unsigned() == ranges.iter().map(Range::len).sum()).then_some(done + read as i64)
     });

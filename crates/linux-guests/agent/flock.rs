@@ -5,7 +5,7 @@
 //! call's result. Unlike a seccomp filter, this is not inherited by the programs under test, and
 //! costs their other system calls nothing.
 //!
-//! An idle CPU could take the preempted caller over. So the tracepoint also sends SIGIO to the other
+//! An idle CPU could take the preempted caller over. So the tracepoint also sends SIGIO to other
 //! CPUs' processes, which keep them busy until the caller is stopped.
 
 use crate::linux::*;

@@ -54,7 +54,7 @@ impl Directory {
         result.map(|()| put(reply, &[], &[0; 4]))
     }
 
-    /// Call when the guest uses the directory: a shutdown kills the agent too, and needs no warning.
+    /// Call when the guest uses the directory: a shutdown kills the agent too, but harmlessly.
     pub(super) fn warn_if_agent_is_killed(&mut self) {
         if self.guest.state().is_agent_killed {
             self.warnings.insert(KILLED);
