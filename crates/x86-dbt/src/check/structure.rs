@@ -48,6 +48,14 @@ impl Structure {
     ) -> Result<(), Violation> {
         let (mode, mut previous) = (unit.mode, Flow::Trap);
         while !code.is_empty() {
+            // RET must follow a PUSH, and anything else may precede a sequence.
+            if previous != Flow::Push
+                && let length @ 1.. =
+                    fast_path::accept_sequences(code, &mut self.starts[position..])
+            {
+                (previous, position, code) = (Flow::Next, position + length, &code[length..]);
+                continue;
+            }
             let (length, flow) = match fast_path::accept(code, mode) {
                 Some(accepted) => accepted,
                 None => {
