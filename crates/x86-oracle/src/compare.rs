@@ -4,7 +4,8 @@
 //! destination of BSF and BSR of zero; bits 19:16 of the result of LAR; the byte at which an
 //! operand of several accesses (an x87 environment, an FXSAVE image, a masked move) faults;
 //! the x87 state after a faulting MASKMOVQ, and after CVTPI2PS from memory; the MXCSR mask in an
-//! image that FXSAVE or XSAVE stores.
+//! image that FXSAVE or XSAVE stores. On other hosts than the followed one, also MXCSR.PE with an
+//! unmasked overflow or underflow, and all flags of DPPS and DPPD, which round twice.
 
 use std::fmt::Write;
 
@@ -228,7 +229,12 @@ fn normalised(state: &State, instruction: &Instruction, outcome: &Outcome) -> Ou
             clear_pushed_trap_flag(state, instruction, &mut outcome);
             clear_mxcsr_mask(state, instruction, &mut outcome);
         }
-
+        Event::Exception {
+            vector: SIMD_EXCEPTION,
+            ..
+        } if !crate::host::is_the_one_followed() => {
+            outcome.fx[MXCSR] &= !tolerated_simd_flags(instruction, &outcome);
+        }
         Event::Exception { ref mut cr2, .. } if is_several_accesses(instruction) => {
             *cr2 = 0;
             if instruction.mnemonic() == Mnemonic::Maskmovq {
@@ -280,6 +286,23 @@ pub(crate) fn is_xsave(instruction: &Instruction) -> bool {
     )
 }
 
+fn tolerated_simd_flags(instruction: &Instruction, outcome: &Outcome) -> u8 {
+    const OVERFLOW_UNDERFLOW: u8 = 0x18;
+    const PRECISION: u8 = 0x20;
+    let mxcsr = u16::from_le_bytes([outcome.fx[MXCSR], outcome.fx[MXCSR + 1]]);
+    let unmasked = !(mxcsr >> 7) as u8;
+    if matches!(
+        instruction.mnemonic(),
+        Mnemonic::Dpps | Mnemonic::Dppd | Mnemonic::Vdpps | Mnemonic::Vdppd
+    ) {
+        0x3f
+    } else if outcome.fx[MXCSR] & unmasked & OVERFLOW_UNDERFLOW != 0 {
+        PRECISION
+    } else {
+        0
+    }
+}
+
 /// The host ran with TF set, so PUSHF stored this flag.
 fn clear_pushed_trap_flag(state: &State, instruction: &Instruction, outcome: &mut Outcome) {
     let pushes = matches!(
@@ -313,6 +336,8 @@ fn clear_mxcsr_mask(state: &State, instruction: &Instruction, outcome: &mut Outc
     }
 }
 
+const SIMD_EXCEPTION: u8 = 19;
+const MXCSR: usize = 24;
 const NAMES: [&str; 16] = [
     "rax", "rcx", "rdx", "rbx", "rsp", "rbp", "rsi", "rdi", "r8", "r9", "r10", "r11", "r12", "r13",
     "r14", "r15",

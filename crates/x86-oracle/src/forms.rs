@@ -196,7 +196,7 @@ pub fn reason_left_out(code: Code) -> Option<&'static str> {
     if op_code.table() == OpCodeTableKind::T0F && matches!(opcode, 0x0d | 0x18..=0x1f) {
         return None;
     }
-    let is_inactive = |feature| INACTIVE.contains(feature);
+    let is_inactive = |feature| INACTIVE.contains(feature) && crate::host::is_the_one_followed();
     if op_code.table() == OpCodeTableKind::T0F && code.cpuid_features().iter().all(is_inactive) {
         return None;
     }

@@ -8,6 +8,7 @@
 use std::io;
 use std::mem::{MaybeUninit, size_of};
 use std::ptr;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicPtr, Ordering};
 
 use core::arch::asm;
@@ -44,6 +45,11 @@ impl From<io::Error> for Unavailable {
 /// processors before family 25 (Zen 3) do not have CLWB, and keep a segment's base when a null
 /// selector is loaded.
 pub fn is_the_one_followed() -> bool {
+    static IS_FOLLOWED: LazyLock<bool> = LazyLock::new(is_recent_amd);
+    *IS_FOLLOWED
+}
+
+fn is_recent_amd() -> bool {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let value = |name: &str| {
         let line = text.lines().find(|line| line.starts_with(name));
