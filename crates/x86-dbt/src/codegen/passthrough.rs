@@ -263,6 +263,11 @@ impl Lowering<'_> {
         // A guest's prefix would add the host's FS or GS base, also to a spilled register's slot.
         let mut i = *i;
         i.set_segment_prefix(Register::None);
+        // A redundant REP can gain a meaning with other registers: F3 41 90 also decodes as PAUSE.
+        if !i.is_string_instruction() {
+            i.set_has_repe_prefix(false);
+            i.set_has_repne_prefix(false);
+        }
         self.encoder
             .set_buffer(std::mem::take(&mut self.code.bytes));
         let encoded = self.encoder.encode(&i, 0);
