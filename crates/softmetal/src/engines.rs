@@ -48,14 +48,12 @@ pub(crate) fn decision(config: &Config) -> anyhow::Result<Decision> {
         bail!("--perf-map needs the dbt engine: on KVM, use `perf kvm`");
     }
     let has_iommu = config.devices.iommu.is_some();
-    // `--warm` keeps the engine of a cold start, as far as KVM has snapshots.
-    let is_warm_only = config.program.warm && !is_recorded && config.processor.cpus == 1;
     let only_dbt = config.processor.svm
         || config.processor.perf_map.is_some()
         || config.processor.vmx
         || config.processor.v3
         || matches!(config.processor.direct_choice, Some(DirectArg::After(_)))
-        || uses_snapshot && !is_warm_only
+        || uses_snapshot
         || config.state.gdb.is_some()
         || config.processor.icount
         || has_iommu;
