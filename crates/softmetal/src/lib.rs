@@ -25,6 +25,7 @@ mod network_process;
 mod os_text;
 mod payload;
 mod perf_map;
+mod private_cache;
 mod qemu;
 mod races;
 mod recording;
