@@ -31,7 +31,7 @@ def qemu(folder, processors, script, accelerator, profile="release"):
     initrd = Path(folder, "initrd")
     write = [*boot(folder, 1, script), "--write-initrd", initrd]
     subprocess.run(write, check=True, capture_output=True)
-    kernels = TARGET.glob("guests/linux-image-*/boot/vmlinuz*")
+    kernels = TARGET.glob("guests/linux-image-6.1.*/boot/vmlinuz*")
     kernel = max(path for path in kernels if "cloud" not in path.name)
     command = ["qemu-system-x86_64", "-accel", accelerator, "-smp", str(processors), "-m", "1G"]
     command += ["-cpu", "host"] if accelerator == "kvm" else []

@@ -28,7 +28,7 @@ class Qemu:
     def __init__(self, folder, name, *more, word=b"tick"):
         self.word = word
         path = f"{folder}/{name}"
-        kernel = next(ROOT.glob("target/guests/linux-image-*cloud*/boot/vmlinuz*"))
+        kernel = next(ROOT.glob("target/guests/linux-image-6.1.*cloud*/boot/vmlinuz*"))
         arguments = ["-accel", "tcg", "-m", "256", "-display", "none", "-nodefaults", "-kernel", str(kernel)]
         arguments += ["-initrd", f"{folder}/initrd", "-append", "console=ttyS0 quiet panic=-1 cryptomgr.notests"]
         arguments += ["-serial", "stdio", "-qmp", f"unix:{path},server=on,wait=off", *more]

@@ -7,6 +7,7 @@ mod dependencies;
 mod kernel_packages;
 mod module_index;
 pub(crate) mod modules;
+mod preferred;
 mod record;
 mod suites;
 mod trees;
@@ -20,6 +21,7 @@ use modules::Modules;
 use trees::kernel_in;
 
 pub use module_index::ModuleIndex;
+pub use preferred::obtain_preferred;
 pub use suites::{KernelSource, LATEST, kernel_sources};
 pub(crate) use trees::{kernels_in, release, release_of_build};
 

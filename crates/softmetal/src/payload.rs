@@ -295,8 +295,11 @@ pub(crate) fn files(config: &Config) -> anyhow::Result<debian::Files> {
         Origin::Host => host::obtain(net)?,
         _ if config.payload.guest == GuestArg::Embedded => bail!("the embedded guest is not Linux"),
         Origin::Debian => debian_kernel(config, &|flavour| {
-            debian::obtain(flavour, net)
-                .context("cannot get Debian's packages (--guest host takes this host's own kernel)")
+            match config.preferred_kernel() {
+                Some(version) => debian::obtain_preferred(version, flavour, net),
+                None => debian::obtain(flavour, net),
+            }
+            .context("cannot get Debian's packages (--guest host takes this host's own kernel)")
         })?,
         Origin::DebianVersion(version) => debian_kernel(config, &|flavour| {
             Ok(debian::obtain_version(version, flavour, net)?)

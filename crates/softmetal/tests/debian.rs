@@ -196,7 +196,7 @@ fn intel_timer_matches_crystal_frequency() {
 fn long_a_guest_with_svm_runs_kvm() {
     require!(program "apt-get");
     // The guest has no network to download packages.
-    debian::obtain(Flavour::Cloud, None).unwrap();
+    debian::obtain_preferred("6.12", Flavour::Cloud, None).unwrap();
     let program = Path::new(BOOT);
     // The package cache of the inner `boot`.
     let target = program.parent().and_then(Path::parent).unwrap();

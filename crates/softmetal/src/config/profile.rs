@@ -2,7 +2,7 @@
 
 use machine::x86_dbt::{Cpuid, Features, Vendor};
 
-use super::{Config, CpuArg, Mode};
+use super::{Config, CpuArg, Mode, ShareProtocol};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Profile {
@@ -23,6 +23,18 @@ impl Config {
     /// Whether this is the ordinary profile, without `--setup minimal`.
     pub(crate) fn mirrors_host(&self) -> bool {
         self.profile() == Profile::Ordinary && self.has_full_setup()
+    }
+
+    /// The version to boot without `--kernel`, unless that is the distribution's own. Linux 6.12
+    /// has multi-size huge pages, which avoid most page faults. Recordings, debug symbols and a
+    /// written initramfs belong to one kernel, and 6.12 can lose cached writes over 9p.
+    pub(crate) fn preferred_kernel(&self) -> Option<&'static str> {
+        let keeps_kernel = !self.mirrors_host()
+            || self.state.is_recorded()
+            || self.state.gdb.is_some()
+            || self.payload.write_initrd.is_some()
+            || self.storage.share_protocol == Some(ShareProtocol::P9Mmap);
+        (!keeps_kernel).then_some("6.12")
     }
 
     /// Seeds RDRAND if instructions will be executed twice: by a replay, by gdb going back, or by
@@ -64,6 +76,28 @@ fn host_has_v3() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn runs_that_must_repeat_keep_their_kernel() {
+        let kernel = |options: &str| {
+            let config = Config::from_line(&format!("boot {options}"));
+            config.with_setup().unwrap().preferred_kernel()
+        };
+        for options in ["-- x", "--run x", "--run x --save s"] {
+            assert_eq!(kernel(options), Some("6.12"), "{options}");
+        }
+        for options in [
+            "--icount --setup full",
+            "--count -- x",
+            "--races -- x",
+            "--record r",
+            "--gdb 1",
+            "--setup minimal",
+            "--write-initrd i --setup full",
+        ] {
+            assert_eq!(kernel(options), None, "{options}");
+        }
+    }
 
     #[test]
     fn guest_depends_only_on_the_profile() {

@@ -1,0 +1,85 @@
+//! A kernel version that is wanted but not required.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use super::apt::Apt;
+use super::{Files, busybox, kernel_in};
+use crate::output::{complain, say};
+use crate::{Flavour, Net, Result, cache};
+
+/// An offline host would otherwise wait for apt in each run.
+const RETRY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
+/// Like [`obtain_version`](super::obtain_version), from the host's own sources. If they lack
+/// `version` or its download fails, says so and acts like [`obtain`](super::obtain) for a day.
+///
+/// # Errors
+///
+/// As [`obtain`](super::obtain).
+pub fn obtain_preferred(version: &str, flavour: Flavour, net: Option<Net>) -> Result<Files> {
+    let cache = cache::directory()?;
+    let note = cache.join(format!("unavailable-{version}-{flavour:?}"));
+    let apt = Apt::new(cache)?;
+    let directory = prefer(
+        version,
+        &note,
+        || apt.kernel_of(version, flavour),
+        || apt.kernel(flavour),
+    )?;
+    Files::new(kernel_in(&directory)?, busybox(&apt)?, net)
+}
+
+/// The file `note` holds the message of the latest fallback.
+fn prefer<T>(
+    version: &str,
+    note: &Path,
+    wanted: impl FnOnce() -> Result<Option<T>>,
+    fallback: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let known = fs::read_to_string(note).unwrap_or_default();
+    let written = note.metadata().and_then(|file| file.modified());
+    if written.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < RETRY_INTERVAL)) {
+        say(known);
+        return fallback();
+    }
+    let reason = match wanted() {
+        Ok(Some(found)) => return Ok(found),
+        Ok(None) => "apt's sources lack it".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    // A host without any kernel gets no note, and so has the wanted one once it is online.
+    let found = fallback()?;
+    let message =
+        format!("package: using the distribution's kernel instead of {version}: {reason}");
+    match message == known {
+        true => say(&message),
+        false => complain(&message),
+    }
+    // Without the note, the next run only tries again.
+    let _ = fs::write(note, message);
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Error;
+
+    #[test]
+    fn fallback_lasts_for_a_day() {
+        let dir = tempfile::tempdir().unwrap();
+        let note = dir.path().join("note");
+        let offline = || Error::missing("offline", "");
+        let choose = |wanted, fallback| prefer("6.12", &note, || wanted, || fallback).ok();
+        assert_eq!(choose(Err(offline()), Err(offline())), None);
+        for failure in [Ok(None), Err(offline())] {
+            assert_eq!(choose(Ok(Some(12)), Ok(1)), Some(12));
+            assert_eq!(choose(failure, Ok(1)), Some(1));
+            assert_eq!(choose(Ok(Some(12)), Ok(1)), Some(1));
+            let file = fs::File::open(&note).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH).unwrap();
+        }
+    }
+}
