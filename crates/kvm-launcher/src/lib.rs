@@ -50,6 +50,11 @@ fn invalid_setting() -> Option<String> {
     })
     .or_else(|| check("SOFT_KVM_NATIVE", "off or whole milliseconds", is_delay))
     .or_else(|| {
+        check("SOFT_KVM_CACHE", "off, read or write", |value| {
+            matches!(value, "off" | "read" | "write")
+        })
+    })
+    .or_else(|| {
         check(transport::VARIABLE, "preload or server", |value| {
             matches!(value, "preload" | "server")
         })

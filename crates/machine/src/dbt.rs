@@ -14,6 +14,7 @@ use pc_board::{Board, Chipset, TSC_HZ};
 use vm_memory::GuestMemoryMmap;
 use x86_dbt::cpuid::RandomSource;
 use x86_dbt::cpuid::{ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC};
+use x86_dbt::jit::TranslationStore;
 use x86_dbt::jit::TranslatorCounters;
 use x86_dbt::mmu::{PagingObserver, TlbCounters};
 use x86_dbt::nested::SvmCounters;
@@ -40,6 +41,7 @@ pub struct DbtEngine {
     cpuid: Cpuid,
     pub(crate) pinned: x86_dbt::Ram,
     translate_after: Option<Option<u32>>,
+    translation_store: Option<TranslationStore>,
     /// Standby vCPUs with pre-translated code, used by the next restore.
     ahead: Option<Vec<Cpu>>,
     ram: GuestMemoryMmap,
@@ -171,6 +173,7 @@ impl DbtEngine {
             cpuid,
             pinned,
             translate_after: None,
+            translation_store: None,
             ahead: None,
             ram: ram.clone(),
             idling: IdleTime::CatchUp,
@@ -326,7 +329,11 @@ impl DbtEngine {
     /// Creates a full set of vCPUs in their reset state.
     fn new_cpus(&self) -> Result<Vec<Cpu>, EngineError> {
         let count = u8::try_from(self.processors.cpus().count()).expect("eight at most");
-        cpus(count, &self.cpuid, &self.pinned)
+        let mut cpus = cpus(count, &self.cpuid, &self.pinned)?;
+        for cpu in &mut cpus {
+            cpu.jit_mut().set_store(self.translation_store.clone());
+        }
+        Ok(cpus)
     }
 
     /// SYSCALL, SYSENTER and INT n that the guest has executed.
@@ -352,6 +359,18 @@ impl DbtEngine {
     pub fn set_translation(&mut self, after: Option<u32>) {
         self.translate_after = Some(after);
         self.processors.set_translation(after);
+    }
+
+    /// Lets all vCPUs load translations from `store`, and add theirs. Results do not change.
+    pub fn set_translation_store(&mut self, store: Option<TranslationStore>) {
+        for cpu in self
+            .processors
+            .cpus_mut()
+            .chain(self.ahead.iter_mut().flatten())
+        {
+            cpu.jit_mut().set_store(store.clone());
+        }
+        self.translation_store = store;
     }
 
     /// Restores the vCPUs. Guest memory must already be restored.

@@ -21,7 +21,7 @@ pub use sys::{maps, seccomp, signals};
 pub use vm::coalesced_mmio::CoalescedZones;
 pub use vm::layout::{Backing, Layout, MappedFile, intersection};
 pub use vm::run_page::{RING_OFFSET, RUN_BYTES, RunPage};
-pub use vm::{Vm, native};
+pub use vm::{Vm, native, translations};
 
 const VCPUS_MAX: u32 = 32;
 /// The exclusive limit of vCPU IDs, which index bitmaps. APIC IDs have gaps where a level of the

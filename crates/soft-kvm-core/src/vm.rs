@@ -18,6 +18,7 @@ pub(crate) mod platform;
 pub(crate) mod run_page;
 pub(crate) mod slots;
 pub(crate) mod smm;
+pub mod translations;
 pub(crate) mod tsc;
 pub(crate) mod vcpu;
 pub(crate) mod vcpu_handle;

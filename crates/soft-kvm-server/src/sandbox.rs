@@ -41,6 +41,8 @@ fn serve() -> Result<()> {
     };
     let [replies, signals] = sockets(files)?;
     confine::drop_privileges(uid, gid)?;
+    // A VM that has taken over this process must not supply the code of other VMs.
+    soft_kvm_core::translations::open(false);
     confine::restrict(vmm_sandbox::Landlock::of_host(), signals.into())?;
     send_reply(&replies, &Ok(0), &[]);
     let vm = Vm::new();

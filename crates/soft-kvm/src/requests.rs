@@ -44,6 +44,7 @@ fn create_vm() -> IoctlResult {
     }
     checked.map_err(|_| libc::EPERM)?;
     allocator::prepare();
+    soft_kvm_core::translations::open(true);
     let vm = Vm::new();
     vm.set_ring_file(objects::create_file()?)?;
     objects::register(objects::create_file()?, Object::Vm(vm))

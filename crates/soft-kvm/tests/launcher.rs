@@ -22,7 +22,12 @@ fn a_descriptor_of_dev_kvm_survives_exec() {
 
 #[test]
 fn invalid_settings_are_refused() {
-    for name in ["SOFT_KVM", "SOFT_KVM_NATIVE", "SOFT_KVM_TRANSPORT"] {
+    for name in [
+        "SOFT_KVM",
+        "SOFT_KVM_CACHE",
+        "SOFT_KVM_NATIVE",
+        "SOFT_KVM_TRANSPORT",
+    ] {
         let output = launcher().env(name, "no").arg("true").output().unwrap();
         assert_eq!(output.status.code(), Some(2));
         assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("{name} cannot be")));

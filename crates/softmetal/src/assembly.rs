@@ -254,6 +254,7 @@ pub(crate) fn prepare(
     if let Some(symbols) = &config.processor.perf_map {
         perf_map::start(symbols)?;
     }
+    crate::translations::open(config);
     sandbox::enter(config)?;
     // The second board of a lockstep run has no console.
     let mut attach = |board: &mut Board, console: Option<&Console>| -> anyhow::Result<()> {

@@ -156,6 +156,7 @@ pub(crate) fn create_emulator(
 ) -> anyhow::Result<DbtEngine> {
     let mut engine = native::engine(processor, || processors(processor, ram, start, chipset))?;
     engine.set_translation(processor.translate_after.0);
+    engine.set_translation_store(crate::translations::store().cloned());
     engine.set_turns(processor.turns.clone());
     if processor.icount {
         engine.make_repeatable();

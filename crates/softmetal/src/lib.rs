@@ -40,6 +40,7 @@ mod snapshot;
 mod sound;
 mod streams;
 mod subprocess;
+mod translations;
 mod volumes;
 mod warm;
 

@@ -88,6 +88,7 @@ impl Session {
             }
             Ok(end)
         });
+        crate::translations::flush();
         self.finish_9p_shares();
         let lost = self.failures.finish(&mut self.board, &config.storage);
         let elapsed = started.elapsed();

@@ -21,6 +21,7 @@ mod invalid_state;
 mod isolated;
 pub mod jit;
 mod memory;
+mod store;
 mod warm_up;
 
 use pc_platform as platform;

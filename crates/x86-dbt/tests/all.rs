@@ -47,6 +47,7 @@ mod saved;
 mod segments;
 mod shadow_paging;
 mod stops;
+mod store;
 mod svm;
 mod system;
 mod translator;

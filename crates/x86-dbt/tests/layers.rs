@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Each may use those before it.
-const LAYERS: [&str; 6] = ["memory", "codegen", "check", "cpu", "exec", "jit"];
+const LAYERS: [&str; 7] = ["memory", "codegen", "check", "store", "cpu", "exec", "jit"];
 /// Modules and other crates' items below all layers.
 const BASE: [&str; 5] = ["alu", "arena", "flags", "invalid_state", "platform"];
 

@@ -42,12 +42,18 @@ pub(crate) struct Vcpu {
 // struct, behind one lock, and no observer is installed.
 unsafe impl Send for Vcpu {}
 
+fn new_cpu(cpuid: &Cpuid, ram: Ram) -> Result<Cpu, c_int> {
+    let mut cpu = Cpu::new(cpuid.clone(), ram).map_err(|_| libc::ENOMEM)?;
+    cpu.jit_mut().set_store(crate::vm::translations::store());
+    Ok(cpu)
+}
+
 impl Vcpu {
     pub(crate) fn new(id: u32, ram: Ram) -> Result<Self, c_int> {
         const APIC_ON: u64 = 0xfee0_0800;
         const BOOTSTRAP: u64 = 0x100;
         let cpuid = cpuid::default_model(id, TscRate::default());
-        let cpu = Cpu::new(cpuid.clone(), ram).map_err(|_| libc::ENOMEM)?;
+        let cpu = new_cpu(&cpuid, ram)?;
         let is_first = id == 0;
         let mut context = VcpuContext::default();
         context.apic_base = APIC_ON | if is_first { BOOTSTRAP } else { 0 };
@@ -99,7 +105,7 @@ impl Vcpu {
         self.cpu.mmu_mut().flush_tlb();
         let mut saved = self.cpu.save();
         let ram = self.cpu.ram().clone();
-        let mut cpu = Cpu::new(cpuid.clone(), ram).map_err(|_| libc::ENOMEM)?;
+        let mut cpu = new_cpu(&cpuid, ram)?;
         // The new model may lack features that the state uses.
         cpu.set_state(&saved.state);
         saved.state = cpu.state();

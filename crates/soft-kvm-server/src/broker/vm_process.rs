@@ -54,6 +54,7 @@ impl VmProcess {
                 "LD_LIBRARY_PATH",
             ]
             .iter()
+            .chain(&soft_kvm_core::translations::VARIABLES)
             .any(|kept| name == kept)
         });
         // Unlike a fork, this leaves none of the broker's memory in the process. The library is

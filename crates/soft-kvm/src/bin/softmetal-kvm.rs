@@ -19,6 +19,7 @@ used where the processor has virtualization and /dev/kvm can be opened.
 
 SOFT_KVM_NATIVE=10 runs a guest's program natively after 10 ms of work (default: 2).
 SOFT_KVM_NATIVE=off translates all code.
+SOFT_KVM_CACHE=off, read or write sets the use of the cache of translated code.
 RUST_LOG=soft_kvm=debug logs each rejected ioctl.
 ";
 

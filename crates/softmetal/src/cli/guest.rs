@@ -26,7 +26,8 @@ struct Spec {
 
 /// The options of all three subcommands.
 const SHARED: &str = "setup guest kernel cmdline append load net net_delay net_intx net_queues rng \
-    gpu ac97 iommu memory cpus cpu v3 rdrand ns_per_instruction translate_after";
+    gpu ac97 iommu memory cpus cpu v3 rdrand ns_per_instruction translate_after \
+    no_translation_cache";
 
 const RUN: Spec = Spec {
     name: "run",

@@ -13,6 +13,7 @@ process; the preloaded library runs it with the VMM's rights.
 Environment:
   SOFT_KVM=host|soft       Always or never use the host's KVM (default: if fast)
   SOFT_KVM_NATIVE=MS|off   Run a guest program natively after MS ms (default: 2)
+  SOFT_KVM_CACHE=MODE      Use of cached translations: off, read or write
   SOFT_KVM_TRANSPORT=NAME  Use server or preload (default: depends on the VMM)
   SOFT_KVM_LIBRARY=FILE    Use this libsoft_kvm.so
   RUST_LOG=soft_kvm=debug  Log each rejected ioctl";

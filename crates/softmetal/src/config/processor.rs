@@ -82,6 +82,10 @@ pub(crate) struct CpuArgs {
     /// everything.
     #[arg(long, value_name = "TIMES", default_value = "16", value_parser = threshold)]
     pub(crate) translate_after: Threshold,
+    /// Neither load translated code from the cache on disk, nor add to it. Any other value of
+    /// --translate-after than the default implies this.
+    #[arg(long)]
+    pub(crate) no_translation_cache: bool,
     /// Run the translator and the interpreter in lockstep, and compare them.
     #[arg(long, value_enum)]
     pub(crate) check: Option<Check>,
@@ -95,4 +99,11 @@ pub(crate) struct CpuArgs {
     /// The milliseconds after which programs run natively, if they do.
     #[arg(skip)]
     pub(crate) direct: Option<u64>,
+}
+
+impl CpuArgs {
+    /// Stored code would run before a threshold that the user has chosen.
+    pub(crate) fn uses_translation_cache(&self) -> bool {
+        !self.no_translation_cache && self.translate_after == Threshold(Some(16))
+    }
 }

@@ -14,6 +14,9 @@ pub(super) fn report(rows: &mut Rows, cost: &DbtCost) {
     );
     let translator = &cost.translator;
     rows.count("... translated", translator.units);
+    if let Some(store) = crate::translations::store() {
+        rows.count("... of these, loaded from the cache", store.loaded_units());
+    }
     rows.count("entries into translated code", translator.entries);
     rows.count(
         "instructions that it left to the interpreter",

@@ -2,7 +2,7 @@
 
 use core::mem::offset_of;
 
-use super::PerOp;
+use super::template::{Patch, is_short_address};
 use super::undefined::Undefined;
 use crate::memory::layout::Header;
 
@@ -51,16 +51,9 @@ pub(crate) struct Code {
     pub(crate) bytes: Vec<u8>,
     /// Resolved jumps: the offset of the displacement, and the target.
     pub(super) bound: Vec<(usize, usize)>,
-    /// Relocations: words that hold addresses relative to the guest's RIP: see
-    /// [`super::relocation`].
-    pub(super) addresses: PerOp<usize>,
-    /// Like `addresses`, but in exits that also pass the number of their link or unit: the handler
-    /// adds the distance by which the unit has moved.
-    pub(super) exits: PerOp<usize>,
-    /// Offsets of the 32-bit fields that hold a [`super::site::Site`].
-    pub(super) sites: PerOp<usize>,
-    /// The code is not relocatable: it embeds a guest RIP-relative address in less than a full
-    /// word.
+    /// The offsets of the fields that differ between instances.
+    pub(super) patches: Vec<(usize, Patch)>,
+    /// The code is not relocatable: it depends on the guest's RIP in a way that no patch describes.
     pub(super) is_fixed: bool,
 }
 
@@ -81,7 +74,8 @@ impl Code {
         Self {
             bytes: Vec::with_capacity(bytes),
             bound: Vec::with_capacity(bytes / 16),
-            ..Self::default()
+            patches: Vec::with_capacity(bytes / 32),
+            is_fixed: false,
         }
     }
 
@@ -180,20 +174,33 @@ impl Code {
 
     /// `mov to, value`, for a relocatable guest RIP-relative address.
     pub(super) fn mov_address(&mut self, to: Reg, value: u64) {
-        let start = self.here();
-        self.mov_imm(to, value);
-        if self.here() - start == WORD_MOVE {
-            self.addresses.push(start + WORD_MOVE - size_of::<u64>());
-        } else {
-            self.is_fixed = true;
-        }
+        self.mov_patched(to, value, Patch::Address);
     }
 
     /// Like `mov_address`, for the exit path of a link or of an entry check.
     pub(super) fn mov_exit(&mut self, to: Reg, value: u64) {
-        self.mov_address(to, value);
-        if self.addresses.last().map(|at| at + size_of::<u64>()) == Some(self.here()) {
-            self.exits.extend(self.addresses.pop());
+        self.mov_patched(to, value, Patch::Exit);
+    }
+
+    fn mov_patched(&mut self, to: Reg, value: u64, wide: Patch) {
+        let start = self.here();
+        self.mov_imm(to, value);
+        match self.here() - start {
+            WORD_MOVE => self.note(wide, size_of::<u64>()),
+            _ => self.note_short_address(value),
+        }
+    }
+
+    /// Records a field that starts `back` bytes before the end of the code.
+    pub(super) fn note(&mut self, patch: Patch, back: usize) {
+        self.patches.push((self.here() - back, patch));
+    }
+
+    /// Records that the last four bytes hold `address`, which is relative to the guest's RIP.
+    pub(super) fn note_short_address(&mut self, address: u64) {
+        match is_short_address(address) {
+            true => self.note(Patch::ShortAddress, size_of::<u32>()),
+            false => self.is_fixed = true,
         }
     }
 
@@ -360,21 +367,18 @@ impl Code {
     pub(super) fn truncate(&mut self, end: usize) {
         self.bytes.truncate(end);
         self.bound.retain(|&(from, _)| from < end);
-        self.addresses.retain(|&mut at| at < end);
-        self.exits.retain(|&mut at| at < end);
-        self.sites.retain(|&mut at| at < end);
+        self.patches.retain(|&(at, _)| at < end);
     }
 
-    /// Appends `other`; the sites of calls to the interpreter are not kept.
     pub(super) fn append(&mut self, other: &Self) {
         let start = self.here();
         self.put(&other.bytes);
         let bound = other.bound.iter();
         self.bound
             .extend(bound.map(|(from, target)| (start + from, start + target)));
-        let addresses = other.addresses.iter();
-        self.addresses.extend(addresses.map(|at| start + at));
-        self.exits.extend(other.exits.iter().map(|at| start + at));
+        let patches = other.patches.iter();
+        self.patches
+            .extend(patches.map(|&(at, patch)| (start + at, patch)));
         self.is_fixed |= other.is_fixed;
     }
 

@@ -5,6 +5,7 @@ use core::mem::offset_of;
 
 use super::emit::*;
 use super::site::Site;
+use super::template::Patch;
 use super::transfer::return_cache;
 use super::unit::Mode;
 use crate::memory::layout::{Header, Returns};
@@ -179,7 +180,7 @@ impl Code {
         if let Ok(short) = i32::try_from(value.cast_signed()) {
             self.frame(&[0xc7], 0, offset);
             self.put_i32(short);
-            self.is_fixed = true;
+            self.note_short_address(value);
         } else {
             self.mov_address(S1, value);
             self.store(S1, offset);
@@ -189,7 +190,7 @@ impl Code {
     /// Stores the call site of the interpreter in the header.
     pub(super) fn store_site(&mut self, site: Site) {
         self.frame(&[0xc7], 0, offset_of!(Header, site));
-        self.sites.push(self.here());
+        self.note(Patch::Site, 0);
         self.put(&site.0.to_le_bytes());
     }
 

@@ -150,14 +150,15 @@ impl Lowering<'_> {
         let is_in_s1 = word == 8 && i64::from(short) != to.cast_signed();
         if is_in_s1 {
             self.code.mov_address(S1, to);
-        } else if word == 8 {
-            self.code.is_fixed = true;
         }
         match (operand, is_in_s1) {
             (Some((base, below)), true) => self.code.store_with_addend(S1, base, below),
             (Some((base, below)), false) => self.code.store_imm_with_addend(base, below, short),
             (None, true) => self.code.store_at(word, S1, S0),
             (None, false) => self.code.store_imm_at(word, S0, short),
+        }
+        if word == 8 && !is_in_s1 {
+            self.code.note_short_address(to);
         }
         self.move_stack(STACK, -i32::from(word));
         is_in_s1

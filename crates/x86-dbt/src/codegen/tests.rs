@@ -94,9 +94,9 @@ fn truncated_code_keeps_only_its_own_relocations() {
     let code = |length: usize| Code {
         bytes: vec![0x90; length],
         bound: (0..length).map(|at| (at, 0)).collect(),
-        addresses: (0..length).collect(),
-        exits: (0..length).collect(),
-        sites: (0..length).collect(),
+        patches: (0..length)
+            .map(|at| (at, super::template::Patch::Site))
+            .collect(),
         ..Code::default()
     };
     let mut truncated = code(4);

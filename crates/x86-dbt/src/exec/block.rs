@@ -13,6 +13,7 @@ mod outside;
 mod recent;
 mod rest;
 mod shorter;
+mod stored;
 mod watched;
 
 use std::cell::{Cell, OnceCell};
@@ -20,7 +21,7 @@ use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 
 use super::op::Op;
-use crate::codegen::relocation::Relocatable;
+use crate::codegen::conditions::Generated;
 use crate::codegen::unit::{Mode, UnitId, VARIANTS};
 use crate::cpu::segment::CS;
 use crate::exec::Cpu;
@@ -84,8 +85,10 @@ pub(crate) struct Block {
     pub(crate) is_rejected: Cell<bool>,
     /// Whether the block's bytes were at another linear address before.
     is_moved: bool,
+    /// The block has the extent and the profile of a [stored] translation.
+    pub(crate) is_loaded: bool,
     /// The pattern from which translations of these bytes at other linear addresses are made.
-    relocatable: OnceCell<Rc<Relocatable>>,
+    relocatable: OnceCell<Rc<Generated>>,
 }
 
 /// A unit's number in four bytes, or [`NO_UNIT`].
@@ -131,6 +134,13 @@ impl Key {
     /// Whether the same bytes may occur at another linear address with the same effect.
     fn can_move(&self) -> bool {
         self.code_bits == 64 && self.linear < PROGRAMS_END
+    }
+
+    fn rip(&self) -> u64 {
+        match self.code_bits {
+            64 => self.linear,
+            _ => self.linear.wrapping_sub(self.base) & 0xffff_ffff,
+        }
     }
 
     /// The key of the first byte on the page.
@@ -183,6 +193,7 @@ impl Block {
             is_called: Cell::new(false),
             is_rejected: Cell::new(false),
             is_moved: false,
+            is_loaded: false,
             relocatable: OnceCell::new(),
         }
     }
@@ -232,11 +243,7 @@ impl Block {
 
     /// RIP at the block's first instruction.
     pub(crate) fn rip(&self) -> u64 {
-        if self.page.code_bits() == 64 {
-            self.linear()
-        } else {
-            self.linear().wrapping_sub(self.page.base()) & 0xffff_ffff
-        }
+        self.key().rip()
     }
 
     /// The jump cache's key for jumps to the block's first instruction.
@@ -357,12 +364,12 @@ impl Block {
     }
 
     /// The block's relocatable host code, if it was translated at another linear address.
-    pub(crate) fn relocatable(&self) -> Option<&Relocatable> {
+    pub(crate) fn relocatable(&self) -> Option<&Generated> {
         self.relocatable.get().map(Rc::as_ref)
     }
 
     /// Stores relocatable host code for the block, unless it already has some.
-    pub(crate) fn set_relocatable(&self, pattern: Relocatable) {
+    pub(crate) fn set_relocatable(&self, pattern: Generated) {
         self.relocatable.get_or_init(|| Rc::new(pattern));
     }
 
@@ -409,7 +416,7 @@ impl Cpu {
                 .flatten()
                 .for_each(|page| self.blocks.hold(page));
         }
-        self.blocks.new += 1;
+        self.blocks.new += usize::from(!block.is_loaded);
         if self.blocks.is_sweep_due() && self.translator.is_on() {
             self.blocks.evict_cold();
         }

@@ -211,6 +211,7 @@ impl Cpu {
         cpu.regs[2] = u64::from(cpu.cpuid.signature());
         if cpu.cpuid.has_v3() {
             cpu.native.offer_vex();
+            cpu.translator.has_vex = true;
         }
         cpu.mode_changed();
         Ok(cpu)

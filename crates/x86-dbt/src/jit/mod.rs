@@ -27,7 +27,6 @@ use std::rc::Rc;
 use crate::codegen::lowered::LinkKind;
 pub use crate::codegen::treatment::Treatment;
 use crate::codegen::unit::{Mode, UnitId};
-use crate::cpu::control::{CR0_EM, CR0_TS, CR4_OSFXSR};
 use crate::cpu::segment::CS;
 use crate::exec::block::{Block, MappedPage, OPS_MAX, entry};
 pub use crate::exec::code_cache::TranslatorCounters;
@@ -38,6 +37,7 @@ use crate::memory::entry_point::{CallEntry, JumpEntry};
 use crate::memory::fetch_pages::FetchPage;
 use crate::memory::layout::{Bank, NO_LINK, UnitPages};
 use crate::platform::Platform;
+pub use crate::store::TranslationStore;
 pub use ahead::HotCode;
 pub use listing::{GuestInstruction, HostCode, Translation};
 
@@ -47,6 +47,13 @@ impl Jit {
     /// the instruction.
     pub fn set_threshold(&mut self, after: Option<u32>) {
         self.0.translator.threshold = after;
+    }
+
+    /// Loads translations from `store`, and adds new ones to it. A stored block does not wait for
+    /// the [threshold](Self::set_threshold). The store is not used while the vCPU has coverage,
+    /// code hooks or breakpoints, which change its blocks.
+    pub fn set_store(&mut self, store: Option<TranslationStore>) {
+        self.0.translator.store = store;
     }
 
     /// Makes the checker reject the unit at `linear`, without a panic. Only for this crate's tests.
@@ -64,29 +71,6 @@ impl Jit {
 }
 
 impl Cpu {
-    /// The mode to translate for; `None` where the interpreter must run.
-    fn translation_mode(&self) -> Option<Mode> {
-        let shape = self.derived.shape?;
-        // No bank distinguishes rings 1 and 2 from ring 0, and none is for accesses that are
-        // checked one by one.
-        if matches!(self.cpl, 1 | 2)
-            || self.derived.bank == Bank::Slow && self.cpl == 0
-            || self.translator.threshold.is_none()
-            || self.is_inside_block()
-        {
-            return None;
-        }
-        const MXCSR_MASKED: u32 = 0x3f << 7;
-        const FCW_MASKED: u16 = 0x3f;
-        let floats = self.system.cr0 & (CR0_EM | CR0_TS) == 0
-            && self.system.cr4 & CR4_OSFXSR != 0
-            && self.fx.mxcsr() & MXCSR_MASKED == MXCSR_MASKED
-            && self.fx.fcw() & FCW_MASKED == FCW_MASKED
-            // Code is not translated before the guest has enabled AVX, if the processor offers it.
-            && (self.has_avx_on() || !self.cpuid.has_v3());
-        Some(Mode::new(self.derived.bank, floats, shape))
-    }
-
     /// Runs `block` as host code, and continues in the code that it leads to, if it is or should be
     /// translated; returns whether it ran.
     pub(crate) fn run_translated(&mut self, p: &mut dyn Platform, block: &Rc<Block>) -> bool {
@@ -117,8 +101,13 @@ impl Cpu {
             return None;
         }
         self.retranslate_if_steady();
-        let is_unshared = self.translator.has_pending_link(block, LinkKind::Unshared);
-        let call = match self.translator.has_pending_link(block, LinkKind::Call) {
+        let is_unshared = self
+            .translator
+            .has_pending_link(block.entry(), LinkKind::Unshared);
+        let call = match self
+            .translator
+            .has_pending_link(block.entry(), LinkKind::Call)
+        {
             true => Call::Direct,
             false => std::mem::take(&mut self.run.call),
         };
@@ -233,7 +222,9 @@ impl Cpu {
         for mode in [Some(kind.0), kind.0.other_ring()].into_iter().flatten() {
             self.tlb.frame.begin_mode(mode.index());
         }
-        self.translator.place(block, kind, pages)
+        let is_storable = second.is_none() && self.uses_store();
+        let page = is_storable.then(|| self.ram.page(block.gpa())).flatten();
+        self.translator.place(block, kind, pages, page)
     }
 
     /// Runs host code until it exits, and copies the state back.

@@ -53,6 +53,9 @@ impl Cpu {
         if block.unit(mode).is_some() || block.runs() < runs {
             return None;
         }
+        if block.is_loaded {
+            return Some((link, block));
+        }
         let block = self.lengthen(&block).unwrap_or(block);
         let block = self.shorten(&block).unwrap_or(block);
         let joined = self.join_next(&block, mode, runs);

@@ -98,6 +98,10 @@ impl VcpuFile {
         call: &mut RunCall,
     ) -> Result<Option<IoctlResult>, c_int> {
         self.refresh(vcpu)?;
+        if has_seccomp() {
+            // The filter may forbid the store's system calls.
+            vcpu.cpu.jit_mut().set_store(None);
+        }
         if let Some(result) = self.try_return(vcpu, call) {
             return Ok(Some(result));
         }

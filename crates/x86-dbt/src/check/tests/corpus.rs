@@ -9,6 +9,7 @@ use crate::codegen::exchange::Exchanges;
 use crate::codegen::guest_code::{Detail, GuestCode};
 use crate::codegen::lower::{Lowering, Policy};
 use crate::codegen::lowered::UncheckedUnit;
+use crate::codegen::template::Instance;
 use crate::codegen::unit::{Mode, Shape, UnitId};
 use crate::memory::layout::{Bank, FetchPageId, UnitPages};
 
@@ -262,23 +263,16 @@ impl Generator {
             first: FetchPageId(0),
             second: None,
         };
-        let (split, entries) = with_entry_check(
-            UnitId(0),
-            Some(mode),
-            &lowered.code,
-            lowered.cold,
+        let mut template = with_entry_check(lowered, Some(mode), false, rip);
+        let cold = (CACHE_BYTES - template.lengths().1) as u32;
+        let instance = Instance {
+            at: Parts { hot: 0, cold },
+            id: UnitId(0),
+            first_link: 0,
             pages,
-            rip,
-        );
-        let cold = (CACHE_BYTES - split.lengths().1) as u32;
-        let is_relocatable = !split.is_fixed();
-        split.into_unit(
-            Parts { hot: 0, cold },
-            mode,
-            entries,
-            &lowered.links,
-            is_relocatable,
-        )
+            is_relocatable: !template.is_fixed,
+        };
+        template.instantiate(mode, instance)
     }
 }
 

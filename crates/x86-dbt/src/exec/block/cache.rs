@@ -169,7 +169,7 @@ impl BlockCache {
         if let Some(second) = block.second_page() {
             self.attach(second, &block, lines(0, INSTRUCTION_MAX as u64));
         }
-        if block.page.is_movable() && block.second_page.is_none() {
+        if block.page.is_movable() && block.second_page.is_none() && !block.is_loaded {
             self.latest.insert(block.gpa(), Rc::clone(&block));
         }
         let number = block.page.number_of(block.gpa());

@@ -104,10 +104,6 @@ impl MappedPage {
         self.base
     }
 
-    pub(super) fn code_bits(&self) -> u8 {
-        self.code_bits
-    }
-
     pub(super) fn image(&self) -> Rc<Image> {
         Rc::clone(&self.image.borrow())
     }

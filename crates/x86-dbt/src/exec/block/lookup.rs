@@ -1,4 +1,4 @@
-//! The block at an address: cached, shared with another address, or decoded.
+//! The block at an address: cached, stored, shared with another address, or decoded.
 
 use std::rc::Rc;
 
@@ -83,7 +83,7 @@ impl Cpu {
                 return Ok(block);
             }
         }
-        match self.move_block(key) {
+        match self.load_block(key).or_else(|| self.move_block(key)) {
             Some(block) => Ok(block),
             None => self.decode_block(p, key),
         }
@@ -110,8 +110,8 @@ impl Cpu {
         Some(block)
     }
 
-    /// The block `distance` bytes from the start of `block`, if it is cached and can be fetched
-    /// without a page walk.
+    /// The block `distance` bytes from the start of `block`, if it is cached or stored, and can be
+    /// fetched without a page walk.
     pub(crate) fn known_from(&mut self, block: &Block, distance: u64) -> Option<Rc<Block>> {
         let linear = block.linear().wrapping_add(distance) & self.derived.linear_mask;
         let gpa = self.tlb.fetched(self.fetch_bank(), linear)?;
@@ -121,7 +121,11 @@ impl Cpu {
             linear,
             ..block.key()
         };
-        let known = self.blocks.find(key)?;
+        let Some(known) = self.blocks.find(key) else {
+            // A block on a new page would keep the page's image from moving there.
+            self.blocks.mapped.get(&key.of_page())?;
+            return self.load_block(key);
+        };
         known.second_page.is_none().then(|| Rc::clone(known))
     }
 

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use super::image::{Image, User};
 use super::{Block, Key, MappedPage};
-use crate::codegen::relocation;
+use crate::codegen::template::Region;
 use crate::exec::Cpu;
 use crate::memory::pages::PAGE_MASK;
 
@@ -51,7 +51,7 @@ impl Cpu {
         };
         let is_free = |page: &Rc<MappedPage>| {
             let there = there(page);
-            relocation::is_in_range(there.linear)
+            Region::of(there.linear) == Some(Region::Programs)
                 && there.can_move()
                 && !mapped.contains_key(&there)
         };

@@ -1,25 +1,17 @@
-//! The code cache: placement, lookup and invalidation of translations.
+//! The code cache: lookup and invalidation of translations.
 
 use std::io;
 use std::rc::Rc;
 
-use smallvec::SmallVec;
-
 use super::links::Link;
-use super::profiling;
-#[cfg(debug_assertions)]
-use super::relocation_check::Origin;
 use super::steady_state::SteadyState;
 use super::unit::Unit;
-use super::{THRESHOLD, THRESHOLD_ELSEWHERE, TranslatorCounters};
+use super::{THRESHOLD, THRESHOLD_ELSEWHERE, TranslatorCounters, profiling};
 use crate::arena::Arena;
-use crate::check::{CodeCache, Level2, Violation};
-use crate::codegen::entry_check::{Entries, with_entry_check};
+use crate::check::{CodeCache, Level2};
+use crate::codegen::conditions::Generated;
 use crate::codegen::lower::{Lowering, Policy};
 use crate::codegen::lowered::{Lowered, Mark};
-use crate::codegen::relocation::{self, Conditions, Relocatable};
-use crate::codegen::site::Site;
-use crate::codegen::split::Split;
 use crate::codegen::treatment::Treatment;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::exec::block::Block;
@@ -27,14 +19,13 @@ use crate::exec::hooks::HookedRanges;
 use crate::memory::frame::Frame;
 use crate::memory::layout::UnitPages;
 use crate::memory::ram::Ram;
+use crate::store::TranslationStore;
 
 /// Size of host code at which all of it is dropped: the least and the greatest value. GCC's
 /// compiler alone needs 100 MiB.
 const ARENA_BYTES: [u64; 2] = [256 << 20, 512 << 20];
 /// With less free space, a reset reuses addresses even while a profiler listens.
 const PROFILING_RESERVE: usize = 32 << 20;
-/// Maximum number of links before all code is dropped, as their numbers are part of the code.
-const LINKS_MAX: usize = 1 << 22;
 /// Number of times that an instruction must trap, or not trap, before its translation changes.
 const ADAPT_AFTER: u8 = 32;
 
@@ -51,6 +42,13 @@ pub(crate) struct Translator {
     pub(crate) omits_edge_counters: bool,
     /// Other processors run at the same time.
     pub(crate) is_parallel: bool,
+    /// The vCPU decodes VEX-encoded instructions.
+    pub(crate) has_vex: bool,
+    pub(crate) store: Option<TranslationStore>,
+    /// Buffer for a record of the store.
+    pub(crate) record: Vec<u8>,
+    /// The latest block from the store, with its translation until that is placed.
+    pub(crate) loaded: Option<(Rc<Block>, Generated)>,
     pub(crate) code: CodeCache,
     pub(crate) units: Vec<Unit>,
     pub(crate) links: Vec<Link>,
@@ -91,6 +89,10 @@ impl Translator {
             omits_edge_counters: false,
             hooked_blocks: HookedRanges::default(),
             is_parallel: ram.is_parallel(),
+            has_vex: false,
+            store: None,
+            record: Vec::new(),
+            loaded: None,
             code: CodeCache::new(
                 new_arena((ram.size() / 4).clamp(least, most) as usize)?,
                 Level2::for_guest(ram.size()),
@@ -181,7 +183,7 @@ impl Translator {
         self.stats.resets += 1;
     }
 
-    fn policy(&self, is_unshared: bool) -> Policy {
+    pub(super) fn policy(&self, is_unshared: bool) -> Policy {
         Policy {
             has_waits: self.has_waits,
             counts_edges: self.counts_edges,
@@ -200,51 +202,6 @@ impl Translator {
         self.units[unit.0 as usize].pages
     }
 
-    /// Host code for `block`; `taken` has a bit for each branch that may be
-    /// taken.
-    pub(crate) fn lower_uncached(
-        &self,
-        block: &Block,
-        (mode, is_unshared): (Mode, bool),
-        id: UnitId,
-        taken: u64,
-    ) -> Lowered {
-        let guest = self.guest_code(block, mode, taken);
-        Lowering::new(&guest, mode, id, self.policy(is_unshared)).run()
-    }
-
-    /// As [`Self::lower_uncached`] for the branches that were taken so far, which are also
-    /// returned. If these bytes were translated at another address, that translation is copied.
-    fn lower(
-        &self,
-        block: &Block,
-        (mode, is_unshared): (Mode, bool),
-        id: UnitId,
-    ) -> (Lowered, u64) {
-        let policy = self.policy(is_unshared);
-        let conditions = Conditions {
-            mode,
-            policy,
-            trapping: block.trapping(),
-        };
-        let new = |taken| self.lower_uncached(block, (mode, is_unshared), id, taken);
-        if let Some(pattern) = block.relocatable()
-            && let Some(moved) = pattern.at(block.linear(), id, conditions)
-        {
-            debug_assert!(moved == new(pattern.taken), "{:#x}", block.linear());
-            return (moved, pattern.taken);
-        }
-        let taken = block.taken();
-        let lowered = new(taken);
-        if block.is_moved()
-            && block.relocatable().is_none()
-            && let Some(pattern) = Relocatable::new(&lowered, block.linear(), conditions, taken)
-        {
-            block.set_relocatable(pattern);
-        }
-        (lowered, taken)
-    }
-
     /// How the block of a unit is translated, with the purpose of each piece of host code.
     pub(crate) fn list(&self, unit: usize) -> (Lowered, Vec<Mark>, Vec<Treatment>) {
         let Unit {
@@ -257,125 +214,6 @@ impl Translator {
         let guest = self.guest_code(block, *mode, block.taken());
         Lowering::new(&guest, *mode, id, self.policy(*is_unshared)).list()
     }
-
-    /// Places host code for `block`; `None` if the code cache is full or the code is rejected.
-    pub(crate) fn place(
-        &mut self,
-        block: &Rc<Block>,
-        (mode, is_unshared): (Mode, bool),
-        pages: UnitPages,
-    ) -> Option<UnitId> {
-        let id = UnitId(u32::try_from(self.units.len()).ok()?);
-        if self.units.len() >= Site::UNITS_MAX {
-            return None;
-        }
-        #[cfg_attr(
-            not(debug_assertions),
-            expect(unused_variables, reason = "for comparison")
-        )]
-        let (mut lowered, taken) = self.lower(block, (mode, is_unshared), id);
-        if self.links.len() + lowered.links.len() > LINKS_MAX {
-            return None;
-        }
-        let first_link = self.links.len();
-        let called = (block.is_called() && !is_unshared).then_some(mode);
-        let (split, entries) = with_numbers(&mut lowered, (id, called), first_link, pages, block);
-        let (hot, cold) = split.lengths();
-        let at = self.code.room(hot, cold)?;
-        // Coverage uses linear addresses.
-        let is_relocatable = block.page.can_move()
-            && relocation::is_in_range(block.linear())
-            && !self.counts_edges
-            && !split.is_fixed();
-        let mut unchecked = split.into_unit(at, mode, entries, &lowered.links, is_relocatable);
-        if self.is_corrupted(block) {
-            const HLT: u8 = 0xf4;
-            unchecked.hot.fill(HLT);
-        }
-        if let Err(violation) = self.code.insert(unchecked) {
-            self.reject(block, mode, violation);
-            return None;
-        }
-        for link in lowered.links {
-            let distance = link.target.wrapping_sub(block.rip());
-            self.links.push(Link::new(id, distance, link.kind));
-        }
-        self.stats.units += 1;
-        self.by_width[mode.bits().ilog2() as usize - 4] += 1;
-        self.stats.instructions += block.ops.len() as u64;
-        self.stats.left_to_interpreter += lowered.untranslated as u64;
-        self.stats.code_bytes += (hot + cold) as u64;
-        self.units.push(Unit {
-            block: Rc::clone(block),
-            mode,
-            is_unshared,
-            pages,
-            moved_by: 0,
-            incoming: SmallVec::new(),
-            is_recent: true,
-            wrong_targets: 0,
-            heat: Vec::new(),
-            is_relocatable,
-            #[cfg(debug_assertions)]
-            origin: Origin {
-                trapping: block.trapping(),
-                taken,
-                at,
-                first_link,
-            },
-        });
-        let code = self.code.address(id);
-        profiling::report(code, hot, block.linear());
-        profiling::report(code + (at.cold - at.hot) as usize, cold, block.linear());
-        if is_unshared {
-            block.set_unshared_unit(Some(id));
-        } else {
-            block.set_unit(mode, Some(id));
-        }
-        if block.page.can_move() {
-            block.page.units().borrow_mut().push(id);
-        }
-        Some(id)
-    }
-
-    fn is_corrupted(&self, block: &Block) -> bool {
-        cfg!(debug_assertions) && self.corrupted == Some(block.linear())
-    }
-
-    /// Leaves `block` to the interpreter, because of a bug in the code generator.
-    #[cold]
-    fn reject(&mut self, block: &Block, mode: Mode, violation: Violation) {
-        block.is_rejected.set(true);
-        self.rejected += 1;
-        let (linear, bytes) = (block.linear(), block.bytes());
-        let message = format!(
-            "the translation of {bytes:02x?} at {linear:#x} in {mode:?} is rejected: {violation}"
-        );
-        // A guest that has found such a bug must not fill the host's log.
-        if self.rejected.is_power_of_two() {
-            log::error!("{message}. The code is interpreted; please report this bug");
-        }
-        if cfg!(any(debug_assertions, fuzzing)) && !self.is_corrupted(block) {
-            panic!("{message}");
-        }
-    }
-}
-
-/// `lowered` with the numbers of its links, which begin with the given one, after an entry check;
-/// also returns the start of the code after the check.
-pub(crate) fn with_numbers(
-    lowered: &mut Lowered,
-    (id, called): (UnitId, Option<Mode>),
-    first_link: usize,
-    pages: UnitPages,
-    block: &Block,
-) -> (Split, Entries) {
-    for (number, link) in (first_link as u32..).zip(&lowered.links) {
-        lowered.code.bytes[link.number_at..link.number_at + 4]
-            .copy_from_slice(&number.to_le_bytes());
-    }
-    let cold = std::mem::take(&mut lowered.cold);
-    with_entry_check(id, called, &lowered.code, cold, pages, block.rip())
 }
 
 #[cfg(test)]

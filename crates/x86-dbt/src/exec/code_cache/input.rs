@@ -6,8 +6,36 @@ use super::Translator;
 use crate::codegen::exchange::Exchanges;
 use crate::codegen::guest_code::{Detail, GuestCode};
 use crate::codegen::unit::Mode;
+use crate::cpu::control::{CR0_EM, CR0_TS, CR4_OSFXSR};
+use crate::exec::Cpu;
 use crate::exec::block::Block;
 use crate::exec::op::falls_through;
+use crate::memory::layout::Bank;
+
+impl Cpu {
+    /// The mode to translate for; `None` where the interpreter must run.
+    pub(crate) fn translation_mode(&self) -> Option<Mode> {
+        let shape = self.derived.shape?;
+        // No bank distinguishes rings 1 and 2 from ring 0, and none is for accesses that are
+        // checked one by one.
+        if matches!(self.cpl, 1 | 2)
+            || self.derived.bank == Bank::Slow && self.cpl == 0
+            || self.translator.threshold.is_none()
+            || self.is_inside_block()
+        {
+            return None;
+        }
+        const MXCSR_MASKED: u32 = 0x3f << 7;
+        const FCW_MASKED: u16 = 0x3f;
+        let floats = self.system.cr0 & (CR0_EM | CR0_TS) == 0
+            && self.system.cr4 & CR4_OSFXSR != 0
+            && self.fx.mxcsr() & MXCSR_MASKED == MXCSR_MASKED
+            && self.fx.fcw() & FCW_MASKED == FCW_MASKED
+            // Code is not translated before the guest has enabled AVX, if the processor offers it.
+            && (self.has_avx_on() || !self.cpuid.has_v3());
+        Some(Mode::new(self.derived.bank, floats, shape))
+    }
+}
 
 impl Translator {
     /// `taken` has a bit for each branch that may be taken.

@@ -7,7 +7,6 @@ use super::cache::Translator;
 use super::unit::Unit;
 use crate::codegen::lowered::LinkKind;
 use crate::codegen::unit::UnitId;
-use crate::exec::block::Block;
 use crate::memory::layout::ENTRY_CHECK_FAILED;
 
 /// Number of times that links may lead to the wrong unit.
@@ -45,12 +44,12 @@ impl Translator {
         }
     }
 
-    /// Whether translated code exited through a link of this kind to `block`.
-    pub(crate) fn has_pending_link(&self, block: &Block, kind: LinkKind) -> bool {
+    /// Whether translated code exited through a link of this kind to the jump cache key `entry`.
+    pub(crate) fn has_pending_link(&self, entry: u64, kind: LinkKind) -> bool {
         let link = self.pending.and_then(|link| self.links.get(link as usize));
         link.is_some_and(|link| {
             let from = &self.units[link.from.0 as usize];
-            link.kind == kind && from.target(link) == block.entry()
+            link.kind == kind && from.target(link) == entry
         })
     }
 

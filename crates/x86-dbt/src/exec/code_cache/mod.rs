@@ -5,6 +5,7 @@ pub(crate) mod cache;
 mod frame_sync;
 mod input;
 pub(crate) mod links;
+mod placement;
 pub(crate) mod profiling;
 mod relocation;
 #[cfg(debug_assertions)]

@@ -1,20 +1,17 @@
 //! For debug builds: checks that a translation that has moved is equal to a new one.
 
-use super::cache::{Translator, with_numbers};
-use crate::arena::Parts;
+use super::cache::Translator;
+use crate::codegen::conditions::Profile;
 use crate::codegen::emit::WHOLE_LINK;
+use crate::codegen::template::Instance;
 use crate::codegen::unit::UnitId;
 use crate::exec::Cpu;
 use crate::exec::block::MappedPage;
 
 /// The parameters of a unit's translation, in addition to its block.
 pub(crate) struct Origin {
-    /// Branches that were expected to be taken, a bit each.
-    pub(crate) taken: u64,
-    /// Instructions that were expected to trap, a bit each.
-    pub(crate) trapping: u64,
-    pub(crate) at: Parts,
-    pub(crate) first_link: usize,
+    pub(crate) profile: Profile,
+    pub(crate) instance: Instance,
 }
 
 impl Cpu {
@@ -29,34 +26,17 @@ impl Cpu {
 impl Translator {
     fn check_relocated(&self, id: UnitId) {
         let unit = &self.units[id.0 as usize];
-        let Origin {
-            taken,
-            trapping,
-            at,
-            first_link,
-        } = unit.origin;
+        let Origin { profile, instance } = unit.origin;
         // The block's other unit has changed the set of trapping instructions. This unit is still
         // correct, but a new one differs.
-        if trapping != unit.block.trapping() {
+        if profile.trapping != unit.block.trapping() {
             return;
         }
-        let mut lowered =
-            self.lower_uncached(&unit.block, (unit.mode, unit.is_unshared), id, taken);
-        let called = self.code.call_entry(id).map(|_| unit.mode);
-        let (mut split, entries) = with_numbers(
-            &mut lowered,
-            (id, called),
-            first_link,
-            unit.pages,
-            &unit.block,
-        );
-        split.move_exits(unit.moved_by.wrapping_neg());
-        let links: Vec<_> = lowered
-            .links
-            .iter()
-            .map(|link| split.place(entries.start + link.at, at))
-            .collect();
-        let (mut hot, mut cold) = split.bytes(at);
+        let conditions = self.conditions(unit.mode, unit.is_unshared);
+        let mut template = self.generate(&unit.block, conditions, profile);
+        template.move_exits(unit.moved_by.wrapping_neg());
+        let new = template.instantiate(unit.mode, instance);
+        let (mut hot, mut cold, links, at) = (new.hot, new.cold, new.links, new.at);
         for (part, from) in [(&mut hot, at.hot), (&mut cold, at.cold)] {
             let found = self.code.bytes(from, part.len());
             // Links may be chained.

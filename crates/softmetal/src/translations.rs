@@ -1,0 +1,38 @@
+//! The store of translated code that all emulated vCPUs of this process share.
+
+use std::sync::OnceLock;
+
+use machine::x86_dbt::jit::TranslationStore;
+
+use crate::config::Config;
+use crate::{engines, private_cache};
+
+/// Global like the sandbox, which forbids opening it later.
+static STORE: OnceLock<Option<TranslationStore>> = OnceLock::new();
+
+/// Opens the store, if the run can use one. Call it before the process is confined.
+pub(crate) fn open(config: &Config) {
+    let is_emulated = || engines::decision(config).is_ok_and(|decision| !decision.kvm);
+    if !config.processor.uses_translation_cache() || !is_emulated() {
+        return;
+    }
+    STORE.get_or_init(|| {
+        let directory = private_cache::root().map(|root| root.join("translations"));
+        let opened = directory.and_then(match config.program.isolate {
+            true => TranslationStore::open_read_only,
+            false => TranslationStore::open,
+        });
+        opened
+            .inspect_err(|error| log::info!("no translation cache: {error}"))
+            .ok()
+    });
+}
+
+pub(crate) fn store() -> Option<&'static TranslationStore> {
+    STORE.get()?.as_ref()
+}
+
+/// Call when the guest has ended.
+pub(crate) fn flush() {
+    store().inspect(|store| store.flush());
+}

@@ -1,0 +1,237 @@
+//! A unit's host code before it has a place. Every unit is an instance of a template: of a new one,
+//! of one for the same bytes at another address, or of a stored one.
+
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+use super::lowered::{LinkKind, UncheckedUnit};
+use super::site::Site;
+use super::unit::{Mode, UnitId};
+use crate::arena::Parts;
+use crate::memory::layout::UnitPages;
+
+/// A range of linear addresses within which host code can be relocated by whole pages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Region {
+    /// Every address in the host code takes 64 bits.
+    Programs,
+    /// Addresses take 32 bits and are sign-extended, as in the kernel code model.
+    Kernel,
+}
+
+impl Region {
+    pub(crate) fn of(rip: u64) -> Option<Self> {
+        /// From 8 GiB on, as no instruction reaches further than 2 GiB.
+        const PROGRAMS: Range<u64> = 1 << 33..1 << 47;
+        match is_short_address(rip) {
+            true => Some(Self::Kernel),
+            false => PROGRAMS.contains(&rip).then_some(Self::Programs),
+        }
+    }
+}
+
+/// Whether `address` is in the highest 2 GiB.
+pub(super) fn is_short_address(address: u64) -> bool {
+    address.leading_ones() > 32
+}
+
+/// The kind of a field in host code to which each instance adds its own value. Fields have 32 bits,
+/// except for `Address` and `Exit`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Patch {
+    /// The displacement of a jump from hot to cold code.
+    ToCold,
+    /// The displacement of a jump from cold to hot code.
+    ToHot,
+    /// A [`Site`].
+    Site,
+    /// The unit's number.
+    Unit,
+    /// A link's number.
+    Link,
+    /// The frame offset of the first page's presence byte.
+    FirstPage,
+    SecondPage,
+    /// An address relative to the guest's RIP, in [`Region::Kernel`].
+    ShortAddress,
+    /// An address relative to the guest's RIP.
+    Address,
+    /// Like `Address`, in an exit that also passes the number of its link or unit. It is not
+    /// patched when a placed unit moves: the handler adds the distance.
+    Exit,
+}
+
+impl Patch {
+    /// In the order of their numbers.
+    pub(crate) const ALL: [Self; 10] = [
+        Self::ToCold,
+        Self::ToHot,
+        Self::Site,
+        Self::Unit,
+        Self::Link,
+        Self::FirstPage,
+        Self::SecondPage,
+        Self::ShortAddress,
+        Self::Address,
+        Self::Exit,
+    ];
+
+    fn is_wide(self) -> bool {
+        matches!(self, Self::Address | Self::Exit)
+    }
+}
+
+/// A direct jump out of a template.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TemplateLink {
+    pub(crate) at: u32,
+    /// Distance of the guest's target from the unit's start.
+    pub(crate) distance: u64,
+    pub(crate) kind: LinkKind,
+}
+
+/// Host code in which all numbers of units, links and pages count from 0.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Template {
+    /// RIP at the first instruction.
+    pub(crate) rip: u64,
+    /// The hot code, directly followed by the cold. The other members hold offsets in it.
+    pub(crate) code: Vec<u8>,
+    pub(crate) cold_start: u32,
+    /// The entry for jumps from other pages. Code before it is the entry for calls.
+    pub(crate) checked_entry: u32,
+    pub(crate) start: u32,
+    pub(crate) links: Vec<TemplateLink>,
+    pub(crate) patches: Vec<(u32, Patch)>,
+    /// Number of instructions that are left to the interpreter.
+    pub(crate) untranslated: u8,
+    /// The code depends on `rip` in a way that no patch describes.
+    pub(crate) is_fixed: bool,
+}
+
+/// The place and the numbers of one unit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Instance {
+    pub(crate) at: Parts,
+    pub(crate) id: UnitId,
+    pub(crate) first_link: u32,
+    pub(crate) pages: UnitPages,
+    /// The unit may move with its guest code.
+    pub(crate) is_relocatable: bool,
+}
+
+impl Template {
+    /// Lengths of the hot and the cold code, in bytes.
+    pub(crate) fn lengths(&self) -> (usize, usize) {
+        let hot = self.cold_start as usize;
+        (hot, self.code.len() - hot)
+    }
+
+    /// Whether the patches lie inside the code, and name only the unit's own links and
+    /// `instructions`. The other methods rely on it; the checker verifies entries and links.
+    pub(crate) fn is_well_formed(&self, instructions: usize) -> bool {
+        let is_valid = |&(at, patch): &(u32, Patch)| {
+            let field = self.code.get(at as usize..).unwrap_or_default();
+            let Some(value) = field.first_chunk().copied().map(u32::from_le_bytes) else {
+                return false;
+            };
+            let site = Site(value);
+            match patch {
+                Patch::Site => {
+                    site.unit() == UnitId(0)
+                        && site.first() < site.end()
+                        && site.end() <= instructions
+                }
+                Patch::Link => (value as usize) < self.links.len(),
+                _ => !patch.is_wide() || field.len() >= size_of::<u64>(),
+            }
+        };
+        self.cold_start as usize <= self.code.len() && self.patches.iter().all(is_valid)
+    }
+
+    /// Adapts the code to the same guest bytes at `rip`, which has the same page offset. After
+    /// `false`, the template is unusable, and the code must be generated again.
+    #[must_use]
+    pub(crate) fn relocate(&mut self, rip: u64) -> bool {
+        let (by, region) = (rip.wrapping_sub(self.rip), Region::of(rip));
+        if by == 0 {
+            return true;
+        }
+        if self.is_fixed || region.is_none() || region != Region::of(self.rip) {
+            return false;
+        }
+        self.rip = rip;
+        self.patches.iter().all(|&(at, patch)| match patch {
+            Patch::ShortAddress => {
+                let field = field(&mut self.code, at);
+                let address = by.wrapping_add_signed(i32::from_le_bytes(*field).into());
+                *field = (address as u32).to_le_bytes();
+                is_short_address(address)
+            }
+            Patch::Address | Patch::Exit => {
+                add_to_word(&mut self.code, at, by);
+                region == Some(Region::Programs)
+            }
+            _ => true,
+        })
+    }
+
+    /// Moves only the addresses in exits.
+    #[cfg(debug_assertions)]
+    pub(crate) fn move_exits(&mut self, by: u64) {
+        for &(at, _) in self.patches.iter().filter(|it| it.1 == Patch::Exit) {
+            add_to_word(&mut self.code, at, by);
+        }
+    }
+
+    /// Patches the code for `instance`, which uses up the code of this template.
+    pub(crate) fn instantiate(&mut self, mode: Mode, instance: Instance) -> UncheckedUnit {
+        let Instance { at, id, pages, .. } = instance;
+        let gap = at.cold.wrapping_sub(at.hot + self.cold_start);
+        let place = |offset: u32| {
+            let skipped = if offset < self.cold_start { 0 } else { gap };
+            at.hot.wrapping_add(offset).wrapping_add(skipped)
+        };
+        // A table, because a branch for each patch would be mispredicted.
+        let addends = Patch::ALL.map(|patch| match patch {
+            Patch::ToCold => gap,
+            Patch::ToHot => gap.wrapping_neg(),
+            Patch::Site => Site(0).of(id).0,
+            Patch::Unit => id.0,
+            Patch::Link => instance.first_link,
+            Patch::FirstPage => pages.first.0,
+            Patch::SecondPage => pages.second.unwrap_or(pages.first).0,
+            Patch::ShortAddress | Patch::Address | Patch::Exit => 0,
+        });
+        let mut relocations = SmallVec::new();
+        for &(offset, patch) in &self.patches {
+            let field = field(&mut self.code, offset);
+            *field =
+                (u32::from_le_bytes(*field).wrapping_add(addends[patch as usize])).to_le_bytes();
+            if instance.is_relocatable && patch == Patch::Address {
+                relocations.push(place(offset));
+            }
+        }
+        UncheckedUnit {
+            mode,
+            at,
+            cold: self.code.split_off(self.cold_start as usize),
+            hot: std::mem::take(&mut self.code),
+            checked_entry: place(self.checked_entry),
+            start: place(self.start),
+            links: self.links.iter().map(|link| place(link.at)).collect(),
+            relocations,
+        }
+    }
+}
+
+fn field<const BYTES: usize>(code: &mut [u8], at: u32) -> &mut [u8; BYTES] {
+    let field = code[at as usize..].first_chunk_mut();
+    field.expect("patches lie inside the code")
+}
+
+fn add_to_word(code: &mut [u8], at: u32, by: u64) {
+    let word = field(code, at);
+    *word = u64::from_le_bytes(*word).wrapping_add(by).to_le_bytes();
+}

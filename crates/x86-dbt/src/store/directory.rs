@@ -1,0 +1,115 @@
+//! The directory of a store: a file for each build and host. A file is replaced or removed, but
+//! never truncated, so processes that have it open are not affected.
+
+use std::cmp::Reverse;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use super::file::{BYTES_MAX, StoreFile};
+
+const EXTENSION: &str = "dbtcode";
+
+fn path_of(directory: &Path, name: u64) -> PathBuf {
+    directory.join(format!("{name:016x}.{EXTENSION}"))
+}
+
+pub(super) fn open_read_only(directory: &Path, fingerprint: u64) -> io::Result<StoreFile> {
+    let file = open_private(&path_of(directory, fingerprint), File::options().read(true))?;
+    StoreFile::new(file, None, fingerprint)
+}
+
+pub(super) fn open(directory: &Path, fingerprint: u64) -> io::Result<StoreFile> {
+    // Exceeding the limit would raise SIGXFSZ.
+    if file_size_limit() < 2 * BYTES_MAX {
+        return Err(ErrorKind::FileTooLarge.into());
+    }
+    let path = path_of(directory, fingerprint);
+    let opened = open_writable(&path, fingerprint).or_else(|_| {
+        create(directory, fingerprint)?;
+        open_writable(&path, fingerprint)
+    });
+    evict_others(directory, &path);
+    opened
+}
+
+fn open_writable(path: &Path, fingerprint: u64) -> io::Result<StoreFile> {
+    let file = open_private(path, File::options().read(true).write(true))?;
+    let log = open_private(path, File::options().append(true))?;
+    let metadata = file.metadata()?;
+    if metadata.len() >= BYTES_MAX {
+        return Err(ErrorKind::FileTooLarge.into());
+    }
+    // Only the order of eviction depends on it.
+    let _ = file.set_modified(SystemTime::now());
+    // Another process may have replaced the file in between.
+    let is_same = log.metadata()?.ino() == metadata.ino();
+    StoreFile::new(file, is_same.then_some(log), fingerprint)
+}
+
+#[expect(unsafe_code, reason = "the user ID has no safe interface")]
+fn open_private(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
+    // Opening a FIFO must not block.
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_NOATIME;
+    let file = options.mode(0o600).custom_flags(flags).open(path)?;
+    let metadata = file.metadata()?;
+    // SAFETY: the call has no preconditions.
+    let user = unsafe { libc::geteuid() };
+    if !metadata.is_file() || metadata.uid() != user || metadata.mode() & 0o077 != 0 {
+        let message = format!("{} is not private to this user: remove it", path.display());
+        return Err(io::Error::new(ErrorKind::PermissionDenied, message));
+    }
+    Ok(file)
+}
+
+#[expect(unsafe_code, reason = "resource limits have no safe interface")]
+fn file_size_limit() -> u64 {
+    let mut limit = libc::rlimit {
+        rlim_cur: 0,
+        rlim_max: 0,
+    };
+    // SAFETY: the call only writes `limit`.
+    unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &raw mut limit) };
+    limit.rlim_cur
+}
+
+fn create(directory: &Path, fingerprint: u64) -> io::Result<()> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)?;
+    // After a crash, this file is evicted like that of another build.
+    let temporary = path_of(directory, RandomState::new().hash_one(()));
+    let path = path_of(directory, fingerprint);
+    let created = open_private(&temporary, File::options().write(true).create_new(true))
+        .and_then(|file| StoreFile::format(file, fingerprint))
+        // Processes that start together should share the first one's file.
+        .and_then(|()| match open_writable(&path, fingerprint) {
+            Ok(_) => Ok(()),
+            Err(_) => fs::rename(&temporary, &path),
+        });
+    let _ = fs::remove_file(temporary);
+    created
+}
+
+/// Keeps the most recently used files of other builds, up to the size of one full file.
+fn evict_others(directory: &Path, own: &Path) {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut others: Vec<_> = entries
+        .map(|entry| entry.path())
+        .filter(|path| path != own && path.extension().is_some_and(|it| it == EXTENSION))
+        .filter_map(|path| Some((path.symlink_metadata().ok()?, path)))
+        .collect();
+    others.sort_by_key(|(metadata, _)| Reverse(metadata.mtime()));
+    let mut total = 0_u64;
+    for (metadata, path) in others {
+        total = total.saturating_add(metadata.len());
+        if total > BYTES_MAX {
+            // Another process may have removed it.
+            let _ = fs::remove_file(path);
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! One file of a store: a header, a hash index of fixed size, and a log of checksummed records.
+//!
+//! Processes take no locks. `O_APPEND` gives each write its own range, and slots are written after
+//! their records. The index is only a hint: a slot that is lost, torn or damaged causes a miss.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Seek, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::ptr::{self, NonNull};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
+
+use twox_hash::XxHash3_64;
+
+/// The size at which nothing more is added.
+pub(super) const BYTES_MAX: u64 = 512 << 20;
+const MAGIC: [u8; 8] = *b"DBTCODE1";
+const INDEX_START: usize = 4096;
+/// Slots in a bucket, which is one cache line.
+const WAYS: usize = 8;
+const BUCKETS: usize = 1 << 17;
+const LOG_START: usize = INDEX_START + BUCKETS * size_of::<Bucket>();
+/// Records with one key: other bytes or another profile.
+const VERSIONS_MAX: usize = 4;
+/// Records are written when this many bytes are buffered.
+const BATCH: usize = 16 << 10;
+
+type Bucket = [AtomicU64; WAYS];
+
+/// From the highest bit: a record's offset (30 bits), its length (16), and a tag from its key (18).
+/// So a newer record has a greater slot. An empty slot is 0.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Slot(u64);
+
+impl Slot {
+    const TAG: u64 = (1 << 18) - 1;
+
+    fn new(key: u64, offset: u64, length: u16) -> Self {
+        Self(offset << 34 | u64::from(length) << 18 | key & Self::TAG)
+    }
+
+    fn offset(self) -> u64 {
+        self.0 >> 34
+    }
+
+    fn length(self) -> usize {
+        usize::from((self.0 >> 18) as u16)
+    }
+
+    fn may_have(self, key: u64) -> bool {
+        (self.0 ^ key) & Self::TAG == 0 && self.0 != 0
+    }
+}
+
+/// A read-only mapping of the header and the index. Slots are changed by `pwrite`, as a write to a
+/// mapping raises SIGBUS on a full disk.
+#[derive(Debug)]
+struct Index(NonNull<u8>);
+
+// SAFETY: the mapping belongs to this value, and not to a thread.
+unsafe impl Send for Index {}
+// SAFETY: the mapping is only read, by atomic loads.
+unsafe impl Sync for Index {}
+
+impl Index {
+    fn map(file: &File) -> io::Result<Self> {
+        let (access, fd) = (libc::PROT_READ, file.as_raw_fd());
+        // SAFETY: a new mapping affects no existing memory.
+        let start =
+            unsafe { libc::mmap(ptr::null_mut(), LOG_START, access, libc::MAP_SHARED, fd, 0) };
+        let mapped = NonNull::new(start.cast()).filter(|_| start != libc::MAP_FAILED);
+        mapped.map(Self).ok_or_else(io::Error::last_os_error)
+    }
+
+    /// The file offset of the bucket for `key`.
+    fn offset(key: u64) -> usize {
+        INDEX_START + (key >> 32) as usize % BUCKETS * size_of::<Bucket>()
+    }
+
+    fn bucket(&self, key: u64) -> [Slot; WAYS] {
+        let bucket = self.0.as_ptr().wrapping_add(Self::offset(key));
+        // SAFETY: the bucket is aligned and inside the mapping. Relaxed loads of a word are
+        // permitted in read-only memory.
+        let bucket = unsafe { &*bucket.cast::<Bucket>() };
+        bucket
+            .each_ref()
+            .map(|slot| Slot(slot.load(Ordering::Relaxed)))
+    }
+}
+
+impl Drop for Index {
+    fn drop(&mut self) {
+        // SAFETY: this value owns the mapping, and no reference into it exists.
+        unsafe { libc::munmap(self.0.as_ptr().cast(), LOG_START) };
+    }
+}
+
+#[derive(Debug)]
+struct Writer {
+    /// The file, opened with `O_APPEND`.
+    log: File,
+    bytes: Vec<u8>,
+    /// The key and the length of each record in `bytes`.
+    records: Vec<(u64, u16)>,
+}
+
+#[derive(Debug)]
+pub(crate) struct StoreFile {
+    file: File,
+    index: Index,
+    fingerprint: u64,
+    /// `None` if the file is read-only or full, or a write has failed.
+    writer: Mutex<Option<Writer>>,
+}
+
+impl StoreFile {
+    /// Writes the header and an empty index to a new file.
+    pub(super) fn format(mut file: File, fingerprint: u64) -> io::Result<()> {
+        // No hole: reading one through a mapping raises SIGBUS on a full tmpfs. Small writes keep
+        // the page cache's folios small, so that a new slot makes little of it dirty.
+        for _ in 0..LOG_START / INDEX_START {
+            file.write_all(&[0; INDEX_START])?;
+        }
+        file.write_all_at(header(fingerprint).as_flattened(), 0)
+    }
+
+    pub(super) fn new(file: File, log: Option<File>, fingerprint: u64) -> io::Result<Self> {
+        let mut found = [[0; 8]; 2];
+        file.read_exact_at(found.as_flattened_mut(), 0)?;
+        if found != header(fingerprint) || file.metadata()?.len() < LOG_START as u64 {
+            let message = "the file of stored translations is damaged: remove it";
+            return Err(io::Error::new(ErrorKind::InvalidData, message));
+        }
+        let (bytes, records) = Default::default();
+        Ok(Self {
+            index: Index::map(&file)?,
+            file,
+            fingerprint,
+            writer: Mutex::new(log.map(|log| Writer {
+                log,
+                bytes,
+                records,
+            })),
+        })
+    }
+
+    fn checksum(&self, payload: &[u8]) -> [u8; 8] {
+        (XxHash3_64::oneshot(payload) ^ self.fingerprint).to_le_bytes()
+    }
+
+    /// Copies the intact records that may have `key` to `buffer`, the newest first, until `accept`
+    /// takes one.
+    pub(crate) fn find<T>(
+        &self,
+        key: u64,
+        buffer: &mut Vec<u8>,
+        mut accept: impl FnMut(&[u8]) -> Option<T>,
+    ) -> Option<T> {
+        let mut slots = self.index.bucket(key);
+        loop {
+            let newest = slots.iter_mut().filter(|slot| slot.may_have(key)).max()?;
+            let slot = std::mem::replace(newest, Slot(0));
+            buffer.resize(buffer.len().max(slot.length()), 0);
+            let record = &mut buffer[..slot.length()];
+            if self.file.read_exact_at(record, slot.offset()).is_ok()
+                && let Some((payload, checksum)) = record.split_last_chunk()
+                && *checksum == self.checksum(payload)
+                && let Some(found) = accept(payload)
+            {
+                return Some(found);
+            }
+        }
+    }
+
+    /// Adds the record that `encode` appends to its argument, unless it is too long.
+    pub(crate) fn add(&self, key: u64, encode: impl FnOnce(&mut Vec<u8>)) {
+        let mut guard = self.writer();
+        let Some(Writer { bytes, records, .. }) = &mut *guard else {
+            return;
+        };
+        let start = bytes.len();
+        encode(bytes);
+        bytes.extend(self.checksum(&bytes[start..]));
+        match u16::try_from(bytes.len() - start) {
+            Ok(length) => records.push((key, length)),
+            Err(_) => bytes.truncate(start),
+        }
+        if bytes.len() >= BATCH {
+            drop(guard);
+            self.flush();
+        }
+    }
+
+    pub(super) fn flush(&self) {
+        let mut guard = self.writer();
+        if let Some(writer) = guard.as_mut().filter(|writer| !writer.bytes.is_empty())
+            && let Err(error) = self.append(writer)
+        {
+            log::debug!("no more translations are stored: {error}");
+            *guard = None;
+        }
+    }
+
+    fn writer(&self) -> MutexGuard<'_, Option<Writer>> {
+        // Inconsistent buffers only produce records whose checksums fail.
+        self.writer
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    fn append(&self, writer: &mut Writer) -> io::Result<()> {
+        // One call: after a partial write, another process may already have appended.
+        if writer.log.write(&writer.bytes)? != writer.bytes.len() {
+            return Err(ErrorKind::StorageFull.into());
+        }
+        let end = writer.log.stream_position()?;
+        if end >= BYTES_MAX {
+            return Err(ErrorKind::FileTooLarge.into());
+        }
+        let mut offset = end.saturating_sub(writer.bytes.len() as u64);
+        writer.bytes.clear();
+        for (key, length) in writer.records.drain(..) {
+            let at =
+                Index::offset(key) + victim(self.index.bucket(key), key, end) * size_of::<Slot>();
+            let slot = Slot::new(key, offset, length);
+            self.file.write_all_at(&slot.0.to_le_bytes(), at as u64)?;
+            offset += u64::from(length);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for StoreFile {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
+
+fn header(fingerprint: u64) -> [[u8; 8]; 2] {
+    [MAGIC, fingerprint.to_le_bytes()]
+}
+
+/// The way for a new record: an empty one, one that points beyond the file's `end`, or the oldest.
+fn victim(slots: [Slot; WAYS], key: u64, end: u64) -> usize {
+    let versions = slots.iter().filter(|slot| slot.may_have(key)).count();
+    let ways = (0..WAYS).filter(|&way| versions < VERSIONS_MAX || slots[way].may_have(key));
+    let age = |&way: &usize| match slots[way].offset() {
+        offset if offset >= end => 1,
+        offset => offset,
+    };
+    ways.min_by_key(age).unwrap_or(0)
+}
