@@ -456,7 +456,7 @@ impl Cpu {
     /// Ends the run after this instruction if other processors must be notified of newly decoded
     /// code first.
     fn stop_for_others(&mut self) {
-        if self.blocks.holder.is_urgent() {
+        if self.blocks.must_notify() {
             self.events |= EVENT_STOP;
         }
     }

@@ -171,6 +171,10 @@ impl Cpu {
 
     fn translate(&mut self, block: &Rc<Block>, mode: Mode, is_unshared: bool) -> Option<UnitId> {
         let threshold = self.translator.threshold?;
+        // Translated code would not stop. The block is decoded again afterwards.
+        if block.is_loaded && self.blocks.must_notify() {
+            return None;
+        }
         self.lengthen(block);
         let is_due = block.runs() == threshold;
         let shorter = is_due.then(|| self.shorten(block)).flatten();

@@ -1,6 +1,8 @@
 //! The decoded code of a processor, by address.
 
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::BitOr;
 use std::rc::Rc;
 
@@ -57,9 +59,31 @@ pub(super) fn lines(offset: u64, len: u64) -> u64 {
     (u64::MAX << (offset / LINE)) & (u64::MAX >> (63 - last / LINE))
 }
 
+/// Hashes addresses so that the entries of a page, which are used together, share cache lines. The
+/// standard map selects the bucket by a hash's low bits, and filters by its highest.
+#[derive(Default)]
+pub(super) struct PageHasher(u64);
+
+type ByPage = BuildHasherDefault<PageHasher>;
+
+impl Hasher for PageHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = (bytes.iter()).fold(self.0, |all, &byte| all.rotate_left(8) ^ u64::from(byte));
+    }
+
+    fn write_u64(&mut self, address: u64) {
+        self.0 = address;
+    }
+
+    fn finish(&self) -> u64 {
+        let mix = |value: u64| value.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        mix(self.0) << 32 ^ (mix(self.0 / PAGE) + self.0 % PAGE / 16)
+    }
+}
+
 pub(crate) struct BlockCache {
     /// Blocks, keyed by [`MappedPage::number_of`].
-    pub(super) blocks: FxHashMap<u64, Rc<Block>>,
+    pub(super) blocks: HashMap<u64, Rc<Block>, ByPage>,
     /// Pages with blocks by their mapping, with [`Key::of_page`] as key.
     pub(super) mapped: FxHashMap<Key, Numbered>,
     /// The relocatable pages in `mapped`, keyed by physical address.
@@ -68,7 +92,7 @@ pub(crate) struct BlockCache {
     numbered: u64,
     /// The latest block of programs' 64-bit code at each physical address: the next program may map
     /// it at another linear one.
-    pub(super) latest: FxHashMap<u64, Rc<Block>>,
+    pub(super) latest: HashMap<u64, Rc<Block>, ByPage>,
     /// The blocks on each page, by physical page number.
     pub(super) pages: FxHashMap<u64, OnPage>,
     /// Registers this processor's code on the pages in `pages`.
@@ -93,11 +117,11 @@ pub(crate) struct BlockCache {
 impl BlockCache {
     pub(crate) fn new(holder: PageHolder) -> Self {
         Self {
-            blocks: FxHashMap::default(),
+            blocks: HashMap::default(),
             mapped: FxHashMap::default(),
             movable: FxHashMap::default(),
             numbered: 0,
-            latest: FxHashMap::default(),
+            latest: HashMap::default(),
             pages: FxHashMap::default(),
             holder,
             watched: Watched::default(),
@@ -117,6 +141,11 @@ impl BlockCache {
     #[inline]
     pub(crate) fn has_code(&self, gpa: u64) -> bool {
         self.holder.is_held(gpa)
+    }
+
+    /// Whether the run must end after one instruction, so that other vCPUs learn of new code.
+    pub(crate) fn must_notify(&self) -> bool {
+        self.holder.is_urgent()
     }
 
     /// The block at `key`, if there is one.

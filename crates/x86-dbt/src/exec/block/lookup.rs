@@ -124,6 +124,8 @@ impl Cpu {
         let Some(known) = self.blocks.find(key) else {
             // A block on a new page would keep the page's image from moving there.
             self.blocks.mapped.get(&key.of_page())?;
+            // Only a fetch may write-protect a page.
+            self.blocks.pages.get(&(gpa / PAGE))?;
             return self.load_block(key);
         };
         known.second_page.is_none().then(|| Rc::clone(known))

@@ -27,9 +27,11 @@ struct Slot {
     ops: i32,
     /// The slot that was used after this one, last time.
     next: u16,
+    /// A hash of the block's address: reading another block would cost two cache misses.
+    tag: u16,
 }
 
-/// A direct-mapped cache without tags: the caller checks a block before it runs.
+/// A direct-mapped cache with partial tags: the caller checks a block before it runs.
 pub(super) struct Recent {
     slots: Box<[Slot]>,
     /// The slot that was used last.
@@ -65,6 +67,9 @@ impl Recent {
     #[inline]
     pub(super) fn get(&self, linear: u64) -> Option<&Rc<Block>> {
         let slot = &self.slots[self.index(linear)];
+        if slot.tag != tag(linear) {
+            return None;
+        }
         slot.prefetch_block();
         let next = &self.slots[usize::from(slot.next)];
         prefetch(std::ptr::from_ref(next).addr(), LINE);
@@ -87,6 +92,9 @@ impl Recent {
         }
         let ops = (block.ops.as_ptr().addr()).wrapping_sub(Rc::as_ptr(block).addr());
         let slot = &mut self.slots[self.index(linear)];
+        slot.tag = tag(linear);
+        // The successor of the previous block is of no use.
+        slot.next = self.last;
         (slot.block, slot.ops) = (Some(Rc::clone(block)), ops.cast_signed() as i32);
     }
 
@@ -96,6 +104,10 @@ impl Recent {
             slot.block.take_if(|block| !block.is_valid());
         }
     }
+}
+
+fn tag(linear: u64) -> u16 {
+    (linear ^ linear >> 16) as u16
 }
 
 /// Prefetches `bytes` at `address` into the host's caches.
