@@ -47,7 +47,7 @@ impl Export {
     /// Those of `chown`. `EMLINK` if the owner of a symbolic link, pipe or socket would have to be
     /// stored in several directories.
     pub fn set_owner(&self, file: &File, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
-        self.check_writable()?;
+        self.check_writable(file)?;
         let old = self.attributes(file)?;
         // All ones mean "unchanged".
         let [uid, gid] = [uid, gid].map(|id| id.filter(|&id| id != u32::MAX));
@@ -88,7 +88,7 @@ impl Export {
     ///
     /// Those of `chmod`.
     pub fn set_mode(&self, file: &File, mode: u32) -> Result<()> {
-        self.check_writable()?;
+        self.check_writable(file)?;
         let (kind, mode) = (host::kind(&self.attributes(file)?), mode & 0o7777);
         let typed = kind.as_raw_mode() | mode;
         if !host::kind(&host::status(file)?).is_file() {
@@ -126,7 +126,7 @@ impl Export {
     ///
     /// Those of `utimensat`.
     pub fn set_times(&self, file: &File, times: &Timestamps) -> Result<()> {
-        self.check_writable()?;
+        self.check_writable(file)?;
         utimensat(CWD, host::path(file), times, AtFlags::empty())
     }
 }

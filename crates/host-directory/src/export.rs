@@ -27,6 +27,8 @@ pub struct Export {
     root: Arc<File>,
     read_only: bool,
     view: Option<View>,
+    /// Absolute paths of the host: see [`protect`](Self::protect).
+    pub(crate) protected: Vec<PathBuf>,
     /// This process's effective user.
     pub(crate) user: u32,
     /// An owner on the host, and the owner that the guest sees instead.
@@ -61,6 +63,7 @@ impl Export {
             root: Arc::new(rustix::fs::open(path, flags, Mode::empty())?.into()),
             read_only,
             view: None,
+            protected: Vec::new(),
             user: geteuid().as_raw(),
             mapping: None,
             memory: Mutex::default(),
@@ -91,10 +94,6 @@ impl Export {
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.read_only
-    }
-
-    pub(crate) fn check_writable(&self) -> Result<()> {
-        (!self.read_only).then_some(()).ok_or(Errno::ROFS)
     }
 
     /// Opens `name` with `O_PATH`, which has no effect on a device or pipe. Links are not followed,
@@ -152,7 +151,7 @@ impl Export {
         }
         let writes = flags.intersects(OFlags::WRONLY | OFlags::RDWR | OFlags::TRUNC);
         if writes {
-            self.check_writable()?;
+            self.check_writable(file)?;
         }
         let opened = self.as_root(&[file], || host::reopen(file, flags))?;
         // The host's kernel would keep these bits during a write if this process is privileged.

@@ -16,6 +16,10 @@ use rustix::io::{Errno, Result};
 /// The directory through which descriptors with `O_PATH` are used.
 pub const DESCRIPTORS: &str = "/proc/self/fd";
 
+const WANTED: StatxFlags = StatxFlags::BASIC_STATS
+    .union(StatxFlags::BTIME)
+    .union(StatxFlags::MNT_ID);
+
 /// Seconds and nanoseconds.
 pub type Time = (i64, u32);
 
@@ -25,13 +29,22 @@ pub type Time = (i64, u32);
 ///
 /// Those of `statx`.
 pub fn status(file: &File) -> Result<Statx> {
-    let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME | StatxFlags::MNT_ID;
     statx(
         file,
         c"",
         AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH,
-        wanted,
+        WANTED,
     )
+}
+
+/// Like [`status`], for the entry `name` of `directory`.
+///
+/// # Errors
+///
+/// Those of `statx` and [`checked`].
+pub fn entry_status(directory: &File, name: &[u8]) -> Result<Statx> {
+    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
+    statx(directory, checked(name)?, flags, WANTED)
 }
 
 /// Returns `name` if it cannot leave its directory.

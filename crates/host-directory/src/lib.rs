@@ -7,6 +7,7 @@ pub mod host;
 mod locks;
 mod names;
 mod overrides;
+mod protection;
 mod scatter;
 mod view;
 mod widening;

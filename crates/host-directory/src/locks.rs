@@ -244,7 +244,7 @@ impl FileLocks {
     /// Moves the record locks, which are all shared, to a writable description without a gap.
     fn make_writable(&mut self, export: &Export) -> Result<()> {
         if self.writable.is_none() {
-            export.check_writable()?;
+            export.check_writable(&self.file)?;
             let open = |flags| export.as_root(&[&self.file], || host::reopen(&self.file, flags));
             let file = open(OFlags::RDWR).or_else(|_| open(OFlags::WRONLY))?;
             for lock in self

@@ -51,6 +51,7 @@ impl Export {
             Some(name) => (host::checked(name)?, OFlags::CREATE | OFlags::EXCL),
             None => (&b"."[..], OFlags::TMPFILE),
         };
+        self.check_entry(directory, name, false)?;
         let flags = flags | new | OFlags::CLOEXEC;
         self.add(directory, mode, creator, &|mode| {
             Ok(openat(directory, name, flags, mode)?.into())
@@ -69,6 +70,7 @@ impl Export {
         mode: u32,
         creator: Creator,
     ) -> Result<File> {
+        self.check_entry(directory, name, true)?;
         self.add(directory, mode, creator, &|mode| {
             mkdirat(directory, host::checked(name)?, mode)?;
             self.look_up(directory, name)
@@ -87,6 +89,7 @@ impl Export {
         target: &[u8],
         creator: Creator,
     ) -> Result<File> {
+        self.check_entry(directory, name, false)?;
         self.add(
             directory,
             0o777,
@@ -117,6 +120,7 @@ impl Export {
     ) -> Result<File> {
         match FileType::from_raw_mode(mode) {
             kind @ (FileType::RegularFile | FileType::Fifo | FileType::Socket) => {
+                self.check_entry(directory, name, false)?;
                 self.add(directory, mode, creator, &|mode| {
                     mknodat(directory, host::checked(name)?, kind, mode, 0)?;
                     self.look_up(directory, name)
@@ -145,7 +149,7 @@ impl Export {
     }
 
     /// Runs `make`, gives the file to its creator, and sets `mode` regardless of this process's
-    /// umask.
+    /// umask. The caller has checked that the entry may be added.
     fn add(
         &self,
         directory: &File,
@@ -153,7 +157,6 @@ impl Export {
         creator: Creator,
         make: &dyn Fn(Mode) -> Result<File>,
     ) -> Result<File> {
-        self.check_writable()?;
         let parent = self.attributes(directory)?;
         // A default ACL replaces the umask, and the host applies it.
         let has_acl = self.xattr(directory, DEFAULT_ACL).is_ok();
@@ -184,7 +187,8 @@ impl Export {
     ///
     /// Those of `link`.
     pub fn link(&self, file: &File, directory: &File, name: &[u8]) -> Result<()> {
-        self.check_writable()?;
+        self.check_writable(file)?;
+        self.check_entry(directory, name, false)?;
         let name = host::checked(name)?;
         // This follows the link in /proc, but not `file` if that is a symbolic link.
         let link = || {
@@ -210,7 +214,7 @@ impl Export {
     ///
     /// Those of `unlinkat`.
     pub fn unlink(&self, directory: &File, name: &[u8], flags: AtFlags) -> Result<()> {
-        self.check_writable()?;
+        self.check_entry(directory, name, false)?;
         let status = host::status(&self.look_up(directory, name)?)?;
         self.as_root(&[directory], || unlinkat(directory, name, flags))?;
         self.after_unlink(directory, &status);
@@ -229,7 +233,8 @@ impl Export {
         new: (&File, &[u8]),
         flags: RenameFlags,
     ) -> Result<()> {
-        self.check_writable()?;
+        self.check_entry(old.0, old.1, false)?;
+        self.check_entry(new.0, new.1, false)?;
         let (on_host, exchanges) = (
             flags - RenameFlags::WHITEOUT,
             flags.contains(RenameFlags::EXCHANGE),

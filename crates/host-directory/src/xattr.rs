@@ -109,14 +109,14 @@ impl Export {
         value: &[u8],
         flags: XattrFlags,
     ) -> Result<()> {
-        self.check_writable()?;
+        self.check_writable(file)?;
         self.with_access(&[file], true, || {
             setxattr(host::path(file), name, value, flags)
         })
     }
 
     pub(crate) fn remove_host_xattr(&self, file: &File, name: &[u8]) -> Result<()> {
-        self.check_writable()?;
+        self.check_writable(file)?;
         self.with_access(&[file], true, || removexattr(host::path(file), name))
     }
 }

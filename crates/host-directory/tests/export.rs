@@ -216,3 +216,100 @@ fn locks_are_granted_as_by_linux() {
         }
     }
 }
+
+fn protecting(root: &Path, path: &Path) -> Export {
+    let mut export = Export::open(root, false).unwrap();
+    export.map_owners((geteuid().as_raw(), getegid().as_raw()), (0, 0));
+    export.protect(path).unwrap();
+    export
+}
+
+/// Each way but `mkdir` to put a file at `name`. The root must have the file `free`.
+fn assert_cannot_add(export: &Export, directory: &File, name: &[u8]) {
+    let (creator, free) = (Creator::new(None, 0, 0), find(export, "free").unwrap());
+    let rename = |flags| export.rename((export.root(), b"free"), (directory, name), flags);
+    let results = [
+        export
+            .create(directory, Some(name), OFlags::RDWR, 0o600, creator)
+            .err(),
+        export.symlink(directory, name, b"free", creator).err(),
+        export
+            .mknod(directory, name, libc::S_IFIFO, 0, creator)
+            .err(),
+        export
+            .mknod(directory, name, libc::S_IFCHR, 0, creator)
+            .err(),
+        export.link(&free, directory, name).err(),
+        rename(RenameFlags::empty()).err(),
+        rename(RenameFlags::EXCHANGE).err(),
+    ];
+    assert_eq!(results, [Some(Errno::ROFS); 7]);
+}
+
+#[test]
+fn protected_directory_cannot_be_changed_by_any_name() {
+    let top = tempfile::tempdir().unwrap();
+    let path = |name| top.path().join(name);
+    fs::create_dir_all(path("real/cache/sub")).unwrap();
+    fs::create_dir(path("home")).unwrap();
+    std::os::unix::fs::symlink("../real", path("home/link")).unwrap();
+    fs::write(path("real/cache/sub/file"), "kept").unwrap();
+    fs::write(path("free"), "").unwrap();
+    let export = protecting(top.path(), &path("home/link/cache"));
+    let (root, at) = (export.root(), |path| find(&export, path).unwrap());
+    for file in ["real/cache", "real/cache/sub/file"].map(at) {
+        let results = [
+            export.reopen(&file, OFlags::WRONLY).err(),
+            export.reopen(&file, OFlags::TRUNC).err(),
+            export.link(&file, root, b"alias").err(),
+            export.set_mode(&file, 0o777).err(),
+            export.set_owner(&file, Some(1), None).err(),
+            export
+                .set_xattr(&file, b"user.a", b"", XattrFlags::empty())
+                .err(),
+            export.remove_xattr(&file, b"user.a").err(),
+        ];
+        assert_eq!(results, [Some(Errno::ROFS); 7]);
+        export.reopen(&file, OFlags::RDONLY).unwrap();
+    }
+    for (directory, name) in [
+        (&**root, "home"),
+        (root, "real"),
+        (&at("home"), "link"),
+        (&at("real"), "cache"),
+        (&at("real/cache/sub"), "file"),
+        (&at("real/cache"), "new"),
+    ] {
+        let name = name.as_bytes();
+        assert_cannot_add(&export, directory, name);
+        let moved = export.rename((directory, name), (root, b"moved"), RenameFlags::empty());
+        let removed = export.unlink(directory, name, AtFlags::empty());
+        assert_eq!([moved, removed], [Err(Errno::ROFS); 2]);
+    }
+    export.link(&at("free"), &at("real"), b"cache2").unwrap();
+    export.reopen(&at("real/cache2"), OFlags::RDWR).unwrap();
+    let inside = protecting(&path("real/cache/sub"), &path("home/link/cache"));
+    assert_eq!(
+        inside.unlink(inside.root(), b"file", AtFlags::empty()),
+        Err(Errno::ROFS)
+    );
+}
+
+#[test]
+fn missing_protected_directory_cannot_be_created() {
+    let top = tempfile::tempdir().unwrap();
+    fs::write(top.path().join("free"), "").unwrap();
+    let export = protecting(top.path(), &top.path().join("parent/cache"));
+    let mkdir = |above: &File, name| export.mkdir(above, name, 0o700, Creator::new(None, 0, 0));
+    // The second round follows the host's removal of both.
+    for _ in 0..2 {
+        assert_cannot_add(&export, export.root(), b"parent");
+        let parent = mkdir(export.root(), b"parent").unwrap();
+        assert_cannot_add(&export, &parent, b"cache");
+        assert_eq!(mkdir(&parent, b"cache").err(), Some(Errno::ROFS));
+        fs::create_dir(top.path().join("parent/cache")).unwrap();
+        let cache = find(&export, "parent/cache").unwrap();
+        assert_eq!(mkdir(&cache, b"new").err(), Some(Errno::ROFS));
+        fs::remove_dir_all(top.path().join("parent")).unwrap();
+    }
+}

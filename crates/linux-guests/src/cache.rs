@@ -35,6 +35,16 @@ pub fn directory() -> Result<PathBuf> {
     ))
 }
 
+/// The directories that no guest may change, in each cache that a later run could choose.
+pub(crate) fn protected_directories() -> Vec<PathBuf> {
+    let below = |(place, _): (PathBuf, bool)| match place.join("CACHEDIR.TAG").exists() {
+        // Nested VMs use the packages in a shared build directory, and need its lock file.
+        true => vec![place.join("guests/private"), place.join("guests/warm")],
+        false => vec![place],
+    };
+    candidates().into_iter().flat_map(below).collect()
+}
+
 /// The candidate directories in order, each with whether other users share its parent.
 fn candidates() -> Vec<(PathBuf, bool)> {
     let program = env::current_exe().unwrap_or_default();

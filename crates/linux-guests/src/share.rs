@@ -6,8 +6,8 @@ use machine::virtio_9p::{Folder, Owner};
 use machine::virtio_fs::Directory;
 use rustix::process::{Resource, getegid, geteuid, getrlimit, setrlimit};
 
-use crate::Result;
 use crate::error::ErrorContext;
+use crate::{Result, cache};
 
 /// Raises the soft limit on open files to the hard limit.
 pub fn raise_file_limit() {
@@ -18,14 +18,19 @@ pub fn raise_file_limit() {
 }
 
 /// Opens a directory for sharing. Raises the file limit, since the guest's cache keeps many files
-/// open.
+/// open. The guest cannot change the [`cache`]'s snapshots and translations.
 ///
 /// # Errors
 ///
 /// If the directory cannot be opened.
 pub fn open(path: &Path, read_only: bool) -> Result<Folder> {
     raise_file_limit();
-    Folder::open(path, read_only).doing(|| format!("share {}", path.display()))
+    let action = || format!("share {}", path.display());
+    let mut directory = Folder::open(path, read_only).doing(action)?;
+    for path in cache::protected_directories() {
+        directory = directory.with_protected(&path).doing(action)?;
+    }
+    Ok(directory)
 }
 
 /// Like [`open`], but this process's files appear to belong to `shown_as`, and the guest can change
@@ -45,8 +50,11 @@ pub fn open_mapped(path: &Path, read_only: bool, shown_as: Owner) -> Result<Fold
 /// As [`open`].
 pub fn open_virtio_fs(path: &Path, read_only: bool, shown_as: Option<Owner>) -> Result<Directory> {
     raise_file_limit();
-    let directory =
-        Directory::open(path, read_only).doing(|| format!("share {}", path.display()))?;
+    let action = || format!("share {}", path.display());
+    let mut directory = Directory::open(path, read_only).doing(action)?;
+    for path in cache::protected_directories() {
+        directory = directory.with_protected(&path).doing(action)?;
+    }
     let host = host_user();
     Ok(match shown_as {
         Some(guest) => directory.with_mapped_owners((host.uid, host.gid), (guest.uid, guest.gid)),

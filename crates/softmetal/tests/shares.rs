@@ -307,3 +307,21 @@ fn sync_and_fsync_reach_the_host() {
     );
     assert_eq!(ended.out, "1\n");
 }
+
+#[test]
+#[ignore = "system test"]
+fn cache_is_read_only_in_a_writable_share() {
+    let Some(account) = Account::new(false, "6.12") else {
+        return;
+    };
+    account.succeed("mkdir -p ~/.cache/softmetal; echo kept > ~/.cache/softmetal/file");
+    for protocol in ["virtio-fs", "9p"] {
+        let ended = account.succeed(&format!(
+            "$RUN --share ~ --share-protocol {protocol} -- sh -c 'cd ~/.cache; touch other
+            echo lost > softmetal/file; ln softmetal/file link; mv ../.cache ../moved
+            cat softmetal/file'"
+        ));
+        let refusals = ended.errors.matches("Read-only file system").count();
+        assert_eq!((&*ended.out, refusals), ("kept\n", 3), "{ended:?}");
+    }
+}

@@ -138,6 +138,16 @@ impl Directory {
         self
     }
 
+    /// Keeps the guest from changing the host's directory `path`: see [`Export::protect`].
+    ///
+    /// # Errors
+    ///
+    /// As that method.
+    pub fn with_protected(mut self, path: &Path) -> io::Result<Self> {
+        self.nodes.export.protect(path)?;
+        Ok(self)
+    }
+
     /// Restricts the guest to `view`, and makes the directory read-only.
     #[must_use]
     pub fn with_view(mut self, view: View) -> Self {

@@ -126,6 +126,16 @@ impl Folder {
         self.export.is_read_only()
     }
 
+    /// Keeps the guest from changing the host's directory `path`: see [`Export::protect`].
+    ///
+    /// # Errors
+    ///
+    /// As that method.
+    pub fn with_protected(mut self, path: &Path) -> io::Result<Self> {
+        self.export.protect(path)?;
+        Ok(self)
+    }
+
     /// Restricts the guest to `view`, and makes the directory read-only.
     #[must_use]
     pub fn with_view(mut self, view: View) -> Self {

@@ -1,0 +1,163 @@
+//! Directories that a guest cannot change, although its export is writable.
+//!
+//! A protected path is resolved again for each change, because the host may delete and recreate it.
+//! Files are compared by inode, so the export may reach them through a bind mount.
+
+use std::ffi::OsString;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::io::{Errno, Result};
+
+use crate::{Export, host};
+
+/// Linux's limit of symbolic links in one path.
+const LINKS_MAX: usize = 40;
+
+/// A device and an inode number.
+type Inode = (u64, u64);
+
+/// A directory entry that the resolution of a protected path uses. It need not exist.
+struct Entry {
+    directory: Option<Inode>,
+    path: PathBuf,
+    file: Option<Inode>,
+}
+
+impl Export {
+    /// Makes the host's directory `path` read-only for the guest, also if it does not exist yet.
+    /// The guest can neither remove nor replace the directories and links that lead to it.
+    ///
+    /// Hard links and bind mounts that the host makes of files *inside* it are not protected.
+    ///
+    /// # Errors
+    ///
+    /// If `path` cannot be made absolute, or the export's own path is unknown.
+    pub fn protect(&mut self, path: &Path) -> io::Result<()> {
+        if self.is_read_only() {
+            return Ok(());
+        }
+        let (path, root) = (std::path::absolute(path)?, host::location(self.root())?);
+        let (entries, own) = (resolve(&path), inode(&self.root().metadata()?));
+        // Most exports cannot reach the path, and their changes need no checks.
+        if entries.iter().any(|entry| entry.directory == Some(own))
+            || is_inside(&root, &entries)
+            || may_have_mounts(&root)
+        {
+            self.protected.push(path);
+        }
+        Ok(())
+    }
+
+    /// Fails with `EROFS` unless the guest may change `file`, or give it another name.
+    pub(crate) fn check_writable(&self, file: &File) -> Result<()> {
+        self.check(file, &|_| false)
+    }
+
+    /// Fails with `EROFS` unless the guest may add, remove or replace `name`. With `is_mkdir`, it
+    /// may add a missing parent of a protected directory, such as `~/.cache`.
+    pub(crate) fn check_entry(&self, directory: &File, name: &[u8], is_mkdir: bool) -> Result<()> {
+        self.check(directory, &|entries| {
+            let Ok(parent) = directory.metadata().map(|found| inode(&found)) else {
+                return true;
+            };
+            let skipped = if is_mkdir {
+                entries.len().saturating_sub(1)
+            } else {
+                0
+            };
+            let mut siblings = entries[skipped..]
+                .iter()
+                .filter(|entry| entry.directory == Some(parent));
+            // The file system may ignore case, or have other spellings of a name.
+            siblings.any(|entry| {
+                let own = entry.path.file_name().unwrap_or_default();
+                own.as_encoded_bytes().eq_ignore_ascii_case(name)
+                    || host::entry_status(directory, name).is_ok_and(|found| {
+                        entry.file == Some((host::device(&found), found.stx_ino))
+                    })
+            })
+        })
+    }
+
+    fn check(&self, file: &File, is_refused: &dyn Fn(&[Entry]) -> bool) -> Result<()> {
+        if self.is_read_only() {
+            return Err(Errno::ROFS);
+        }
+        for path in &self.protected {
+            let entries = resolve(path);
+            let is_protected = match host::location(file) {
+                // No path leads a host program to this file either.
+                Err(Errno::NAMETOOLONG) => false,
+                location => is_inside(&location?, &entries),
+            };
+            if is_protected || is_refused(&entries) {
+                return Err(Errno::ROFS);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn inode(metadata: &Metadata) -> Inode {
+    (metadata.dev(), metadata.ino())
+}
+
+fn inode_at(path: &Path) -> Option<Inode> {
+    path.symlink_metadata().ok().as_ref().map(inode)
+}
+
+/// Resolves an absolute path like the kernel, but continues after a missing entry.
+fn resolve(path: &Path) -> Vec<Entry> {
+    let reversed = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
+    let (mut names, mut entries, mut links) = (reversed(path), Vec::new(), 0);
+    let (mut at, mut directory) = (PathBuf::new(), None);
+    while let Some(name) = names.pop() {
+        let path = match name.as_encoded_bytes() {
+            b"." => continue,
+            b".." => at.parent().unwrap_or(&at).to_owned(),
+            _ => at.join(&name),
+        };
+        let found = path.symlink_metadata().ok();
+        let file = found.as_ref().map(inode);
+        entries.push(Entry {
+            directory: directory.filter(|_| name != "/" && name != ".."),
+            path: path.clone(),
+            file,
+        });
+        let link = found.filter(|found| found.is_symlink() && links < LINKS_MAX);
+        match link.and_then(|_| path.read_link().ok()) {
+            Some(target) => {
+                links += 1;
+                names.extend(reversed(&target));
+            }
+            None => (at, directory) = (path, file),
+        }
+    }
+    entries
+}
+
+/// Whether `location` is at or below the directory that `entries` lead to.
+fn is_inside(location: &Path, entries: &[Entry]) -> bool {
+    entries.last().is_some_and(|last| {
+        location.starts_with(&last.path)
+            || last.file.is_some() && location.ancestors().any(|path| inode_at(path) == last.file)
+    })
+}
+
+/// Whether a mount below `root` could lead to any other directory.
+fn may_have_mounts(root: &Path) -> bool {
+    let Ok(table) = fs::read("/proc/self/mountinfo") else {
+        return true;
+    };
+    let mut prefix = root.join("").to_string_lossy().into_owned();
+    for special in ['\\', ' ', '\t', '\n'] {
+        prefix = prefix.replace(special, &format!("\\{:03o}", u32::from(special)));
+    }
+    String::from_utf8_lossy(&table)
+        .lines()
+        .filter_map(|line| line.split(' ').nth(4))
+        .any(|point| point.starts_with(&prefix))
+}
