@@ -19,6 +19,7 @@ mod stops;
 mod stub;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 
 pub use context::{Context, Exit, Rights, Selectors};
 pub use error::StubError;

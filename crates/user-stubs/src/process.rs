@@ -20,6 +20,33 @@ pub(crate) struct Process {
     shared_pid: Arc<Mutex<Option<libc::pid_t>>>,
 }
 
+/// A [`Process`], as other threads use it.
+pub(crate) struct Remote {
+    pid: Arc<Mutex<Option<libc::pid_t>>>,
+    clock: Option<libc::clockid_t>,
+}
+
+impl Remote {
+    /// As [`Process::user_time`].
+    pub(crate) fn user_time(&self) -> Duration {
+        /// The part of a clock id that selects the kind of time.
+        const KIND: libc::clockid_t = 3;
+        const USER: libc::clockid_t = 1;
+        let time = self
+            .clock
+            .and_then(|clock| read_clock(clock & !KIND | USER).ok());
+        time.unwrap_or_default()
+    }
+
+    pub(crate) fn signal(&self, signal: i32) {
+        let pid = self.pid.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(pid) = *pid {
+            // SAFETY: the process is not waited for while the lock is held.
+            unsafe { libc::kill(pid, signal) };
+        }
+    }
+}
+
 /// Higher than all file descriptors of a stub.
 const BEYOND: i32 = 64;
 
@@ -82,11 +109,14 @@ impl Process {
 
     /// The process's user-mode CPU time. Zero if the host does not report it.
     pub(crate) fn user_time(&self) -> Duration {
-        /// The part of a clock id that selects the kind of time.
-        const KIND: libc::clockid_t = 3;
-        const USER: libc::clockid_t = 1;
-        let clock = self.clock().map(|clock| clock & !KIND | USER);
-        clock.and_then(read_clock).unwrap_or_default()
+        self.remote().user_time()
+    }
+
+    pub(crate) fn remote(&self) -> Remote {
+        Remote {
+            pid: Arc::clone(&self.shared_pid),
+            clock: self.clock().ok(),
+        }
     }
 
     /// Sends the signal for the time limit.

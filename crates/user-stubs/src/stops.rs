@@ -44,6 +44,12 @@ impl Stops {
         self.wait_unless(limit, None)
     }
 
+    /// Waits without a limit. Returns false if a signal or the stub's end interrupts that.
+    pub(crate) fn block(&mut self) -> io::Result<bool> {
+        self.call = self.take()?;
+        Ok(self.call.is_some())
+    }
+
     /// Like `wait`, but returns early once `bell` is readable.
     pub(crate) fn wait_unless(
         &mut self,

@@ -19,6 +19,7 @@ use crate::image::image;
 use crate::layout::{IMAGE_END, OBEYED, REFUSED, WINDOW};
 use crate::process::Process;
 use crate::stops::Stops;
+use crate::watchdog::Watchdog;
 
 /// A process that contains only the mappings requested here, and runs guest code.
 ///
@@ -34,6 +35,7 @@ pub struct Stub {
     pub(crate) process: Process,
     control: Control,
     stops: Stops,
+    pub(crate) watchdog: Option<Watchdog>,
     frame: Frame,
     selectors: Selectors,
     has_lost_registers: bool,
@@ -121,6 +123,7 @@ impl Stub {
             return Err(StubError::Unsupported { step });
         };
         Ok(Self {
+            watchdog: Watchdog::start(process.remote()),
             process,
             stops,
             frame,
@@ -192,7 +195,8 @@ impl Stub {
     }
 
     /// Like `enter`, but stops guest code early, with [`Exit::Time`], once `bell` is readable: an
-    /// eventfd by which other threads interrupt the program.
+    /// eventfd by which other threads interrupt the program. An [`interrupter`](Self::interrupter)
+    /// makes stops cheaper.
     ///
     /// # Errors
     ///
@@ -207,7 +211,7 @@ impl Stub {
         self.control.enter(&self.frame, context);
         self.resume()?;
         self.has_lost_registers = true;
-        if !self.stops.wait_unless(limit, bell)? {
+        if !self.wait(limit, bell)? {
             self.process.alarm();
             self.expect_stop()?;
         }
@@ -228,6 +232,21 @@ impl Stub {
             return Err(self.end(StubError::Trespass));
         }
         Ok(exit)
+    }
+
+    /// Returns whether the stub has stopped; if not, it is time to stop it.
+    fn wait(&mut self, limit: Duration, bell: Option<BorrowedFd<'_>>) -> io::Result<bool> {
+        let Some(watchdog) = self.watchdog.as_ref().filter(|_| bell.is_none()) else {
+            return self.stops.wait_unless(limit, bell);
+        };
+        let deadline = Instant::now() + limit;
+        watchdog.arm(deadline, self.grace);
+        let has_stopped = self.stops.block();
+        watchdog.disarm();
+        Ok(has_stopped?
+            || self
+                .stops
+                .wait(deadline.saturating_duration_since(Instant::now()))?)
     }
 
     /// Returns a function by which any thread stops guest code with [`Exit::Time`]: at once, or at
@@ -318,4 +337,4 @@ const STEP: Duration = Duration::from_millis(20);
 const SHORT_STEP: Duration = Duration::from_millis(2);
 /// A signal stops a program before its next instruction, so one that keeps computing for this long
 /// must have blocked it. Hosts measure processor time in ticks of up to 10 ms.
-const DEAF: Duration = Duration::from_millis(10);
+pub(crate) const DEAF: Duration = Duration::from_millis(10);

@@ -166,6 +166,7 @@ const F_SETSIG: c_int = 10;
 const SYS_MSEAL: c_long = 462;
 /// These start stubs, which then confine themselves further.
 const NATIVE: &[c_long] = &[
+    SYS_uname,
     SYS_execve,
     SYS_kill,
     SYS_setpgid,

@@ -192,9 +192,15 @@ fn stub_pages_are_immutable() {
 #[test]
 fn program_blocking_signals_is_killed() {
     // Uses its own frame, with all signals blocked, for `rt_sigreturn`, and loops forever.
+    kill_deaf_program(true);
+    kill_deaf_program(false);
+}
+
+fn kill_deaf_program(polls: bool) {
     let Some(mut test) = Test::new(deaf()) else {
         return;
     };
+    test.stub.watchdog.take_if(|_| polls);
     let frame = [
         (176, CODE + 16),
         (192, 0x2b_0000_0000_0033),
