@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 mod backoff;
+mod bursts;
 mod check;
 mod code_page;
 mod context;

@@ -15,6 +15,7 @@ use x86_dbt::native::{UserContext, UserStops, UserUnfit};
 use x86_dbt::{Cpu, ExitReason};
 
 use crate::backoff::{Backoffs, StackPage};
+use crate::bursts::{self, Bursts};
 use crate::check::{Checker, Checks};
 use crate::cost::{CostTracker, StopCause};
 use crate::counters::{Counters, Error};
@@ -37,6 +38,7 @@ pub struct NativePrograms {
     scans: Scans,
     profiler: Profiler,
     backoff: Backoffs,
+    bursts: Bursts,
     counters: Counters,
     /// The cost of entering and leaving a stub.
     round_trip: Duration,
@@ -92,6 +94,7 @@ impl NativePrograms {
             scans: Scans::default(),
             profiler: Profiler::default(),
             backoff: Backoffs::default(),
+            bursts: Bursts::default(),
             counters: Counters::default(),
             round_trip,
             has_v3,
@@ -174,7 +177,24 @@ impl NativePrograms {
         self.evict_idle(started);
         cpu.mmu_mut().set_speculative_walks(true);
         self.set_stops(cpu);
+        let mut has_returned = false;
         loop {
+            if std::mem::take(&mut has_returned) && self.is_in_burst(cpu) {
+                let exit = cpu.resume(
+                    platform,
+                    bursts::BUDGET.min(end.saturating_sub(cpu.ticks())),
+                );
+                self.bursts
+                    .ran_translated(cpu.native().initial_user_instructions().1);
+                has_returned = exit == ExitReason::UserMode;
+                if !has_returned && exit != ExitReason::Deadline
+                    || cpu.ticks() >= end
+                    || platform.is_over()
+                {
+                    return exit;
+                }
+                continue;
+            }
             if let Some(mut context) = self.user_code(cpu, platform) {
                 match self.enter(cpu, platform, &mut context) {
                     Some(exit) => return exit,
@@ -193,7 +213,16 @@ impl NativePrograms {
                 self.sample_program(cpu);
                 return exit;
             }
+            has_returned = true;
         }
+    }
+
+    /// Whether the kernel has returned to a native program that will soon enter it again.
+    fn is_in_burst(&mut self, cpu: &Cpu) -> bool {
+        let (root, registers) = (cpu.mmu().page_table_root(), cpu.registers());
+        self.after > 0
+            && self.native_roots().any(|native| native == root)
+            && self.bursts.predict(registers.rip, registers.gpr[RSP])
     }
 
     /// Runs the translator, and measures the current program if it is profiled.

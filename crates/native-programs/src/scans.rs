@@ -1,7 +1,7 @@
 //! Caches the scans of code pages by content. Builds and test suites start the same programs many
 //! times, and each new stub maps their pages again.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasher;
 
 use crate::code_page::{CodePage, Mask};
@@ -33,6 +33,7 @@ pub(crate) enum Scan {
 #[derive(Debug, Default)]
 pub(crate) struct Scans {
     results: HashMap<(u64, PageUse, Traps), Scan>,
+    harmless: HashSet<(u64, Traps)>,
     size: usize,
 }
 
@@ -43,6 +44,10 @@ impl Scans {
         }
         // With a random seed, no two pages collide in every run.
         let hash = code.hash(self.results.hasher().hash_one(0));
+        // A page that has run is not postponed again, which would cost a fault and three mappings.
+        if page_use == PageUse::Neighbour && self.harmless.contains(&(hash, traps)) {
+            return &Scan::Harmless;
+        }
         self.results
             .entry((hash, page_use, traps))
             .or_insert_with(|| {
@@ -54,7 +59,10 @@ impl Scans {
                         self.size += mask.as_ref().map_or(0, Mask::len);
                         Scan::Sensitive(mask)
                     }
-                    _ => Scan::Harmless,
+                    _ => {
+                        self.harmless.insert((hash, traps));
+                        Scan::Harmless
+                    }
                 }
             })
     }

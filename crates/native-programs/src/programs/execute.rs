@@ -45,6 +45,10 @@ impl NativePrograms {
         let read = clock.map_or(0, |(scale, start)| scale.now().saturating_sub(start));
         let passed = entered.elapsed().max(Duration::from_nanos(read));
         self.counters.time += passed;
+        if matches!(stop, Ok(NativeStop::Instruction(_) | NativeStop::Masked)) {
+            // With cold caches, the stop alone takes twice its measured time.
+            self.bursts.ran_natively(passed < self.round_trip * 5 / 2);
+        }
         // Also after an error: the program may have run and written to memory before it.
         from_stub(user, &context);
         if self
@@ -218,10 +222,11 @@ impl NativePrograms {
         let entered = Instant::now();
         let left = end.saturating_duration_since(entered).max(RUN_MIN);
         let kicker = cpu.kicker();
-        let Some(wakeup) = kicker.listen()? else {
+        // Kicks reach the stub through the relay.
+        if kicker.listen()?.is_none() {
             return Ok(Some(NativeStop::Interrupted));
-        };
-        let exit = space.stub.enter_unless(context, left, Some(wakeup));
+        }
+        let exit = space.stub.enter(context, left);
         space.cost.ran(entered.elapsed());
         kicker.ignore();
         context.rip = space.guest_rip(context.rip);

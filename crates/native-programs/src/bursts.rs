@@ -1,0 +1,98 @@
+//! Predicts whether a native program will enter its kernel again after a few instructions.
+//!
+//! System calls come in bursts, such as `open`, `fstat` and `read`, and so do page faults. The
+//! translator runs the code between them in less time than one stop takes.
+
+/// The instructions after which a translated program returns to its stub.
+pub(crate) const BUDGET: u64 = 8000;
+/// The short native runs after which translating their code is likely to pay.
+const THRESHOLD: i8 = 8;
+const COUNT_MAX: i8 = 48;
+/// A long translated run costs as much as this many short ones gain.
+const PENALTY: i8 = 3;
+const INDEX_BITS: u32 = 14;
+
+/// A table of saturating counters, as in a branch predictor. All programs share it, because builds
+/// and test suites start the same ones many times.
+#[derive(Debug)]
+pub(crate) struct Bursts {
+    counters: Box<[i8]>,
+    /// RIP and RSP at the previous return from the kernel.
+    previous: (u64, u64),
+    /// The counter whose outcome is not known yet.
+    pending: Option<usize>,
+}
+
+impl Default for Bursts {
+    fn default() -> Self {
+        Self {
+            counters: vec![0; 1 << INDEX_BITS].into(),
+            previous: (0, 0),
+            pending: None,
+        }
+    }
+}
+
+impl Bursts {
+    /// Whether the code after this return from the kernel should be translated.
+    pub(crate) fn predict(&mut self, rip: u64, rsp: u64) -> bool {
+        let (old_rip, old_rsp) = std::mem::replace(&mut self.previous, (rip, rsp));
+        // None of these depends on address randomization. The stack's depth tells callers apart.
+        let key = rip & 0xfff | (old_rip & 0xfff) << 12 | rsp.wrapping_sub(old_rsp) << 24;
+        let index = (key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - INDEX_BITS)) as usize;
+        self.pending = Some(index);
+        self.counters[index] >= THRESHOLD
+    }
+
+    pub(crate) fn ran_natively(&mut self, is_short: bool) {
+        self.update(|count| {
+            if is_short {
+                count + 1
+            } else {
+                count - i8::from(count > 0)
+            }
+        });
+    }
+
+    pub(crate) fn ran_translated(&mut self, has_entered_kernel: bool) {
+        self.update(|count| match has_entered_kernel {
+            true => count + 1,
+            false if count - PENALTY >= THRESHOLD => count - PENALTY,
+            false => -THRESHOLD,
+        });
+    }
+
+    fn update(&mut self, change: impl FnOnce(i8) -> i8) {
+        if let Some(index) = self.pending.take() {
+            self.counters[index] = change(self.counters[index]).min(COUNT_MAX);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a process that makes the same call from two depths, and computes after the second.
+    fn run(bursts: &mut Bursts, base: u64, is_first_short: bool) -> [bool; 2] {
+        bursts.predict(base, base);
+        [(64, is_first_short), (256, false)].map(|(depth, is_short)| {
+            let is_translated = bursts.predict(base + 0x123, base - depth);
+            match is_translated {
+                true => bursts.ran_translated(is_short),
+                false => bursts.ran_natively(is_short),
+            }
+            is_translated
+        })
+    }
+
+    #[test]
+    fn learns_across_randomized_processes_and_unlearns() {
+        let mut bursts = Bursts::default();
+        for process in 1..100 {
+            assert_eq!(run(&mut bursts, process << 20, true), [process > 8, false]);
+        }
+        let wrong = (1..100).filter(|process| run(&mut bursts, process << 20, false)[0]);
+        assert_eq!(wrong.count(), 14);
+    }
+}
