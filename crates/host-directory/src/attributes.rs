@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use rustix::fs::{
-    AtFlags, CWD, FileType, Gid, Statx, Timestamps, Uid, chown, major, minor, utimensat,
+    AtFlags, CWD, FileType, Gid, Statx, Timestamps, Uid, chownat, futimens, major, minor, utimensat,
 };
 use rustix::io::{Errno, Result};
 
@@ -78,7 +78,7 @@ impl Export {
             return Err(Errno::PERM);
         }
         let (uid, gid) = (Uid::from_raw_unchecked(uid), Gid::from_raw_unchecked(gid));
-        chown(host::path(file), Some(uid), Some(gid))
+        chownat(file, c"", Some(uid), Some(gid), AtFlags::EMPTY_PATH)
     }
 
     /// Changes the mode. A regular file's set-ID bits are only stored for guests: on the host, they
@@ -127,7 +127,9 @@ impl Export {
     /// Those of `utimensat`.
     pub fn set_times(&self, file: &File, times: &Timestamps) -> Result<()> {
         self.check_writable(file)?;
-        utimensat(CWD, host::path(file), times, AtFlags::empty())
+        host::or_by_path(futimens(file, times), || {
+            utimensat(CWD, host::path(file), times, AtFlags::empty())
+        })
     }
 }
 

@@ -25,6 +25,8 @@ const WIDENING_RETRIES: usize = 16;
 #[derive(Debug)]
 pub struct Export {
     root: Arc<File>,
+    /// Unlike other directories, `/` cannot move.
+    is_host_root: bool,
     read_only: bool,
     view: Option<View>,
     /// Absolute paths of the host: see [`protect`](Self::protect).
@@ -61,6 +63,7 @@ impl Export {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Ok(Self {
             root: Arc::new(rustix::fs::open(path, flags, Mode::empty())?.into()),
+            is_host_root: path == Path::new("/"),
             read_only,
             view: None,
             protected: Vec::new(),
@@ -118,7 +121,11 @@ impl Export {
     ///
     /// `ENOENT` if the host has moved it out of the export.
     pub fn path_of(&self, file: &File) -> Result<PathBuf> {
-        let (root, path) = (host::location(&self.root)?, host::location(file)?);
+        let root = match self.is_host_root {
+            true => "/".into(),
+            false => host::location(&self.root)?,
+        };
+        let path = host::location(file)?;
         Ok(path.strip_prefix(root).map_err(|_| Errno::NOENT)?.into())
     }
 

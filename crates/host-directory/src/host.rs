@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, Statx, StatxFlags, StatxTimestamp, chmod, makedev, open,
-    readlink, statx,
+    AtFlags, FileType, Mode, OFlags, Statx, StatxFlags, StatxTimestamp, chmod, fchmod, makedev,
+    open, readlink, statx,
 };
 use rustix::io::{Errno, Result};
 
@@ -88,7 +88,17 @@ pub fn location(file: &File) -> Result<PathBuf> {
 }
 
 pub(crate) fn set_mode(file: &File, mode: u32) -> Result<()> {
-    chmod(path(file), Mode::from_raw_mode(mode))
+    let mode = Mode::from_raw_mode(mode);
+    or_by_path(fchmod(file, mode), || chmod(path(file), mode))
+}
+
+/// Repeats a call that has refused a descriptor with `O_PATH`. Resolving its [`path`] takes several
+/// times as long as most calls themselves.
+pub(crate) fn or_by_path<T>(result: Result<T>, by_path: impl FnOnce() -> Result<T>) -> Result<T> {
+    match result {
+        Err(Errno::BADF) => by_path(),
+        result => result,
+    }
 }
 
 /// The file's type.

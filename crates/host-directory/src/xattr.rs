@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use rustix::buffer::spare_capacity;
-use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
+use rustix::fs::{XattrFlags, flistxattr, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::{Errno, Result};
 
 use crate::attributes::is_device;
@@ -122,7 +122,11 @@ impl Export {
 }
 
 pub(crate) fn host_names(file: &File) -> Result<Vec<Vec<u8>>> {
-    let list = read(|list| listxattr(host::path(file), spare_capacity(list)))?;
+    let list = read(|list| {
+        host::or_by_path(flistxattr(file, spare_capacity(list)), || {
+            listxattr(host::path(file), spare_capacity(list))
+        })
+    })?;
     let names = list
         .split(|&byte| byte == 0)
         .filter(|name| !name.is_empty());

@@ -5,6 +5,7 @@ mod attributes;
 mod directory_locks;
 mod files;
 mod guest;
+mod leases;
 mod locks;
 mod lookup;
 mod names;
@@ -32,6 +33,7 @@ use rustix::io::{Errno, Result};
 
 use crate::device::{RETRY, Request, Server};
 use agent::Agent;
+use leases::Leases;
 use locks::Locks;
 use lookup::{Caching, Static};
 use nodes::Nodes;
@@ -54,6 +56,9 @@ pub struct Directory {
     nodes: Nodes,
     handles: Handles,
     locks: Locks,
+    leases: Leases,
+    /// The driver keeps mappings coherent with I/O that bypasses its cache.
+    has_streams: bool,
     guest: Guest,
     /// Identifies this server in the guest's state.
     id: u64,
@@ -86,6 +91,8 @@ enum Activity {
     /// It has checked its permissions on this directory. If it continues with an entry without a
     /// LOOKUP, it has used a cached name.
     Searching(u64),
+    /// It has got a lease, whose timeout starts before its next request.
+    Leasing { parent: u64, node: u64 },
     /// It is in `read` on this handle. Any other READ comes from a page fault.
     Reading(u64),
     /// It may be in an append that Linux has split. The rest would have this offset in the guest,
@@ -112,6 +119,8 @@ impl Directory {
             nodes: Nodes::new(export, &status),
             handles: Handles::default(),
             locks: Locks::default(),
+            leases: Leases::default(),
+            has_streams: false,
             guest: Guest::default(),
             id: guest::new_server_id(),
             now: 0,
@@ -206,8 +215,10 @@ impl Directory {
     fn dispatch(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let (node, mut fields) = (request.node, Fields(request.arguments));
         let previous = self.activities.remove(&request.pid);
-        if let Some(Activity::Searching(parent)) = previous {
-            self.check_cached_name(request, parent)?;
+        match previous {
+            Some(Activity::Searching(parent)) => self.check_cached_name(request, parent)?,
+            Some(Activity::Leasing { parent, node }) => self.leases.confirm(parent, node, self.now),
+            _ => {}
         }
         match request.opcode {
             wire::INIT => self.init(fields, reply)?,
@@ -331,12 +342,24 @@ impl Directory {
             flags |= wire::POSIX_ACL | wire::DONT_MASK;
         }
         let (readahead, offered) = (fields.u32()?, fields.u32()?);
+        let offered_high = fields.u32().ok().filter(|_| offered & wire::INIT_EXT != 0);
+        let high = offered_high.unwrap_or(0) & wire::DIRECT_IO_ALLOW_MMAP;
+        self.has_streams =
+            high != 0 && minor >= wire::STREAMS_MINOR && self.static_part == Static::Nothing;
+        if self.has_streams {
+            flags |= wire::INIT_EXT;
+        }
         let agreed = [wire::MAJOR, wire::MINOR, readahead, flags & offered];
         let pages_max = wire::TRANSFER_MAX / 4096;
         let limits = [0, wire::TRANSFER_MAX, TIME_GRANULARITY_NS, pages_max];
         put(reply, &[], &agreed.map(u64::from));
         put(reply, &[], &limits.map(u64::from));
-        put(reply, &[], &[0; 8]);
+        put(
+            reply,
+            &[],
+            &[if self.has_streams { high.into() } else { 0 }],
+        );
+        put(reply, &[], &[0; 7]);
         self.is_mounted = true;
         Ok(())
     }
@@ -345,6 +368,7 @@ impl Directory {
         self.nodes.clear();
         self.handles = Handles::default();
         self.locks.clear();
+        self.leases = Leases::default();
         self.held_replies.clear();
         self.guest.state().files.retain(|key, _| key.0 != self.id);
         self.agent.waits.clear();

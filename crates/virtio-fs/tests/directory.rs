@@ -19,6 +19,7 @@ const ESTALE: u16 = 116;
 struct Share {
     server: Directory,
     path: PathBuf,
+    now: u64,
     _outside: TempDir,
 }
 
@@ -39,6 +40,7 @@ impl Share {
         Self {
             server,
             path,
+            now: 0,
             _outside: outside,
         }
     }
@@ -46,7 +48,8 @@ impl Share {
     fn ask(&mut self, opcode: u32, node: u64, words: &[u64], text: &str) -> Result<Vec<u8>, u16> {
         let words = words.iter().flat_map(|word| word.to_le_bytes());
         let arguments: Vec<_> = words.chain(text.bytes()).chain([0]).collect();
-        let (request, mut reply) = (Request::new(opcode, node, &arguments), Vec::new());
+        let (mut request, mut reply) = (Request::new(opcode, node, &arguments), Vec::new());
+        request.now = self.now;
         self.server.handle(request, &mut reply).map(|()| reply)
     }
 
@@ -587,5 +590,60 @@ fn unlock_and_append_wait_for_a_mapping_of_pages_that_were_read() {
         share.server.handle(release, &mut Vec::new()).unwrap();
         finish(&mut share).unwrap();
         assert_eq!(share.on_host("a"), if appends { "newer" } else { "new" });
+    }
+}
+
+#[test]
+fn parent_waits_while_a_leased_name_is_outdated() {
+    for is_restored in [false, true] {
+        let mut share = Share::new(false);
+        share.server = share.server.with_refresh_agent();
+        let timeout = |share: &mut Share, name| word(&share.ask(1, ROOT, &[], name).unwrap(), 32);
+        let search = |share: &mut Share| share.ask(3, ROOT, &[0, 0], "").map(drop);
+        for name in ["d", "removed"] {
+            fs::create_dir(share.path.join(name)).unwrap();
+            assert_eq!(
+                [name; 4].map(|name| timeout(&mut share, name)),
+                [0, 0, 0, 1]
+            );
+        }
+        share.ask(11, ROOT, &[], "removed").unwrap();
+        share.ask(12, ROOT, &[ROOT], "d\0e").unwrap();
+        assert_eq!(search(&mut share), Ok(()), "the guest's own changes");
+        let state = share.server.state().unwrap();
+        fs::rename(share.path.join("e"), share.path.join("f")).unwrap();
+        if is_restored {
+            share.server.restore(&state).unwrap();
+        }
+        for expected in [Err(RETRY), Err(RETRY), Ok(())] {
+            assert_eq!(search(&mut share), expected);
+            share.now += 20_000_000;
+        }
+        assert_eq!(["f"; 5].map(|name| timeout(&mut share, name)), [0; 5]);
+    }
+}
+
+#[test]
+fn streams_bypass_the_cache_only_if_the_driver_can_map_them() {
+    for (minor, high_flags, has_streams) in [(37, 0, false), (41, 0, false), (41, 1 << 4, true)] {
+        let mut share = Share::new(false);
+        share
+            .ask(26, 0, &[7 | minor << 32, 1 << 62, high_flags], "")
+            .unwrap();
+        let state = share.server.state().unwrap();
+        share.server.restore(&state).unwrap();
+        for (name, size, access, is_stream) in [
+            ("small", 9, 0, false),
+            ("large", 1 << 20, 0, true),
+            ("large", 1 << 20, 1, false),
+            ("output", 0, 1, true),
+            ("db", 1 << 20, O_RDWR, false),
+            ("db-journal", 0, O_RDWR, true),
+        ] {
+            fs::write(share.path.join(name), vec![0; size]).unwrap();
+            let node = share.find(name);
+            let flags = word(&share.ask(14, node, &[access], "").unwrap(), 8);
+            assert_eq!(flags & 1 != 0, is_stream && has_streams, "{name}");
+        }
     }
 }

@@ -11,11 +11,12 @@ use test_support::require;
 
 use super::RunOutput;
 
-/// Defines the tests that call `$check` as root and as another user, on the old and newest kernel.
+/// Defines the tests that call `$check` as root and as another user, on old and new kernels.
 macro_rules! for_each_account {
     ($check:path) => {
         for_each_account!($check, root_on_6_1, true, "6.1", "system test");
         for_each_account!($check, user_on_latest, false, "latest", "system test");
+        for_each_account!($check, long_root_on_6_12, true, "6.12", "long test");
         for_each_account!($check, long_user_on_6_1, false, "6.1", "long test");
         for_each_account!($check, long_root_on_latest, true, "latest", "long test");
     };

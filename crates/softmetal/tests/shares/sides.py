@@ -280,6 +280,39 @@ def dirty_pages(side: Side) -> None:
     side.expect("m.close(); f.close(); log.close(); sh('sync; cat tail')", "ABc")
 
 
+def streams(side: Side) -> None:
+    """Files that bypass the guest's cache agree with their mappings."""
+    for name, mode in [("stream", "wb"), ("stream-journal", "w+b")]:
+        side.expect(f"out = open({name!r}, {mode!r}, 0); out.write(bytes(1 << 20))", 1 << 20)
+        side.expect(f"f = out if out.readable() else open({name!r}, 'r+b')")
+        side.expect("m = mmap.mmap(f.fileno(), 0); m[0] = 65; os.pwrite(out.fileno(), b'b', 1)", 1)
+        side.expect("m[2] = 67; m[:3], os.pread(f.fileno(), 3, 0)", (b"AbC", b"AbC"))
+        side.expect(f"m.close(); f.close(); out.close(); sh('sync; head -c 3 {name}')", "AbC")
+    side.expect("f = open('stream', 'rb', 0); kinds = mmap.MAP_SHARED, mmap.MAP_PRIVATE")
+    side.expect("views = [mmap.mmap(f.fileno(), 0, kind, mmap.PROT_READ) for kind in kinds]")
+    side.expect("out = open('stream', 'r+b'); m = mmap.mmap(out.fileno(), 0); m[1] = 66")
+    side.expect("{f.read(3), *(view[:3] for view in views)}", {b"ABC"})
+    side.expect("del views, m; out.close()")
+    sh("printf host 1<> stream")
+    side.expect("os.pread(f.fileno(), 4, 0), f.close()", (b"host", None))
+
+
+def leased_names(side: Side) -> None:
+    """A guest that keeps using a path never sees a directory that the host has moved away."""
+    for top in (f"leased{number}" for number in range(10)):
+        sh(f"mkdir -p {top}/d; : > {top}/d/file; : > {top}/wait")
+        side.start(f"""
+for n in range(1 << 30):
+    waits, exists = os.path.exists('{top}/wait'), os.path.exists('{top}/d/file')
+    if n == 20: print(exists, flush=True)
+    if not waits: break
+exists""")
+        equal(side.result(), True)
+        os.rename(f"{top}/d", f"{top}/moved")
+        os.unlink(f"{top}/wait")
+        equal(side.result(), False)
+
+
 def references_outlive_names(side: Side) -> None:
     script = "echo old > a; echo new > b; : > m; mount --bind a m; mv b a; cat m; umount m"
     side.expect(f"sh({script!r})", "old")
@@ -453,6 +486,8 @@ def coherence(seeds: str) -> None:
         for side in host, first:
             side.expect("deadlock()", [False, True])
         dirty_pages(first)
+        streams(first)
+        leased_names(first)
         references_outlive_names(first)
         first.expect("os.mkdir('many'); hold_files(4); sh('cat many/* | wc -c')", "1196")
         roots_rights(first, second)

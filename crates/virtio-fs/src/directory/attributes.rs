@@ -2,7 +2,8 @@
 
 use host_directory::host;
 use rustix::fs::{
-    OFlags, Statx, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, fstatvfs, ftruncate, makedev,
+    FileType, OFlags, Statx, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, fstatvfs, ftruncate,
+    makedev,
 };
 use rustix::io::{Errno, Result};
 
@@ -41,11 +42,17 @@ impl Directory {
         request: Request<'_>,
         reply: &mut Vec<u8>,
     ) -> Result<()> {
+        self.check_leases(request.node)?;
         let may_cache = self.watch_node(request.node);
         let (id, mut status) = (request.node, self.status(request.node)?);
         let seconds = self.attribute_seconds(id, &status, may_cache);
         if host::kind(&status).is_dir() {
             self.note_activity(request.pid, Activity::Searching(id));
+            // Each request reads the extended attributes of a changing directory again, which is
+            // slow with `O_PATH`. If this fails, that descriptor stays.
+            if host::is_racy(&status) && host::mode(&status) & 0o400 != 0 {
+                let _ = self.nodes.readable(id, FileType::Directory);
+            }
         } else if let Some(handle) = read_handle(request).filter(|_| seconds == 0) {
             self.note_activity(request.pid, Activity::Reading(handle));
             // Linux drops its pages exactly if the mtime is new. No program sees this one.

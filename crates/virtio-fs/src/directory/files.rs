@@ -20,6 +20,8 @@ use super::wire::{Fields, put};
 use super::{Activity, Directory};
 use crate::Request;
 
+/// Linux sets it only for reads that bypass its cache.
+const READ_LOCKOWNER: u32 = 1 << 1;
 /// The data are dirty pages of a mapping, and no program waits for the result.
 const WRITE_CACHE: u32 = 1 << 0;
 const WRITE_KILL_SUIDGID: u32 = 1 << 2;
@@ -34,19 +36,28 @@ impl Directory {
         previous: Option<Activity>,
         reply: &mut Vec<u8>,
     ) -> Result<()> {
-        let (number, offset, length) = Fields(request.arguments).range()?;
+        let mut fields = Fields(request.arguments);
+        let (number, offset, length) = fields.range()?;
         if self.static_part == Static::Everything {
             let file = self.nodes.readable(request.node, FileType::RegularFile)?;
             return read_at(&file, offset, length, reply);
         }
         read_at(&self.descriptor(number)?.file, offset, length, reply)?;
-        let node = self.nodes.get(self.handles.get(number)?.node)?;
+        let handle = self.handles.get(number)?;
+        if handle.is_stream && fields.u32()? & READ_LOCKOWNER != 0 {
+            return Ok(());
+        }
+        let node = self.nodes.get(handle.node)?;
+        node.pages.read_end = node
+            .pages
+            .read_end
+            .max(offset.saturating_add(length as u64));
         node.pages.has_pages = true;
         node.pages.explicit_mtime = None;
         if node.read_write_opens > 0 {
             node.pages.note_read(offset, reply, reply.len() < length);
         }
-        match previous == Some(Activity::Reading(number)) {
+        match previous == Some(Activity::Reading(number)) && !handle.is_stream {
             true => self.note_activity(request.pid, Activity::Reading(number)),
             false => node.pages.is_mapped = true,
         }
@@ -64,13 +75,22 @@ impl Directory {
         let (flags, _, open_flags, _) =
             (fields.u32()?, fields.u64()?, fields.u32()?, fields.u32()?);
         let (data, open_flags) = (fields.bytes(length)?, OFlags::from_bits_retain(open_flags));
-        let Handle { node: id, purpose } = self.handles.get(number)?;
+        let Handle {
+            node: id,
+            purpose,
+            is_stream,
+        } = self.handles.get(number)?;
         // A mapping does not see a write that bypasses the cache, and its write-back would undo it.
         let pages = &self.nodes.get(id)?.pages;
-        let bypasses_mapping = purpose == Purpose::Append
-            && (pages.is_mapped
-                || pages.is_mappable_from(offset)
-                || self.agent.waits.contains_key(&request.unique));
+        let bypasses_cache = is_stream || purpose == Purpose::Append;
+        let may_be_mapped = match is_stream {
+            // Linux has written and dropped these pages, but a fault may have read them again.
+            true => pages.is_mapped && offset < pages.read_end,
+            false => pages.is_mapped || pages.is_mappable_from(offset),
+        };
+        let bypasses_mapping = bypasses_cache
+            && flags & WRITE_CACHE == 0
+            && (may_be_mapped || self.agent.waits.contains_key(&request.unique));
         let mut written = length;
         if flags & WRITE_CACHE != 0 {
             self.write_back(number, offset, data).map_err(|error| {
@@ -87,16 +107,22 @@ impl Directory {
             if flags & WRITE_KILL_SUIDGID != 0 {
                 self.nodes.export.clear_set_id_bits(&file)?;
             }
+            if is_stream {
+                self.remove_capabilities(&file)?;
+                // A `read` may have done the same, and a later mapping would keep its pages.
+                let pages = &mut self.nodes.get(id)?.pages;
+                pages.expected = pages.expected.filter(|_| offset >= pages.read_end);
+            }
             self.nodes.get(id)?.pages.explicit_mtime = None;
-            written = match purpose {
-                Purpose::Append => write_at(&file, offset, data)?,
-                _ if open_flags.contains(OFlags::APPEND) => {
-                    self.append_through(request.pid, previous, number, offset, data)?
-                }
-                _ => self.write_through(id, &file, offset, data)?,
+            written = if bypasses_cache {
+                write_at(&file, offset, data)?
+            } else if open_flags.contains(OFlags::APPEND) {
+                self.append_through(request.pid, previous, number, offset, data)?
+            } else {
+                self.write_through(id, &file, offset, data)?
             };
             // For other handles, Linux sends FSYNC.
-            if purpose == Purpose::Append && open_flags.intersects(OFlags::SYNC) {
+            if bypasses_cache && open_flags.intersects(OFlags::SYNC) {
                 fsync(&file)?;
             }
         }

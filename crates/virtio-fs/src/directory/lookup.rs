@@ -40,7 +40,8 @@ pub(super) enum Static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(super) enum Caching {
-    /// Nothing. Linux then drops the inode and its pages with the last reference.
+    /// Nothing, except for a [leased](super::leases) name. Linux then drops the inode and its pages
+    /// with the last reference.
     Never,
     /// The name, for one timer tick, so that the pages of a program or library stay. The server
     /// checks the name itself whenever the guest has used it: see `Activity::Searching`.
@@ -59,7 +60,7 @@ impl Directory {
         }
         self.warn_if_agent_is_killed();
         let may_cache = self.watch(name);
-        match self.look_up_name(name, may_cache, reply) {
+        match self.look_up_name(request.pid, name, may_cache, reply) {
             Err(Errno::NOENT) if may_cache => {
                 // Node 0 also says that the name is missing, and unlike the error it is cached.
                 put(reply, &[0, 0, STATIC_SECONDS], &[]);
@@ -71,7 +72,13 @@ impl Directory {
         }
     }
 
-    fn look_up_name(&mut self, name: Name<'_>, may_cache: bool, reply: &mut Vec<u8>) -> Result<()> {
+    fn look_up_name(
+        &mut self,
+        pid: u32,
+        name: Name<'_>,
+        may_cache: bool,
+        reply: &mut Vec<u8>,
+    ) -> Result<()> {
         let directory = self.nodes.directory(name.0)?;
         let file = self.nodes.export.look_up(&directory, name.1)?;
         let status = self.nodes.export.attributes(&file)?;
@@ -81,7 +88,8 @@ impl Directory {
         if caching != Caching::Static {
             self.nodes.hold(id, Arc::new(file));
         }
-        self.put_entry(id, &status, may_cache, reply)
+        let is_leased = self.lease(pid, name, id);
+        self.put_entry(id, &status, may_cache || is_leased, reply)
     }
 
     pub(super) fn is_static(&self, (parent, name): Name<'_>) -> bool {
@@ -163,7 +171,7 @@ impl Directory {
                 // A file keeps its pages, and is found by name whenever it is used.
                 false => (0, node.kind.is_file().into()),
             },
-            Caching::Never => (0, 0),
+            Caching::Never => (0, may_cache.into()),
             Caching::Program => (0, 1),
             Caching::MountPoint | Caching::Static => (UNLIMITED_SECONDS, 0),
         };

@@ -124,6 +124,7 @@ impl Directory {
             let node = self.nodes.get(id)?;
             node.remove_name(old);
             node.add_name(new);
+            self.leases.rename(id, old, Some(new));
         }
         Ok(())
     }
@@ -136,6 +137,7 @@ impl Directory {
         };
         let node = self.nodes.get(id)?;
         node.remove_name(name);
+        self.leases.rename(id, name, None);
         // NFS only renames a file that is held, and then its directory cannot be removed.
         let is_renamed = |path: std::path::PathBuf| {
             path.file_name()

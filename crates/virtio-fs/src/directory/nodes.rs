@@ -27,7 +27,7 @@ const DEPTH_MAX: usize = 1 << 16;
 /// A parent's node ID, and a name in that directory.
 pub(super) type Name<'a> = (u64, &'a [u8]);
 /// Mount, device and inode. Linux does not allow one node for two bind mounts of a directory.
-type Identity = (u64, u64, u64);
+pub(super) type Identity = (u64, u64, u64);
 
 #[derive(Debug)]
 pub(super) struct Nodes {
@@ -90,8 +90,12 @@ impl Node {
         }
     }
 
+    pub(super) fn identity(&self) -> Identity {
+        self.identity.unwrap_or_default()
+    }
+
     pub(super) fn device(&self) -> u64 {
-        self.identity.unwrap_or_default().1
+        self.identity().1
     }
 
     fn has_name(&self, name: Name<'_>) -> bool {
@@ -355,7 +359,7 @@ impl Nodes {
     }
 
     fn held(&mut self, id: u64) -> Option<Arc<File>> {
-        if id == ROOT {
+        if id == ROOT && !self.held.contains_key(&id) {
             return Some(Arc::clone(self.export.root()));
         }
         let held = self.held.get_mut(&id)?;

@@ -12,6 +12,7 @@ use rustix::io::{Errno, Result};
 use super::Directory;
 use super::lookup::{Caching, Static};
 use super::names::creator;
+use super::nodes::Node;
 use super::page_cache::version;
 use super::refresh::{Barrier, OpenFile, Scope};
 use super::wire::{self, Fields, put};
@@ -25,6 +26,8 @@ const FOPEN_NOFLUSH: u64 = 1 << 5;
 const HANDLES_MAX: usize = 1 << 20;
 /// So many open files keep their descriptors even if others have used up this process's.
 const DESCRIPTORS_MIN: usize = 8;
+/// Linux pins a reader's whole buffer, which costs more than caching a small file.
+const STREAM_SIZE_MIN: u64 = 1 << 20;
 const CAPABILITIES: &[u8] = b"security.capability";
 
 /// The guest's open files.
@@ -43,6 +46,8 @@ pub(super) struct Handles {
 pub(super) struct Handle {
     pub(super) node: u64,
     pub(super) purpose: Purpose,
+    /// `read` and `write` bypass the guest's cache: see [`Directory::is_stream`].
+    pub(super) is_stream: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,9 +126,8 @@ impl Directory {
         let export = &self.nodes.export;
         let file = export.reopen(&found, purpose.access() | flags & OFlags::TRUNC)?;
         let truncates = flags.contains(OFlags::TRUNC);
-        // Linux removes capabilities only for the writes that go through its cache.
-        if (truncates || purpose == Purpose::Append) && export.xattr(&file, CAPABILITIES).is_ok() {
-            export.remove_xattr(&file, CAPABILITIES)?;
+        if truncates || purpose == Purpose::Append {
+            self.remove_capabilities(&file)?;
         }
         if truncates {
             if fuse_flags & OPEN_KILL_SUIDGID != 0 {
@@ -131,7 +135,7 @@ impl Directory {
             }
             self.nodes.get(id)?.pages.forget(0, u64::MAX);
         }
-        self.finish_open(Handle { node: id, purpose }, file, reply)
+        self.finish_open(id, purpose, file, reply)
     }
 
     /// Finds a node's file. If a static one has changed, `ESTALE` makes Linux look its path up
@@ -178,20 +182,63 @@ impl Directory {
             file => file,
         }?;
         let node = self.add_created(request.node, name, host::reference(&file)?, reply)?;
-        self.finish_open(Handle { node, purpose }, file, reply)
+        self.finish_open(node, purpose, file, reply)
+    }
+
+    /// Linux does this only for the writes that go through its cache.
+    pub(super) fn remove_capabilities(&self, file: &File) -> Result<()> {
+        match self.nodes.export.xattr(file, CAPABILITIES) {
+            Ok(_) => self.nodes.export.remove_xattr(file, CAPABILITIES),
+            Err(_) => Ok(()),
+        }
+    }
+
+    /// Whether a new open file will probably pass over its data once, and not map it. Without the
+    /// cache, each `read` or `write` is one request instead of two or three, and allocates no
+    /// pages. A wrong guess costs only time.
+    fn is_stream(&self, id: u64, purpose: Purpose, size: u64) -> bool {
+        let is_unused = |node: &&Node| node.opens == 0 && node.caching == Caching::Never;
+        let Some(node) = self.nodes.peek(id).filter(is_unused) else {
+            return false;
+        };
+        let name = node.names.first().map_or(&[][..], |name| &name.1);
+        // Linux reads a module into its own memory, which some drivers cannot do without the cache.
+        let is_module = || name.split(|&byte| byte == b'.').any(|part| part == b"ko");
+        self.has_streams
+            && match purpose {
+                Purpose::Read => size >= STREAM_SIZE_MIN && !is_module(),
+                Purpose::Write => true,
+                Purpose::ReadWrite => name.ends_with(b"-journal"),
+                Purpose::Append | Purpose::Refresh => false,
+            }
     }
 
     /// Appends `struct fuse_open_out`.
-    fn finish_open(&mut self, handle: Handle, file: File, reply: &mut Vec<u8>) -> Result<()> {
-        let is_valid = self.revalidate(handle.node, &host::status(&file)?)?;
+    fn finish_open(
+        &mut self,
+        id: u64,
+        purpose: Purpose,
+        file: File,
+        reply: &mut Vec<u8>,
+    ) -> Result<()> {
+        let status = host::status(&file)?;
+        let is_stream = self.is_stream(id, purpose, status.stx_size);
+        let handle = Handle {
+            node: id,
+            purpose,
+            is_stream,
+        };
+        let is_valid = self.revalidate(id, &status)?;
         let node = self.nodes.get(handle.node)?;
         let flags = match handle.purpose {
             Purpose::Refresh => {
                 node.pages.has_pages = false;
+                node.pages.read_end = 0;
                 self.update_open_file(handle.node, OpenFile::start_refresh);
                 FOPEN_NOFLUSH
             }
             Purpose::Append => FOPEN_DIRECT_IO,
+            _ if is_stream => FOPEN_DIRECT_IO,
             // The pages that the guest may modify must be read again, to get their hashes.
             Purpose::ReadWrite if node.read_write_opens == 0 => 0,
             _ if !is_valid => 0,
@@ -285,7 +332,9 @@ impl Directory {
 
     /// Closes a file, which also releases the locks that were taken through it.
     pub(super) fn release(&mut self, unique: u64, number: u64) -> Result<()> {
-        let Handle { node: id, purpose } = self.handles.get(number)?;
+        let Handle {
+            node: id, purpose, ..
+        } = self.handles.get(number)?;
         let is_last = self.nodes.get(id)?.opens == 1;
         if is_last && self.locks.is_reserved(id) {
             self.await_agent(unique, Barrier::Release, Scope::Transaction)?;

@@ -42,6 +42,8 @@ pub(super) struct PageCache {
     /// The file then, with the guest's own changes since.
     pub(super) expected: Option<Stamp>,
     pub(super) has_pages: bool,
+    /// The end of the pages that were read since the last refresh.
+    pub(super) read_end: u64,
     /// FUSE does not report `mmap`, but page faults and write-back show it.
     pub(super) is_mapped: bool,
     /// An mtime that the guest has set, and that the write-back of older stores must keep.

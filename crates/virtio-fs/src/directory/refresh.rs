@@ -299,12 +299,15 @@ impl Directory {
         change: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
         let node = self.writable(id)?.nodes.peek(id);
+        // Without a reader there is no mapping, and the next open compares the file itself.
         let current = node
+            .filter(|node| node.opens > node.write_only_opens)
             .and_then(|node| node.open.first().filter(|_| !is_outdated(node)))
             .cloned();
         change(self)?;
         if let Some(file) = current {
-            self.nodes.get(id)?.pages.expected = current_stamp(&file);
+            let expected = &mut self.nodes.get(id)?.pages.expected;
+            *expected = expected.and_then(|_| current_stamp(&file));
         }
         Ok(())
     }

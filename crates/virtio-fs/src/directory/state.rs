@@ -9,6 +9,7 @@ use rustix::fs::{FileType, MemfdFlags, OFlags, memfd_create};
 use rustix::io::Errno;
 
 use super::Directory;
+use super::leases::LeaseState;
 use super::lookup::{Caching, Static};
 use super::nodes::{NODES_MAX, Node, ROOT};
 use super::open::Handle;
@@ -28,6 +29,8 @@ pub struct DirectoryState {
     is_mounted: bool,
     has_agent: bool,
     has_overlay: bool,
+    has_streams: bool,
+    leases: Vec<LeaseState>,
     root_locks: Vec<Lock>,
     latest_node: u64,
     latest_handle: u64,
@@ -99,6 +102,8 @@ impl Directory {
             is_mounted: self.is_mounted,
             has_agent: self.agent.exists,
             has_overlay: guest.watches.has_overlay,
+            has_streams: self.has_streams,
+            leases: self.leases.state(self.now),
             root_locks: self.held_locks(ROOT),
             latest_node: self.nodes.latest,
             latest_handle: self.handles.latest,
@@ -206,6 +211,8 @@ impl Directory {
                 .map(|saved| (saved.id, saved.node()))
                 .collect(),
         );
+        self.has_streams = state.has_streams;
+        self.restore_leases(&state.leases);
         for &(number, handle) in &state.handles {
             if !self.nodes.get(handle.node)?.kind.is_file() {
                 return Err(Errno::INVAL.into());

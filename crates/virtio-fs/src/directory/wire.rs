@@ -61,6 +61,11 @@ pub(super) const POSIX_ACL: u32 = 1 << 20;
 pub(super) const MAX_PAGES: u32 = 1 << 22;
 pub(super) const CACHE_SYMLINKS: u32 = 1 << 23;
 pub(super) const HANDLE_KILLPRIV_V2: u32 = 1 << 28;
+pub(super) const INIT_EXT: u32 = 1 << 30;
+/// In the second word of flags.
+pub(super) const DIRECT_IO_ALLOW_MMAP: u32 = 1 << 4;
+/// The minor version of Linux 6.12, the oldest with which streams are tested.
+pub(super) const STREAMS_MINOR: u32 = 41;
 
 /// The size of `struct fuse_entry_out`.
 pub(super) const ENTRY_SIZE: usize = 128;

@@ -1,0 +1,188 @@
+//! Lets the guest cache the names of busy directories for one timer tick, and stays coherent.
+//!
+//! Before Linux uses a cached name, it checks its permissions on the parent, whose attributes are
+//! never cached. That GETATTR compares the leased names with the host's, and is postponed until an
+//! outdated one has expired. A path then takes one request for each component instead of two.
+
+use host_directory::host;
+use rustc_hash::{FxHashMap, FxHashSet};
+use rustix::io::Result;
+
+use super::lookup::{Caching, Static};
+use super::nodes::{Identity, Name, ROOT};
+use super::{Activity, Directory, POSTPONE};
+
+/// A timeout of 1 ns lasts up to two ticks, of at most 10 ms each.
+const TERM_NS: u64 = 30_000_000;
+/// The timeout begins when the thread handles the reply, which only its next request proves.
+const UNCONFIRMED_NS: u64 = 1_000_000_000;
+/// Each lease costs a `statx` in its parent's GETATTR, so a walk that visits each directory once
+/// gets none.
+const LOOKUPS_MIN: u8 = 4;
+const SIBLINGS_MAX: usize = 16;
+const DIRECTORIES_MAX: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct Leases {
+    by_parent: FxHashMap<u64, Vec<Lease>>,
+    lookups: FxHashMap<Identity, u8>,
+    /// Parents in which the host has changed a leased name. They stop the guest only once.
+    contended: FxHashSet<u64>,
+}
+
+#[derive(Debug)]
+struct Lease {
+    node: u64,
+    name: Box<[u8]>,
+    identity: Identity,
+    /// The latest grant or confirmation.
+    since: u64,
+    unconfirmed: u32,
+}
+
+impl Lease {
+    fn is_live(&self, now: u64) -> bool {
+        let term = if self.unconfirmed == 0 {
+            TERM_NS
+        } else {
+            UNCONFIRMED_NS
+        };
+        now.saturating_sub(self.since) < term
+    }
+}
+
+impl Leases {
+    fn grant(&mut self, name: Name<'_>, node: u64, identity: Identity, now: u64) -> bool {
+        if self.lookups.len() >= DIRECTORIES_MAX {
+            self.lookups.clear();
+            self.contended.clear();
+            self.by_parent
+                .retain(|_, all| all.iter().any(|lease| lease.is_live(now)));
+        }
+        let lookups = self.lookups.entry(identity).or_default();
+        *lookups = lookups.saturating_add(1);
+        if *lookups < LOOKUPS_MIN || self.contended.contains(&name.0) {
+            return false;
+        }
+        let old = self.take(name, node);
+        let siblings = self.by_parent.entry(name.0).or_default();
+        if old.is_none() && siblings.len() >= SIBLINGS_MAX {
+            return false;
+        }
+        siblings.push(Lease {
+            node,
+            name: name.1.into(),
+            identity,
+            since: now,
+            unconfirmed: old.map_or(1, |old| old.unconfirmed.saturating_add(1)),
+        });
+        true
+    }
+
+    /// Notes that a thread which got a lease has made another request.
+    pub(super) fn confirm(&mut self, parent: u64, node: u64, now: u64) {
+        let siblings = self.by_parent.get_mut(&parent).into_iter().flatten();
+        for lease in siblings.filter(|lease| lease.node == node) {
+            (lease.since, lease.unconfirmed) = (now, lease.unconfirmed.saturating_sub(1));
+        }
+    }
+
+    /// Follows the guest's own rename or removal, which it also applies to its cache.
+    pub(super) fn rename(&mut self, node: u64, old: Name<'_>, new: Option<Name<'_>>) {
+        if let (Some(mut lease), Some(new)) = (self.take(old, node), new) {
+            lease.name = new.1.into();
+            self.by_parent.entry(new.0).or_default().push(lease);
+        }
+    }
+
+    fn take(&mut self, name: Name<'_>, node: u64) -> Option<Lease> {
+        let siblings = self.by_parent.get_mut(&name.0)?;
+        let at = siblings
+            .iter()
+            .position(|lease| lease.node == node && *lease.name == *name.1)?;
+        let lease = siblings.swap_remove(at);
+        if siblings.is_empty() {
+            self.by_parent.remove(&name.0);
+        }
+        Some(lease)
+    }
+
+    /// The parent, name and node of each lease that is live at `now`.
+    pub(super) fn state(&self, now: u64) -> Vec<LeaseState> {
+        let mut all = Vec::new();
+        for (&parent, siblings) in &self.by_parent {
+            let live = siblings.iter().filter(|lease| lease.is_live(now));
+            all.extend(live.map(|lease| (parent, lease.name.clone(), lease.node)));
+        }
+        all.sort_unstable();
+        all
+    }
+}
+
+pub(super) type LeaseState = (u64, Box<[u8]>, u64);
+
+impl Directory {
+    /// Whether the guest may cache `name`, by which the thread `pid` has found the node `id`.
+    pub(super) fn lease(&mut self, pid: u32, name: Name<'_>, id: u64) -> bool {
+        // An agent implies Linux's driver. A static root's attributes are cached.
+        let is_checked =
+            self.agent.exists && (name.0 != ROOT || self.static_part == Static::Nothing);
+        let is_granted = is_checked
+            && self.nodes.peek(id).is_some_and(|node| {
+                node.kind.is_dir()
+                    && node.caching == Caching::Never
+                    && self.leases.grant(name, id, node.identity(), self.now)
+            });
+        if is_granted {
+            self.note_activity(
+                pid,
+                Activity::Leasing {
+                    parent: name.0,
+                    node: id,
+                },
+            );
+        }
+        is_granted
+    }
+
+    /// Postpones the request while the guest may have an outdated name in `parent`.
+    pub(super) fn check_leases(&mut self, parent: u64) -> Result<()> {
+        let Some(siblings) = self.leases.by_parent.get_mut(&parent) else {
+            return Ok(());
+        };
+        siblings.retain_mut(|lease| {
+            lease.since = lease.since.min(self.now);
+            lease.is_live(self.now)
+        });
+        let directory = self.nodes.directory(parent)?;
+        let is_current = |lease: &Lease| {
+            host::entry_status(&directory, &lease.name).is_ok_and(|found| {
+                host::kind(&found).is_dir() && super::nodes::identity(&found) == lease.identity
+            })
+        };
+        if siblings.iter().all(is_current) {
+            return Ok(());
+        }
+        self.leases.contended.insert(parent);
+        Err(POSTPONE)
+    }
+
+    /// The term of a restored lease begins with its first check.
+    pub(super) fn restore_leases(&mut self, saved: &[LeaseState]) {
+        for (parent, name, node) in saved.iter().cloned() {
+            if let Some(known) = self.nodes.peek(node) {
+                self.leases
+                    .by_parent
+                    .entry(parent)
+                    .or_default()
+                    .push(Lease {
+                        node,
+                        name,
+                        identity: known.identity(),
+                        since: u64::MAX,
+                        unconfirmed: 0,
+                    });
+            }
+        }
+    }
+}
