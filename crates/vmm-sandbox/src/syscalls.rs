@@ -240,6 +240,7 @@ impl Calls {
                     F_SETLEASE,
                     F_SETSIG,
                     F_ADD_SEALS,
+                    F_GET_SEALS,
                 ] {
                     allow(SYS_fcntl, &[equal(1, command)]);
                 }
