@@ -13,6 +13,7 @@ mod error;
 mod file;
 mod mapped;
 mod memory;
+mod on_demand;
 mod origin;
 mod pages;
 mod shared;

@@ -1,9 +1,12 @@
 //! Guest memory as files, which other processes can map.
 
+use std::cell::RefCell;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use user_stubs::FILES_MAX;
 use vm_memory::{FileOffset, GuestMemoryBackend, GuestMemoryRegion};
+
+use crate::LazyMemory;
 
 /// A range of guest memory whose content is in a file.
 #[derive(Clone, Debug)]
@@ -36,6 +39,8 @@ pub(crate) struct MemoryFiles {
     ranges: Vec<(usize, MemoryFile)>,
     /// The distinct files.
     files: Vec<FileOffset>,
+    /// The memory that is not in the files yet.
+    pub(crate) lazy: Option<RefCell<LazyMemory>>,
 }
 
 impl MemoryFiles {
@@ -52,7 +57,11 @@ impl MemoryFiles {
             (number, range)
         };
         let ranges = ranges.into_iter().map(number).collect();
-        (files.len() <= FILES_MAX).then_some(Self { ranges, files })
+        (files.len() <= FILES_MAX).then_some(Self {
+            ranges,
+            files,
+            lazy: None,
+        })
     }
 
     pub(crate) fn all(&self) -> Vec<BorrowedFd<'_>> {
@@ -61,6 +70,9 @@ impl MemoryFiles {
 
     /// The file index and offset that back `gpa`; `None` outside file-backed RAM.
     pub(crate) fn find(&self, gpa: u64) -> Option<(usize, u64)> {
+        if let Some(lazy) = &self.lazy {
+            lazy.borrow_mut().share(gpa);
+        }
         self.ranges.iter().find_map(|(number, range)| {
             let offset = gpa.checked_sub(range.gpa);
             let offset = offset.filter(|offset| *offset < range.length)?;

@@ -116,6 +116,18 @@ impl NativePrograms {
         self
     }
 
+    /// Takes over memory that is loaded on demand. Call it before the only vCPU runs.
+    pub fn set_lazy_memory(&mut self, memory: crate::LazyMemory) {
+        self.files.lazy = Some(memory.into());
+    }
+
+    /// Loads the rest of that memory, so that its files are complete.
+    pub fn load_lazy_memory(&mut self) {
+        if let Some(lazy) = self.files.lazy.take() {
+            lazy.into_inner().share_all();
+        }
+    }
+
     /// Statistics on native execution.
     #[must_use]
     pub fn counters(&self) -> &Counters {
@@ -171,6 +183,9 @@ impl NativePrograms {
         }
         let end = cpu.ticks().saturating_add(budget);
         let started = Instant::now();
+        if let Some(lazy) = &mut self.files.lazy {
+            lazy.get_mut().share_next(started);
+        }
         if let Some(huge_pages) = &mut self.huge_pages {
             huge_pages.gather(started);
         }

@@ -3,7 +3,7 @@
 use native_programs::NativePrograms;
 use vm_memory::GuestMemoryMmap;
 
-use super::DirectError;
+use super::{DbtEngine, DirectError};
 
 /// Settings for native execution.
 #[derive(Clone, Debug)]
@@ -12,6 +12,19 @@ pub(crate) struct NativeConfig {
     pub(crate) has_v3: bool,
     /// Instructions after which a program runs natively.
     pub(crate) after: u64,
+}
+
+impl DbtEngine {
+    /// Native execution, if all of it happens on this thread.
+    pub(crate) fn native_programs(&mut self) -> Option<&mut NativePrograms> {
+        self.direct.as_mut().filter(|_| self.workers.is_none())
+    }
+
+    /// Ends the engine's threads and processes, but does not free its decoded code block by block.
+    /// This saves time in a process that is about to exit.
+    pub fn leak(self) {
+        std::mem::forget(self.processors);
+    }
 }
 
 impl NativeConfig {

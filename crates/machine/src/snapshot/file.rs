@@ -373,7 +373,7 @@ fn part<S: ReadAt, T: DeserializeOwned>(
 }
 
 /// The longest range that [`Memory::next_data`] returns.
-const RUN_BYTES: usize = 2 << 20;
+pub(super) const RUN_BYTES: usize = 2 << 20;
 /// The section with the caller's metadata.
 const PROGRAM: &str = "program";
 const PROCESSORS: &str = "processors";

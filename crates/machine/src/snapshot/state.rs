@@ -24,6 +24,10 @@ impl SavedState {
     ///
     /// If a device cannot be saved.
     pub fn of(engine: &mut DbtEngine, board: &mut Board) -> Result<Self, MachineStateError> {
+        // The caller may read the memory through its files.
+        if let Some(programs) = engine.native_programs() {
+            programs.load_lazy_memory();
+        }
         let board = board.save()?;
         let processors = engine.processors.save();
         Ok(Self { processors, board })
