@@ -1,4 +1,4 @@
-//! Compiles the guest's agent for shared directories: a static program without the C library.
+//! Compiles the guest's agent: a static program without the C library.
 
 use std::env;
 use std::path::PathBuf;

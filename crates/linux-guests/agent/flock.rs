@@ -9,7 +9,7 @@
 //! CPUs' processes, which keep them busy until the caller is stopped.
 
 use crate::linux::*;
-use crate::send;
+use crate::shares::send;
 use crate::tracepoint::{self, Ring};
 
 /// `_IO('v', 0xf0)`, with the operation of `flock` as its argument.
@@ -44,9 +44,7 @@ pub fn watch(roots: &[Fd]) -> Result<()> {
             opened => Some(opened?),
         };
     }
-    let mut ready = [0_i32; 2];
-    syscall!(PIPE, &mut ready)?;
-    let [reader, writer] = ready.map(Fd::from);
+    let [reader, writer] = pipe()?;
     for cpu in 0..events.len() {
         spawn(|| watch_cpu(id, cpu, events, writer, roots))?;
     }

@@ -30,7 +30,7 @@ impl<T: ?Sized> Argument for &T {
     }
 }
 
-impl<T> Argument for &mut T {
+impl<T: ?Sized> Argument for &mut T {
     fn register(self) -> i64 {
         core::ptr::from_mut(self).expose_provenance() as i64
     }
@@ -116,6 +116,77 @@ pub fn read(directory: Fd, path: Arguments<'_>) -> Result<Text> {
     text
 }
 
+/// Reads until `buffer` is full or the file ends, and returns the length.
+pub fn read_full(file: Fd, buffer: &mut [u8]) -> Result<usize> {
+    let mut filled = 0;
+    while let free @ 1.. = buffer.len() - filled {
+        match syscall!(READ, file, &mut buffer[filled..], free as i64)? {
+            0 => break,
+            length => filled += length as usize,
+        }
+    }
+    Ok(filled)
+}
+
+pub fn write_all(file: Fd, mut bytes: &[u8]) -> Result<()> {
+    while !bytes.is_empty() {
+        bytes = &bytes[syscall!(WRITE, file, bytes, bytes.len() as i64)? as usize..];
+    }
+    Ok(())
+}
+
+/// The ends for reading and writing.
+pub fn pipe() -> Result<[Fd; 2]> {
+    let mut ends = [0_i32; 2];
+    syscall!(PIPE2, &mut ends, O_CLOEXEC)?;
+    Ok(ends.map(Fd::from))
+}
+
+/// Visits the rest of a directory, except `.` and `..`.
+pub fn for_each_name(directory: Fd, mut visit: impl FnMut(&mut [u8])) {
+    let mut buffer = [0_u8; 1024];
+    while let Ok(length @ 1..) = syscall!(GETDENTS64, directory, &mut buffer, 1024) {
+        let mut rest = &mut buffer[..length as usize];
+        // `struct linux_dirent64` has its length at offset 16, and the name at 19.
+        while let Some(&[low, high]) = rest.get(16..18)
+            && let Some(entry) = rest.split_off_mut(..usize::from(u16::from_le_bytes([low, high])))
+            && let Some(name) = entry[19..].split_mut(|&byte| byte == 0).next()
+        {
+            if !matches!(&*name, b"." | b"..") {
+                visit(name);
+            }
+        }
+    }
+}
+
+/// Zeroed memory, of which only the used pages count.
+pub fn allocate(length: usize) -> Result<&'static mut [u8]> {
+    let flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
+    let address = syscall!(MMAP, 0, length as i64, PROT_READ_WRITE, flags, -1)?;
+    let _ = syscall!(MADVISE, address, length as i64, MADV_NOHUGEPAGE);
+    // SAFETY: The mapping is new, has this size, and is never removed.
+    Ok(unsafe { core::slice::from_raw_parts_mut(address as *mut u8, length) })
+}
+
+/// Escapes the signals for the command, and the OOM killer.
+pub fn protect() {
+    let _ = syscall!(RT_SIGPROCMASK, SIG_SETMASK, &u64::MAX, 0, 8);
+    set_oom_score(b"-1000");
+}
+
+pub fn set_oom_score(score: &[u8]) {
+    if let Ok(file) = syscall!(OPENAT, AT_FDCWD, c"/proc/self/oom_score_adj", O_WRONLY) {
+        let _ = write_all(file, score);
+        close(file);
+    }
+}
+
+pub fn now_ms() -> i64 {
+    let mut time = [0_i64; 2];
+    let _ = syscall!(CLOCK_GETTIME, CLOCK_MONOTONIC, &mut time);
+    time[0] * 1000 + time[1] / 1_000_000
+}
+
 pub fn sleep(milliseconds: i64) {
     let _ = syscall!(POLL, 0, 0, milliseconds);
 }
@@ -139,26 +210,40 @@ pub const READ: i64 = 0;
 pub const WRITE: i64 = 1;
 pub const CLOSE: i64 = 3;
 pub const POLL: i64 = 7;
+pub const LSEEK: i64 = 8;
 pub const MMAP: i64 = 9;
 pub const RT_SIGPROCMASK: i64 = 14;
 pub const IOCTL: i64 = 16;
-pub const PIPE: i64 = 22;
+pub const ACCESS: i64 = 21;
+pub const MADVISE: i64 = 28;
+pub const DUP2: i64 = 33;
 pub const SOCKET: i64 = 41;
 pub const BIND: i64 = 49;
 pub const FORK: i64 = 57;
+pub const EXECVE: i64 = 59;
 pub const EXIT: i64 = 60;
 pub const WAIT4: i64 = 61;
+pub const KILL: i64 = 62;
 pub const FCNTL: i64 = 72;
 pub const FLOCK: i64 = 73;
-pub const FLOCK_I386: i64 = 143;
+pub const MKDIR: i64 = 83;
 pub const PTRACE: i64 = 101;
 pub const GETPGRP: i64 = 111;
 pub const SETSID: i64 = 112;
+pub const FLOCK_I386: i64 = 143;
 pub const SCHED_SETSCHEDULER: i64 = 144;
+pub const SYNC: i64 = 162;
+pub const REBOOT: i64 = 169;
+pub const IOPERM: i64 = 173;
 pub const FGETXATTR: i64 = 193;
 pub const SCHED_SETAFFINITY: i64 = 203;
+pub const GETDENTS64: i64 = 217;
+pub const CLOCK_SETTIME: i64 = 227;
+pub const CLOCK_GETTIME: i64 = 228;
 pub const OPENAT: i64 = 257;
+pub const NEWFSTATAT: i64 = 262;
 pub const SIGNALFD4: i64 = 289;
+pub const PIPE2: i64 = 293;
 pub const PERF_EVENT_OPEN: i64 = 298;
 pub const STATX: i64 = 332;
 pub const OPEN_TREE: i64 = 428;
@@ -170,19 +255,28 @@ pub const PIDFD_OPEN: i64 = 434;
 pub const PIDFD_GETFD: i64 = 438;
 
 // Errors.
+pub const ENOENT: i64 = 2;
 pub const EAGAIN: i64 = 11;
 pub const ENODEV: i64 = 19;
 pub const EINVAL: i64 = 22;
+pub const EPIPE: i64 = 32;
 pub const ENOLCK: i64 = 37;
 pub const ENOSYS: i64 = 38;
 pub const ERESTARTSYS: i64 = 512;
 
 // Files and mounts.
+pub const PATH_MAX: usize = 4096;
+pub const SEEK_END: i64 = 2;
 pub const AT_FDCWD: i64 = -100;
+pub const AT_SYMLINK_NOFOLLOW: i64 = 0x100;
 pub const AT_EMPTY_PATH: i64 = 0x1000;
 pub const AT_STATX_DONT_SYNC: i64 = 0x4000;
 pub const O_RDONLY: i64 = 0;
 pub const O_WRONLY: i64 = 1;
+pub const O_RDWR: i64 = 2;
+pub const O_CREAT: i64 = 0o100;
+pub const O_NOCTTY: i64 = 0o400;
+pub const O_CLOEXEC: i64 = 0o2_000_000;
 pub const O_APPEND: i64 = 0o2000;
 pub const O_DSYNC: i64 = 0o10_000;
 pub const O_NOATIME: i64 = 0o1_000_000;
@@ -201,23 +295,46 @@ pub const FSCONFIG_CMD_CREATE: i64 = 6;
 pub const FSCONFIG_CMD_RECONFIGURE: i64 = 7;
 pub const PROT_READ_WRITE: i64 = 3;
 pub const MAP_SHARED: i64 = 1;
+pub const MAP_PRIVATE: i64 = 2;
+pub const MAP_ANONYMOUS: i64 = 0x20;
+pub const MAP_NORESERVE: i64 = 0x4000;
+pub const MADV_NOHUGEPAGE: i64 = 15;
 pub const S_IFMT: u32 = 0o170_000;
 pub const S_IFDIR: u32 = 0o040_000;
+pub const S_IFIFO: u32 = 0o010_000;
+pub const S_IWUSR: u32 = 0o200;
+
+// Devices and clocks.
+pub const TCGETS: i64 = 0x5401;
+pub const TCSETS: i64 = 0x5402;
+pub const TCSBRK: i64 = 0x5409;
+pub const RNDRESEEDCRNG: i64 = 0x5207;
+pub const CLOCK_REALTIME: i64 = 0;
+pub const CLOCK_MONOTONIC: i64 = 1;
+pub const REBOOT_MAGIC1: i64 = 0xfee1_dead;
+pub const REBOOT_MAGIC2: i64 = 0x2812_1969;
+pub const REBOOT_POWER_OFF: i64 = 0x4321_fedc;
 
 // Events.
 pub const POLLIN: i32 = 1;
+pub const POLLOUT: i32 = 4;
 pub const AF_NETLINK: i64 = 16;
 pub const SOCK_DGRAM: i64 = 2;
 pub const NETLINK_KOBJECT_UEVENT: i64 = 15;
 pub const PERF_EVENT_IOC_SET_OUTPUT: i64 = 0x2405;
 pub const PERF_EVENT_IOC_SET_FILTER: i64 = 0x4008_2406;
+pub const PERF_FLAG_FD_CLOEXEC: i64 = 8;
+pub const PERF_DISABLED: u64 = 1;
 pub const PERF_TYPE_TRACEPOINT: u64 = 2;
 pub const PERF_SAMPLE_TID: u64 = 2;
 pub const PERF_RECORD_SAMPLE: u32 = 9;
 
 // Processes.
-pub const SIG_BLOCK: i64 = 0;
+pub const SIG_SETMASK: i64 = 2;
+pub const SIGKILL: i64 = 9;
+pub const SIGTERM: i64 = 15;
 pub const SIGCHLD: i64 = 17;
+pub const SIGCONT: i64 = 18;
 pub const SIGIO: i64 = 29;
 pub const SCHED_FIFO: i64 = 1;
 pub const WNOHANG: i64 = 1;

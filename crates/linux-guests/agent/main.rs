@@ -1,8 +1,8 @@
-//! The guest's agent for virtio-fs: does what Linux's driver neither sends nor accepts.
+//! The guest's agent, which has two uses.
 //!
-//! Usage: `share-agent [--overlay DIR] MOUNT...`, where the first mount has the overlay's lower
-//! layer. It exits when its background processes are ready. The README of `virtio-fs` has the
-//! protocol.
+//! - `guest-agent --supervise [DEVICE]` runs the host's command, and powers off.
+//! - `share-agent [--overlay DIR] MOUNT...` serves virtio-fs mounts, of which the first has the
+//!   overlay's lower layer. It exits when its background processes are ready.
 
 #![no_std]
 #![no_main]
@@ -10,119 +10,18 @@
 #[macro_use]
 mod linux;
 mod flock;
+mod plan;
 mod runtime;
+mod shares;
+mod supervisor;
 mod tracepoint;
 
 use core::ffi::CStr;
 
-use linux::*;
-
-/// The number of slots on a PCI bus.
-const MOUNTS_MAX: usize = 32;
-const IDLE_INTERVAL_MS: i64 = 50;
-/// A program that has needed the agent for one lock is likely to take another.
-const BUSY_INTERVAL_MS: i64 = 2;
-const BUSY_POLLS: u32 = 50;
-const OVERLAY_INTERVAL_MS: i64 = 100;
-
-fn main(mut arguments: impl Iterator<Item = &'static CStr>) -> Result<()> {
-    detach();
-    let (mut roots, mut count, mut overlay) = ([0; MOUNTS_MAX], 0, None);
-    while let Some(argument) = arguments.next() {
-        if argument == c"--overlay" {
-            overlay = arguments.next().map(clone_mount).transpose()?;
-        } else {
-            roots[count] = open(clone_mount(argument)?, format_args!("."), O_RDONLY)?;
-            send(roots[count], format_args!("start"))?;
-            count += 1;
-        }
-    }
-    let roots = &roots[..count];
-    if flock::watch(roots).is_err() {
-        send(roots[0], format_args!("no-tracepoint"))?;
-    }
-    // In its own process, because a refresh can wait for a reply that waits for the remount.
-    if let Some(overlay) = overlay {
-        send(roots[0], format_args!("overlay"))?;
-        spawn(|| serve_overlay(roots[0], overlay))?;
-    }
-    spawn(|| serve(roots)).map(drop)
-}
-
-/// Escapes the signals for the command and the OOM killer, and closes the caller's streams.
-fn detach() {
-    let _ = syscall!(SETSID);
-    let _ = syscall!(RT_SIGPROCMASK, SIG_BLOCK, &u64::MAX, 0, 8);
-    if let Ok(file) = open(AT_FDCWD, format_args!("/proc/self/oom_score_adj"), O_WRONLY) {
-        let _ = syscall!(WRITE, file, c"-1000", 5);
-    }
-    (0..10).for_each(close);
-}
-
-/// A detached copy of a mount, which does not keep the original busy.
-fn clone_mount(path: &CStr) -> Result<Fd> {
-    syscall!(OPEN_TREE, AT_FDCWD, path, OPEN_TREE_CLONE)
-}
-
-/// Sends a message to the server of `root`, and returns its answer.
-fn send(root: Fd, message: core::fmt::Arguments<'_>) -> Result<Text> {
-    let name = Text::of(format_args!("system.virtio-fs.{message}"));
-    Text::filled(|buffer| syscall!(FGETXATTR, root, name.as_c_str(), buffer, TEXT_MAX))
-}
-
-fn serve(roots: &[Fd]) -> Result<()> {
-    let mut busy_polls = 0_u32;
-    loop {
-        sleep(match busy_polls {
-            0 => IDLE_INTERVAL_MS,
-            _ => BUSY_INTERVAL_MS,
-        });
-        busy_polls = busy_polls.saturating_sub(1);
-        for &root in roots {
-            let work = send(root, format_args!("poll"));
-            for line in work.iter().flat_map(|work| work.as_str().lines()) {
-                // The file or thread may be gone. Other work that fails is requested again.
-                let _ = match line.split_once(' ') {
-                    Some((thread, request)) => report_signal(root, thread, request),
-                    None => {
-                        busy_polls = BUSY_POLLS;
-                        open(root, format_args!("{line}"), O_RDONLY).map(close)
-                    }
-                };
-            }
-        }
-    }
-}
-
-/// A signal changes the state of a thread that waits for the server from `S` to `D`.
-fn report_signal(root: Fd, thread: &str, request: &str) -> Result<()> {
-    let stat = read(AT_FDCWD, format_args!("/proc/{thread}/stat"))?;
-    let mut after_name = stat.as_bytes().rsplit(|&byte| byte == b')');
-    if after_name
-        .next()
-        .is_some_and(|rest| rest.starts_with(b" D"))
-    {
-        send(root, format_args!("signalled {thread} {request}"))?;
-    }
-    Ok(())
-}
-
-/// overlayfs caches the names of its lower layer until it is remounted.
-fn serve_overlay(root: Fd, overlay: Fd) -> Result<()> {
-    let remount = || {
-        let generation = send(root, format_args!("overlay"))?;
-        if !generation.as_bytes().is_empty() {
-            let context = syscall!(FSPICK, overlay, c"", FSPICK_EMPTY_PATH)?;
-            let result = syscall!(FSCONFIG, context, FSCONFIG_CMD_RECONFIGURE);
-            close(context);
-            result?;
-            send(root, format_args!("remounted {}", generation.as_str()))?;
-        }
-        Ok(())
-    };
-    loop {
-        sleep(OVERLAY_INTERVAL_MS);
-        // The server repeats its request, and finally fails the run.
-        let _: Result<()> = remount();
+fn main(arguments: impl Iterator<Item = &'static CStr>) -> linux::Result<()> {
+    let mut arguments = arguments.peekable();
+    match arguments.next_if_eq(&c"--supervise") {
+        Some(_) => supervisor::main(arguments.next()),
+        None => shares::main(arguments),
     }
 }

@@ -11,7 +11,21 @@ pub fn id() -> Result<u64> {
     syscall!(FSCONFIG, context, FSCONFIG_CMD_CREATE)?;
     let tracefs = syscall!(FSMOUNT, context)?;
     let id = read(tracefs, format_args!("events/filelock/flock_lock_inode/id"))?;
+    [context, tracefs].into_iter().for_each(close);
     id.as_str().trim_end().parse().map_err(|_| EINVAL)
+}
+
+/// Opens a disabled event. The first event patches the kernel's code, which is slow.
+pub fn register() -> Result<Fd> {
+    let attributes = [PERF_TYPE_TRACEPOINT, id()?, 0, 0, 0, PERF_DISABLED, 0, 0];
+    syscall!(
+        PERF_EVENT_OPEN,
+        &attributes,
+        -1,
+        0,
+        -1,
+        PERF_FLAG_FD_CLOEXEC
+    )
 }
 
 /// Opens an event that sends SIGIO to this process group for each lock in the mounts `roots`.

@@ -7,8 +7,9 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
+use sha2::{Digest, Sha256};
 
-use crate::{Error, Result};
+use crate::{Error, Result, new_file};
 
 /// Returns the cache directory, which this user can write and no other user controls.
 ///
@@ -95,6 +96,46 @@ pub fn keep_newest(dir: &Path, count: usize) {
     }
 }
 
+/// Returns the text that `derive` makes of `path`. It is stored for a path in an unpacked kernel
+/// package, whose name has its version.
+pub(crate) fn derived(path: &Path, derive: impl FnOnce() -> Result<String>) -> Result<String> {
+    let is_in_package = |cache: &PathBuf| {
+        let mut names = path.strip_prefix(cache).into_iter().flatten();
+        names.any(|name| name.as_encoded_bytes().starts_with(b"linux-image-"))
+    };
+    match directory().ok().filter(is_in_package) {
+        Some(cache) => {
+            let name = short_hash(path.as_os_str().as_encoded_bytes());
+            stored_or(&cache.join("derived-1").join(name), derive)
+        }
+        None => derive(),
+    }
+}
+
+/// The file has a line with a checksum, and then the text.
+fn stored_or(file: &Path, derive: impl FnOnce() -> Result<String>) -> Result<String> {
+    let stored = fs::read_to_string(file).unwrap_or_default();
+    if let Some((sum, text)) = stored.split_once('\n')
+        && sum == short_hash(text.as_bytes())
+    {
+        return Ok(text.to_owned());
+    }
+    let text = derive()?;
+    let stored = format!("{}\n{text}", short_hash(text.as_bytes()));
+    // Without the file, the next run only takes longer.
+    let _ = file.parent().map(fs::create_dir_all);
+    let _ = new_file::write(file, stored.as_bytes());
+    Ok(text)
+}
+
+pub(crate) fn short_hash(bytes: &[u8]) -> String {
+    let hash = Sha256::digest(bytes);
+    hash[..12]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
+}
+
 /// The lock file that serializes package lookups.
 pub(crate) const LOCK: &str = "lock";
 
@@ -116,6 +157,16 @@ mod tests {
         let mut left: Vec<_> = left.map(|entry| entry.file_name()).collect();
         left.sort_unstable();
         assert_eq!(left, ["0", "1", "2", "3", "4", "9"]);
+    }
+
+    #[test]
+    fn derived_text_is_reused_unless_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("derived/text");
+        let get = |text: &str| stored_or(&file, || Ok(text.to_owned())).unwrap();
+        assert_eq!([get("one\n"), get("two")], ["one\n"; 2]);
+        fs::write(&file, fs::read_to_string(&file).unwrap().trim_end()).unwrap();
+        assert_eq!(get("two"), "two");
     }
 
     #[test]

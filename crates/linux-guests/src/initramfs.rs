@@ -6,6 +6,8 @@ mod commands;
 mod drivers;
 mod full_setup;
 mod overlay;
+mod plan;
+mod program;
 mod scripts;
 mod shares;
 mod streams;
@@ -24,6 +26,7 @@ use archive::{Archive, DIRECTORY, EXECUTABLE, FILE, LINK, PIPE, STICKY_DIRECTORY
 pub use caller::Caller;
 pub use full_setup::numeric_user;
 pub use overlay::Overlay;
+pub use program::Program;
 pub use scripts::quoted;
 pub use streams::Streams;
 pub(crate) use trees::of_dirs_excluding;
@@ -95,6 +98,8 @@ pub struct RamDisk<'a> {
     caller: Option<&'a Caller>,
     share_agent: bool,
     supervisor: bool,
+    quick_power_off: bool,
+    direct_program: Option<&'a Program>,
     overlay: Option<&'a Overlay>,
 }
 
@@ -153,6 +158,8 @@ impl<'a> RamDisk<'a> {
             caller: None,
             share_agent: false,
             supervisor: false,
+            direct_program: None,
+            quick_power_off: false,
             overlay: None,
         }
     }
@@ -262,9 +269,9 @@ impl<'a> RamDisk<'a> {
         Self { streams, ..self }
     }
 
-    /// Makes a guest with [`Streams`] send [`Streams::STARTED`], and then handle
-    /// [`Streams::SIGNAL`] and [`Streams::KILL`]. Any guest gets `/dev/stdin`, `/dev/stdout` and
-    /// `/dev/stderr`.
+    /// Runs commands with [`Streams`] under a static agent instead of shell scripts. It sends
+    /// [`Streams::STARTED`], and then handles [`Streams::SIGNAL`] and [`Streams::KILL`]. Any guest
+    /// gets `/dev/stdin`, `/dev/stdout` and `/dev/stderr`.
     ///
     /// This is off by default, because the digest of a run depends on each byte of the initramfs.
     #[must_use]
@@ -272,8 +279,8 @@ impl<'a> RamDisk<'a> {
         Self { supervisor, ..self }
     }
 
-    /// Mounts an overlay, in a guest with the full setup and the host's programs. Pass the module
-    /// `overlay` to [`with_disk`](Self::with_disk).
+    /// Mounts an overlay, in a guest with a supervisor, the full setup and the host's programs.
+    /// Pass the module `overlay` to [`with_disk`](Self::with_disk).
     #[must_use]
     pub fn with_overlay(self, overlay: Option<&'a Overlay>) -> Self {
         Self { overlay, ..self }
@@ -312,7 +319,7 @@ impl<'a> RamDisk<'a> {
         for (path, program) in self.programs {
             archive.add_with_parents(path, EXECUTABLE, program)?;
         }
-        if self.share_agent {
+        if self.share_agent || self.is_supervised() {
             archive.add(shares::AGENT_PATH, EXECUTABLE, shares::AGENT)?;
         }
         if self.starts_system() {
@@ -335,27 +342,29 @@ impl<'a> RamDisk<'a> {
             let needs_9p = self.files.is_some() && !self.virtio_fs;
             setup += &scripts::checks(self.streams.is_some(), needs_9p);
         }
-        // A snapshot cannot contain a virtio-fs mount.
-        if !(self.later && self.virtio_fs) {
+        if self.is_supervised() {
+            setup += &self.mount_root();
+        } else if !self.later {
+            setup += &(self.mount_tools() + &self.mounts());
+        } else if !self.virtio_fs {
+            // A mount of virtio-fs would tie the snapshot to the host's files.
             setup += &self.mount_tools();
-        }
-        if !self.later {
-            setup += &self.mounts();
         }
         if self.late_processors {
             setup += scripts::PROCESSORS;
         }
         archive.add("etc/rc", EXECUTABLE, scripts::rc(&setup).as_bytes())?;
-        if (self.later || self.reports()) && !self.is_full() {
+        if (self.later || self.reports()) && !self.is_full() && !self.is_supervised() {
             for pipe in streams::PIPES {
                 archive.add(pipe, PIPE, b"")?;
             }
         }
-        for (name, mode, mut text) in self.init() {
-            if name == "etc/inittab" && self.supervisor && (self.later || self.reports()) {
-                text += supervisor::POWER_OFF;
+        if self.is_supervised() {
+            self.add_supervisor(&mut archive)?;
+        } else {
+            for (name, mode, text) in self.init() {
+                archive.add(name, mode, text.as_bytes())?;
             }
-            archive.add(name, mode, text.as_bytes())?;
         }
         if self.usable_module_index().is_none() {
             drivers::add(&mut archive, self.drivers)?;
@@ -386,6 +395,9 @@ impl<'a> RamDisk<'a> {
                 user: None,
                 caller: None,
                 overlay: None,
+                quick_power_off: false,
+                direct_program: None,
+                uncached_9p: self.uncached_9p && !self.virtio_fs,
                 ..described
             };
         }

@@ -204,7 +204,9 @@ pub(crate) fn prepare(
     let chipset = check_chipset(config)?;
     let needs_generation_id = needs_generation_id(config, saved.as_ref());
     let payload = match saved {
-        Some(saved) if config.program.warm => Payload::Saved(Box::new(saved.for_zeroed_memory())),
+        Some(saved) if config.program.start.is_some() => {
+            Payload::Saved(Box::new(saved.for_zeroed_memory()))
+        }
         Some(saved) => Payload::Saved(Box::new(saved)),
         None => Payload::of(config)?,
     };

@@ -24,7 +24,7 @@ use machine::Engine;
 use crate::config::Config;
 use crate::invocation::warn;
 use crate::session::stream_names::StreamNames;
-use crate::{assembly, kernels, signals, snapshot, subprocess, warm};
+use crate::{assembly, kernels, signals, subprocess, warm};
 use comparison::Comparison;
 pub(crate) use counter::Counter;
 use guest::{Pass, Program};
@@ -184,13 +184,8 @@ fn serve_pass(config: &Config, path: &Path) -> Result<ExitCode> {
 fn run_once(config: &Config, pass: Option<Pass>) -> Result<Counted<PassResults>> {
     let program = Program::of(config, pass)?;
     let (config, setting, preparation) = guest::configure(config, &program)?;
-    let config = warm::prepare(&config, &preparation)?;
-    let file = config
-        .state
-        .restore
-        .clone()
-        .context("the warm snapshot is missing")?;
-    let (saved, config) = snapshot::read(&file, config)?;
+    let (saved, config) =
+        warm::prepare(&config, &preparation)?.context("the warm snapshot is missing")?;
     let mut session = assembly::prepare(&config, Some(saved))?;
     let Engine::Dbt(engine) = &mut session.engine else {
         bail!("--count needs the dbt engine");

@@ -11,7 +11,7 @@ use machine::{
 };
 use qemu_compat::{Chardev, DebugExit, VgaRegisters, VirtioSerial};
 
-use crate::config::{Bus, Check, Config, ConsoleArg, Resolution};
+use crate::config::{Bus, Check, Config, ConsoleArg, Resolution, StreamsArg};
 use crate::console::Console;
 use crate::shares::Shares;
 use crate::streams;
@@ -117,6 +117,7 @@ impl Devices {
         let lines: Result<_, _> = lines.map(Chardev::open).collect();
         let terminal = (config.devices.console == ConsoleArg::Virtio)
             .then(|| streams::terminal(config, Box::new(console.clone())));
+        let is_console_used = matches!(config.program.streams, None | Some(StreamsArg::Terminal));
         let entropy = config.devices.rng.then(|| entropy(config)).transpose()?;
         Ok(Self {
             ram: ram.clone(),
@@ -133,7 +134,7 @@ impl Devices {
             screen: qemu.map(|_| VgaRegisters::default()),
             exits: qemu.map(|qemu| qemu.exits.clone()),
             // A deterministic run must not depend on the window size. The query may start `tput`.
-            terminal_size: (terminal.is_some() && !config.processor.icount)
+            terminal_size: (terminal.is_some() && !config.processor.icount && is_console_used)
                 .then(crossterm::terminal::size)
                 .and_then(Result::ok),
             terminal,

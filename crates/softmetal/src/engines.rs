@@ -30,7 +30,7 @@ pub(crate) fn decision(config: &Config) -> anyhow::Result<Decision> {
     if is_recorded && config.processor.engine == EngineArg::Kvm {
         bail!("--record and --replay need the dbt engine: KVM counts no instructions");
     }
-    let uses_snapshot = is_recorded || config.state.saves_or_restores();
+    let uses_snapshot = is_recorded || config.uses_snapshot();
     if config.processor.cpus > 1 && uses_snapshot && config.processor.engine == EngineArg::Kvm {
         bail!(
             "--cpus with --save or --restore needs the dbt engine: snapshots on KVM support only one vCPU"
@@ -75,7 +75,7 @@ pub(crate) fn choose(
     chipset: Chipset,
 ) -> anyhow::Result<Engine> {
     let decision = decision(config)?;
-    let uses_snapshot = config.state.saves_or_restores();
+    let uses_snapshot = config.uses_snapshot();
     let has_iommu = config.devices.iommu.is_some();
     if decision.kvm && config.processor.engine == EngineArg::Kvm && config.qemu.is_none() {
         warn_of_slow_kvm();

@@ -279,7 +279,7 @@ fn needs_initramfs(config: &Config) -> bool {
     let has_files = config.storage.root.is_some()
         || !config.storage.share.is_empty()
         || !config.payload.install.is_empty();
-    config.program.run.is_some() || has_files
+    config.program.run.is_some() || config.program.awaits_commands || has_files
 }
 
 /// Whether the options rule out the embedded guest.
@@ -334,11 +334,11 @@ fn debian_kernel(
 ) -> anyhow::Result<debian::Files> {
     let flavour = flavour(config);
     let files = obtain(flavour)?;
-    if flavour == Flavour::Full || config.state.save.is_none() || config.processor.icount {
+    if flavour == Flavour::Full || !config.uses_snapshot() || config.processor.icount {
         return Ok(files);
     }
     // A warm guest gets a seed with its command; others need the `vmgenid` driver.
-    let reason = match config.program.warm {
+    let reason = match config.program.awaits_commands {
         true if initramfs::modules(config, &files).is_err() => "lacks a module",
         false if files.modules(&["vmgenid"]).is_err() => "would not reseed its RNG after a restore",
         _ => return Ok(files),

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use linux_guests::{new_file, output};
 
 use crate::assembly::prepare;
-use crate::config::Config;
+use crate::config::{Config, EngineArg};
 use crate::{payload, recording, sandbox, signals, snapshot, warm};
 
 /// Returns an error only if the VM cannot start.
@@ -20,16 +20,34 @@ pub(crate) fn run(config: &Config) -> Result<ExitCode> {
     }
     if let Some(path) = &config.payload.write_initrd {
         write_initrd(config, path).map(|()| ExitCode::SUCCESS)
-    } else if config.program.warm {
-        run_vm(&warm::prepare(config, "").inspect_err(|error| {
-            // The held lines name the packages, which matter if the boot has failed.
-            let is_interrupted = signals::pending().is_some() || error.is::<warm::TimedOut>();
-            if config.program.warm_into.is_none() && !is_interrupted {
-                output::let_out();
-            }
-        })?)
+    } else if warm::is_wanted(config) {
+        run_warm(config)
     } else {
         run_vm(config)
+    }
+}
+
+fn run_warm(config: &Config) -> Result<ExitCode> {
+    match warm::prepare(config, "") {
+        Ok(Some((saved, config))) => Ok(prepare(&config, Some(saved))?.run(&config)),
+        Ok(None) => {
+            // The engine must not depend on the state of the cache.
+            let mut config = config.clone();
+            if config.processor.engine == EngineArg::Auto {
+                config.processor.engine = EngineArg::Dbt;
+            }
+            run_vm(&config)
+        }
+        // The caller raises the signal again.
+        Err(_) if signals::has_arrived() => Ok(ExitCode::FAILURE),
+        Err(error) => {
+            // The held lines name the packages, which matter if the boot has failed.
+            let program = &config.program;
+            if program.warm && program.warm_into.is_none() && !error.is::<warm::TimedOut>() {
+                output::let_out();
+            }
+            Err(error)
+        }
     }
 }
 

@@ -48,7 +48,7 @@ pub(crate) struct Session {
     pub(crate) input_mode: InputMode,
     /// The command's status, as reported by the guest.
     pub(crate) status: GuestStatus,
-    /// The unsent rest of the script for a warm guest.
+    /// The unsent rest of the plan or script for a warm guest.
     pub(crate) start: Option<Vec<u8>>,
     /// The monitors, and serial input from a character device.
     pub(crate) resources: HostResources,
@@ -65,7 +65,16 @@ pub(crate) struct Session {
 impl Session {
     /// Runs the guest until it stops, prints the result, and returns the exit code.
     pub(crate) fn run(mut self, config: &Config) -> ExitCode {
-        self.run_in_place(config)
+        let code = self.run_in_place(config);
+        self.close();
+        code
+    }
+
+    /// Closes the devices, and leaves the emulator's heap to the end of the process.
+    pub(crate) fn close(self) {
+        if let Engine::Dbt(engine) = self.engine {
+            engine.leak();
+        }
     }
 
     /// Like [`run`](Self::run), and keeps the VM.
@@ -202,6 +211,9 @@ impl Session {
         let (mut request, mut shutdown) = (None, None::<Shutdown>);
         if config.program.supervisor {
             signals::extend_deadline(shutdown::duration_max(config));
+            if self.start.is_some() {
+                self.forward_input(None, false, config);
+            }
         }
         let reason = loop {
             match gdb::serve_client(self)? {
@@ -234,7 +246,11 @@ impl Session {
             let keys = self.resources.monitors.keys();
             keys.inject(&mut self.board, is_live);
             // Short slices deliver the script sooner, and make the clock more exact.
-            let is_starting = self.start.is_some() || matches!(clock, ClockSync::AwaitsAnswer(_));
+            let is_starting = self.start.is_some()
+                || config.program.start.is_some()
+                    && config.program.supervisor
+                    && matches!(clock, ClockSync::AwaitsRequest)
+                || matches!(clock, ClockSync::AwaitsAnswer(_));
             let slice = if is_starting { SLICE / 10 } else { SLICE };
             let slice_start = self.board.now();
             let stop = self.advance(config.processor.icount, slice)?;
@@ -302,10 +318,15 @@ impl Session {
             if self.status.wants_input() {
                 let length = start.len().min(Streams::PIECE);
                 let chunk: Vec<u8> = start.drain(..length).collect();
-                if chunk.is_empty() {
+                if chunk.is_empty() || config.program.supervisor && length < Streams::PIECE {
                     self.start = None;
                 }
-                self.send_chunk(&chunk);
+                if config.program.supervisor {
+                    self.board.push_input_on("COM4", &with_length(&chunk));
+                    self.status.mark_input_sent();
+                } else {
+                    self.send_chunk(&chunk);
+                }
             }
             return None;
         }
@@ -387,7 +408,7 @@ impl Session {
 
     /// Sends a chunk of input, preceded by its length.
     fn send_chunk(&mut self, chunk: &[u8]) {
-        let bytes = [format!("{}\n", chunk.len()).as_bytes(), chunk].concat();
+        let bytes = with_length(chunk);
         match self.input_mode {
             // Always use the serial port: on other consoles Linux intercepts some bytes.
             InputMode::Live => self.board.push_input(&bytes),
@@ -445,6 +466,10 @@ impl Session {
             (_, engine) => Ok(engine.run(&mut self.board, slice)?),
         }
     }
+}
+
+fn with_length(chunk: &[u8]) -> Vec<u8> {
+    [format!("{}\n", chunk.len()).as_bytes(), chunk].concat()
 }
 
 /// Doubles Ctrl-O, which is the `SysRq` prefix on `hvc0`.

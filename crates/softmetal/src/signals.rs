@@ -48,6 +48,11 @@ pub(crate) fn pending() -> Option<i32> {
     (signal != 0).then_some(signal)
 }
 
+/// Like [`pending`], without starting to watch for signals.
+pub(crate) fn has_arrived() -> bool {
+    RECEIVED.load(Ordering::Relaxed) != 0
+}
+
 /// Whether a second request to stop has arrived.
 pub(crate) fn is_repeated() -> bool {
     IS_REPEATED.load(Ordering::Relaxed)

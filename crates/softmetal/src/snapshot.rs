@@ -71,7 +71,7 @@ pub(crate) fn save_to(
     board: &mut Board,
 ) -> Result<()> {
     let started = Instant::now();
-    let written = write(engine, board, options, path);
+    let written = replace(engine, board, options, path);
     let bytes = written.with_context(|| format!("cannot write the snapshot {}", path.display()))?;
     say(format_args!(
         "\r\nsaved:   {}, {} MiB in {:.2} s",
@@ -83,30 +83,43 @@ pub(crate) fn save_to(
 }
 
 /// Returns the file's size.
-fn write(engine: &mut Engine, board: &mut Board, options: &[String], path: &Path) -> Result<u64> {
+fn replace(engine: &mut Engine, board: &mut Board, options: &[String], path: &Path) -> Result<u64> {
     let new = NewFile::create(path)?;
-    let file = BufWriter::with_capacity(1 << 20, new.file());
-    let mut file = engine.save_to(board, file, &Section::new(VERSION, &options))?;
-    file.flush()?;
-    drop(file);
+    write(engine, board, options, new.file())?;
     Ok(new.keep()?.metadata()?.len())
 }
 
-/// Opens a snapshot. Also returns `given` with the snapshot's hardware options applied.
+/// Saves a VM with its hardware `options` to an open file.
+pub(crate) fn write(
+    engine: &mut Engine,
+    board: &mut Board,
+    options: &[String],
+    file: &File,
+) -> Result<()> {
+    let file = BufWriter::with_capacity(1 << 20, file);
+    let mut file = engine.save_to(board, file, &Section::new(VERSION, &options))?;
+    Ok(file.flush()?)
+}
+
+/// Like [`open`], for a path.
 pub(crate) fn read(path: &Path, given: Config) -> Result<(StoredMachine<File>, Config)> {
     let named = || format!("cannot restore {}", path.display());
-    let file = File::open(path).with_context(named)?;
-    let (saved, program) = SavedMachine::open(file).with_context(named)?;
-    let options: Vec<String> = program.get(VERSION).with_context(named)?;
-    hardware::check(&options).with_context(named)?;
+    open(File::open(path).with_context(named)?, given).with_context(named)
+}
+
+/// Opens a snapshot. Also returns `given` with the snapshot's hardware options applied.
+pub(crate) fn open(file: File, given: Config) -> Result<(StoredMachine<File>, Config)> {
+    let (saved, program) = SavedMachine::open(file)?;
+    let options: Vec<String> = program.get(VERSION)?;
+    hardware::check(&options)?;
     let line = std::iter::once("boot".to_owned()).chain(options.clone());
     let built = Config::try_parse_from(line).map_err(|error| {
         let text = error.to_string();
         let text = text.lines().next().unwrap_or_default();
-        anyhow!("{}: {}", named(), text.trim_start_matches("error: "))
+        anyhow!("{}", text.trim_start_matches("error: "))
     })?;
     if let Some(conflict) = hardware::conflict(&given, &options) {
-        bail!("{}: {conflict}", named());
+        bail!(conflict);
     }
     Ok((saved, hardware::merge(given, &built)))
 }
@@ -118,7 +131,14 @@ pub(crate) fn restore(
     saved: &StoredMachine<File>,
     config: &Config,
 ) -> Result<()> {
-    engine.restore(board, saved).map_err(|error| {
+    let is_warm = config.program.start.is_some();
+    let restored = match &mut *engine {
+        Engine::Dbt(engine) if is_warm && config.devices.balloon.is_none() => {
+            saved.put_on_demand(engine, board)
+        }
+        engine => engine.restore(board, saved),
+    };
+    restored.map_err(|error| {
         let what = match &error {
             MachineStateError::Board(SaveError::OtherDevices { .. }) => {
                 "the snapshot needs its disks and shared directories again, in the same order"
@@ -133,7 +153,13 @@ pub(crate) fn restore(
         ));
     }
     // Replays and deterministic runs must resume with the exact saved state.
-    if config.state.replay.is_none() && !config.processor.icount {
+    if config.state.replay.is_some() || config.processor.icount {
+        return Ok(());
+    }
+    if is_warm {
+        // The guest gets its seed and the time with its command.
+        board.set_time_of_day(clock::rtc_time());
+    } else {
         warn_of_images(saved, &config.storage);
         reseed_and_advance_clock(engine, board, saved, config)?;
     }
@@ -155,11 +181,7 @@ fn reseed_and_advance_clock(
         .and_then(|then| SystemTime::now().duration_since(then).ok());
     // A recorded run takes its time from the log.
     if let (Some(since), None) = (since, &config.state.record) {
-        let is_warm = config.program.start.is_some();
-        engine.advance_clock(match is_warm && clock::sets_clock(board, config) {
-            true => since.min(WARM_CATCH_UP_MAX),
-            false => since,
-        });
+        engine.advance_clock(since);
         if config.state.gdb.is_none() {
             settle(engine, board);
         }
@@ -212,9 +234,6 @@ const SLICE: Duration = Duration::from_millis(4);
 const SETTLE_SLICES_MAX: u32 = 125;
 /// An upper bound for the instructions per time slice of an idle guest.
 const IDLE_INSTRUCTIONS: u64 = 80_000;
-/// A guest whose clock will be set need not run hours of timers. One minute still makes a kernel
-/// without a generation ID driver reseed.
-const WARM_CATCH_UP_MAX: Duration = Duration::from_secs(60);
 const CLOCK_LAG_MAX: Duration = Duration::from_millis(100);
 /// The largest image that `machine` compares completely.
 const FULLY_COMPARED_MAX: u64 = 16 << 20;

@@ -101,7 +101,7 @@ pub(crate) fn attach(
             None => Box::new(io::sink()),
         }
     };
-    if config.program.streams == Some(StreamsArg::Terminal) && config.program.start.is_none() {
+    if config.program.streams == Some(StreamsArg::Terminal) {
         // The streams use the console.
     } else if config.devices.console == ConsoleArg::Virtio {
         for line in [Channel::Output, Channel::Errors] {
@@ -208,6 +208,9 @@ impl Write for GuestStatus {
                 state
                     .discarded
                     .push(name.trim_end().escape_debug().to_string());
+                state
+                    .discarded
+                    .sort_unstable_by_key(|name| (name.starts_with('.'), name.clone()));
                 state.discarded.truncate(DISCARDED_MAX);
             } else if let Some((_, code)) = line.split_once(Streams::EXIT) {
                 // The guest's tty may echo host input in the middle of a line.

@@ -11,22 +11,37 @@ use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal
 
 use crate::{invocation, signals};
 
-/// Runs this subcommand with `option` before `options`, and passes a termination signal on to it.
+/// Runs a [`command`] to its end.
 pub(crate) fn run(
+    option: (&str, &Path),
+    options: &[OsString],
+    guest_command: &[OsString],
+) -> io::Result<ExitStatus> {
+    wait(command(option, options, guest_command))
+}
+
+/// This subcommand with `option` before `options`.
+pub(crate) fn command(
     (option, value): (&str, &Path),
     options: &[OsString],
-    command: &[OsString],
-) -> io::Result<ExitStatus> {
+    guest_command: &[OsString],
+) -> Command {
     let program =
         env::current_exe().unwrap_or_else(|_| env::args_os().next().unwrap_or_default().into());
-    let mut child = Command::new(program)
+    let mut command = Command::new(program);
+    command
         .args(invocation::subcommand())
         .arg(option)
         .arg(value)
         .args(options)
         .arg("--")
-        .args(command)
-        .spawn()?;
+        .args(guest_command);
+    command
+}
+
+/// Runs `command`, and passes a termination signal on to it.
+pub(crate) fn wait(mut command: Command) -> io::Result<ExitStatus> {
+    let mut child = command.spawn()?;
     while child.try_wait()?.is_none() {
         if let Some(signal) = signals::pending().and_then(Signal::from_named_raw) {
             kill_process(Pid::from_child(&child), signal)?;

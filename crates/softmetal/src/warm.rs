@@ -1,192 +1,160 @@
-//! `--warm`: runs commands from a cached snapshot of a booted VM.
+//! Runs commands from a cached snapshot of a booted VM.
 
-mod reseed;
+mod create;
+mod key;
 
-use std::fmt;
-use std::fs::{self, File, Metadata};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::fs::File;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
-use linux_guests::initramfs::READY;
-use linux_guests::output::{self, say};
-use linux_guests::{cache, debian};
-use machine::{Engine, Stop};
-use sha2::{Digest, Sha256};
+use linux_guests::output::say;
+use machine::StoredMachine;
 
-use crate::config::{Config, MachineArg, StreamsArg};
-use crate::session::STEP;
-use crate::{payload, signals, snapshot, subprocess};
+use crate::config::{Config, Profile, StreamsArg};
+use crate::private_cache::PrivateCache;
+use crate::{engines, payload, shares, signals, snapshot};
+pub(crate) use create::TimedOut;
 
-/// `--timeout` has ended the boot that creates the snapshot.
-#[derive(Debug)]
-pub(crate) struct TimedOut {
-    seconds: u64,
-    pub(crate) code: u8,
+/// The options with which a restored guest behaves like one that has just booted. Any other option,
+/// and so each new one, makes a run boot cold unless it has `--warm`.
+const EQUIVALENT_OPTIONS: &str = "--append --counters --cpu --cpus --direct --engine --env --grace \
+    --guest --host-tools --isolate --kernel --memory --net --net-outside --no-sandbox \
+    --no-translation-cache --perf-map --rdrand --setup --share --threads --timeout --timeout-code \
+    --translate-after --user --x86-64-v3";
+/// About ten snapshots.
+const CACHE_BYTES_MAX: u64 = 1 << 30;
+/// The approximate heap size for the decoded code of a short command.
+const HEAP: usize = 16 << 20;
+
+/// A verified snapshot, and the configuration that restores it and sends it the command.
+pub(crate) type WarmStart = (StoredMachine<File>, Config);
+
+/// Whether a run tries to start from a snapshot.
+pub(crate) fn is_wanted(config: &Config) -> bool {
+    config.program.warm || config.program.warm_into.is_some() || is_default(config)
 }
 
-impl fmt::Display for TimedOut {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "timed out after {} s while creating the snapshot: raise --timeout for the first run",
-            self.seconds
-        )
-    }
+/// A guest that is not quiet shows its boot. One on KVM has the host's CPU, which no snapshot has.
+fn is_default(config: &Config) -> bool {
+    let is_equivalent = |given: &String| EQUIVALENT_OPTIONS.split(' ').any(|name| name == given);
+    config.program.quiet
+        && config.program.supervisor
+        && config.explicit.iter().all(is_equivalent)
+        && engines::decision(config).is_ok_and(|decision| !decision.kvm)
 }
 
-impl std::error::Error for TimedOut {}
-
-/// Returns a configuration that restores a booted VM and sends it `preamble` and the command.
-/// Creates the snapshot on first use; each kernel, executable and hardware has its own.
-pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
+/// Finds or creates the snapshot for `config`. A deterministic guest runs the script `preamble`
+/// before its command. Returns `None` if an ordinary guest must boot cold.
+pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStart>> {
     if config.program.run.is_none() {
         bail!("--warm needs commands: --run COMMANDS, or -- PROGRAM");
     }
-    let mut waiting = config.clone();
-    // This mode has all ports, so the snapshot suits any command.
-    waiting.program.streams = Some(StreamsArg::Input);
-    waiting.program.run = None;
-    waiting.program.awaits_commands = true;
-    waiting.state.save = Some(PathBuf::new());
-    if let Some(dir) = &config.program.warm_into {
-        subprocess::end_with_parent()?;
-        // The parent process has named the packages.
-        output::hold_back();
-        let name = snapshot_name(&waiting, &payload::files(&waiting)?)?;
-        waiting.state.save = Some(dir.join(name));
-        create_snapshot(&waiting)?;
+    let waiting = waiting(config);
+    if let Some(path) = &config.program.warm_into {
+        create::serve(&waiting, path)?;
         std::process::exit(0);
     }
-    let files = payload::files(&waiting)?;
-    let mut start = payload::with_initramfs(config, &files, |disk| disk.start())?;
-    if config.program.quiet && config.program.streams == Some(StreamsArg::Terminal) {
-        // The console stays hidden until this line, which the guest printed before the snapshot.
-        start.insert_str(0, &format!("echo '{READY}'\n"));
-    }
-    let has_vmgenid = config.processor.machine == MachineArg::M1 && files.has_module("vmgenid");
-    if !has_vmgenid && !config.processor.icount {
-        start.insert_str(0, &reseed::script()?);
-    }
-    let dir = cache::directory()?.join("warm");
-    fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
-    let path = dir.join(snapshot_name(&waiting, &files)?);
-    match File::options().append(true).open(&path) {
-        // The cache evicts the least recently used snapshots.
-        Ok(file) => file.set_modified(SystemTime::now()).unwrap_or_default(),
-        Err(_) => {
-            create_in_subprocess(config, &path)?;
-            cache::keep_newest(&dir, SNAPSHOTS_MAX);
-        }
-    }
-    machine::x86_dbt::vmm::warm_up(HEAP);
-    log::debug!("restoring {}", path.display());
+    let is_deterministic = config.profile() == Profile::Deterministic;
+    let is_requested = config.program.warm || is_deterministic;
+    let files = match payload::files(&waiting) {
+        // Linux before virtio-fs may be unable to reseed. The cold boot explains an error.
+        Ok(files) if !is_requested && !shares::use_virtio_fs(config, &files) => return Ok(None),
+        Err(_) if !is_requested => return Ok(None),
+        files => files?,
+    };
+    let seed = payload::random()?;
+    let start = payload::with_initramfs(config, &files, |disk| match is_deterministic {
+        true => [preamble, &disk.start()].concat().into_bytes(),
+        false => disk.plan(&seed),
+    })?;
+    let name = key::of(&waiting, &files)?;
     let mut restored = config.clone();
-    restored.state.restore = Some(path);
-    restored.program.start = Some([preamble, &start].concat().into_bytes());
-    Ok(restored)
+    restored.state.restore = Some(PathBuf::from(&name));
+    restored.program.start = Some(start);
+    machine::x86_dbt::vmm::warm_up(HEAP);
+    match from_cache(&restored, &name, is_requested) {
+        Ok(start) => Ok(Some(start)),
+        Err(error) if error.is::<TimedOut>() || signals::has_arrived() => Err(error),
+        Err(error) if is_requested && error.is::<create::BootFailed>() => Err(error),
+        // Its digest and counts differ from those of a cold boot.
+        Err(_) if is_deterministic => {
+            let file = tempfile::NamedTempFile::new().context("cannot store the snapshot")?;
+            create::in_subprocess(config, &file, &name, is_requested)?;
+            open(file.into_file(), &restored).map(Some)
+        }
+        Err(error) => {
+            say(format_args!("warm:    booting cold: {error:#}"));
+            Ok(None)
+        }
+    }
 }
 
-/// The subprocess is confined to an empty directory, so that it cannot change other snapshots.
-fn create_in_subprocess(config: &Config, path: &Path) -> Result<()> {
-    say("warm:    creating a snapshot; later runs restore it");
-    let dir = tempfile::TempDir::with_prefix_in("warm-", cache::directory()?);
-    let dir = dir.context("cannot create a directory in the cache")?;
-    let option = ("--warm-into", dir.path());
-    let status = subprocess::run(option, &config.raw_options, &config.program.command)?;
-    if let (Some(TIMED_OUT), Some(seconds)) = (status.code(), config.program.timeout) {
-        let code = config.program.timeout_code;
-        return Err(TimedOut { seconds, code }.into());
+/// The VM that the snapshot holds.
+fn waiting(config: &Config) -> Config {
+    let mut waiting = config.clone();
+    if config.program.streams != Some(StreamsArg::Terminal) {
+        // This mode has the ports of all others.
+        waiting.program.streams = Some(StreamsArg::Input);
     }
-    let new = dir.path().join(path.file_name().unwrap_or_default());
-    if !status.success() || !new.symlink_metadata().is_ok_and(|file| file.is_file()) {
-        bail!("the boot has created no snapshot ({status})");
-    }
-    fs::rename(new, path).with_context(|| path.display().to_string())
+    waiting.program.run = None;
+    waiting.program.awaits_commands = true;
+    waiting
 }
 
-/// Boots a VM until it waits for commands, and saves it.
-fn create_snapshot(config: &Config) -> Result<()> {
-    let started = Instant::now();
-    let limit = config.program.timeout.map(Duration::from_secs);
-    let mut session = crate::assembly::prepare(config, None)?;
-    while !session.status.wants_input() {
-        let stop = match &mut session.engine {
-            // The snapshot is then the same on each host.
-            Engine::Dbt(engine) if config.processor.icount => {
-                let stop = engine.run_for(&mut session.board, STEP);
-                stop.unwrap_or(Stop::TimeLimit)
-            }
-            engine => engine.run(&mut session.board, SLICE)?,
+fn from_cache(config: &Config, name: &str, is_requested: bool) -> Result<WarmStart> {
+    let cache = PrivateCache::open("snapshots", CACHE_BYTES_MAX, config.program.isolate)?;
+    let cached = || {
+        let opened = open(cache.get(name)?, config).inspect_err(|error| {
+            say(format_args!("warm:    the snapshot is damaged: {error:#}"));
+            cache.remove(name);
+        });
+        opened.ok()
+    };
+    if let Some(start) = cached() {
+        return Ok(start);
+    }
+    if config.program.isolate {
+        bail!("--isolate adds no snapshot to the cache; the same run without it does");
+    }
+    let unwritable = || format!("cannot write to {}", cache.dir().display());
+    create::check_space(cache.dir()).with_context(unwritable)?;
+    let _turn = create::await_turn(&cache, name, config).with_context(unwritable)?;
+    if let Some(start) = cached() {
+        return Ok(start);
+    }
+    let file = cache.create().with_context(unwritable)?;
+    create::in_subprocess(config, &file, name, is_requested)?;
+    let start = open(File::open(&file)?, config)?;
+    // This run has its snapshot in any case.
+    let _ = cache.publish(file, name);
+    Ok(start)
+}
+
+/// Checks every page now: once the command runs, it is too late to start again.
+fn open(file: File, config: &Config) -> Result<WarmStart> {
+    let (saved, config) = snapshot::open(file, config.clone())?;
+    saved.verify()?;
+    Ok((saved, config))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_equivalent_runs_are_warm_by_default() {
+        let is_warm = |options: &str| {
+            let config = Config::from_line(&format!("boot --direct=off --engine={options}"));
+            is_wanted(&config.resolve().unwrap())
         };
-        session.console.write_pending();
-        if stop != Stop::TimeLimit {
-            let output = session.console.last_lines();
-            bail!("the guest ended before it was ready for commands:\n{output}");
+        for options in ["dbt -- x", "dbt --timeout=5 --memory=1G -k6.1 -- x"] {
+            assert!(is_warm(options), "{options}");
         }
-        if signals::pending().is_some() {
-            bail!("ended by a signal");
+        for option in
+            "--cold --icount --verbose --gdb=1 --disk=d --save=s --forward=1:2 --load=m".split(' ')
+        {
+            assert!(!is_warm(&format!("dbt {option} -- x")), "{option}");
         }
-        if limit.is_some_and(|limit| started.elapsed() > limit) {
-            drop(session);
-            std::process::exit(TIMED_OUT);
-        }
+        assert!(!is_warm("kvm -- x") && !is_warm("dbt --run x") && !is_warm("dbt"));
     }
-    if !config.processor.icount {
-        snapshot::settle(&mut session.engine, &mut session.board);
-    }
-    let snapshot = session
-        .snapshot
-        .context("the warm VM has no snapshot path")?;
-    snapshot.save(&mut session.engine, &mut session.board, None)
 }
-
-/// The snapshot's file name: a hash of everything that the VM depends on.
-fn snapshot_name(config: &Config, files: &debian::Files) -> Result<String> {
-    let program = std::env::current_exe()?;
-    let initramfs = payload::with_initramfs(config, files, |disk| disk.identity())?;
-    let initramfs = initramfs.context("cannot build the initramfs")?;
-    let mut sum = Sha256::new();
-    for file in [&program, &files.kernel] {
-        let metadata = file.metadata();
-        let metadata = metadata.with_context(|| file.display().to_string())?;
-        sum.update(format!(
-            "{} {}\n",
-            file.display(),
-            size_and_mtime(&metadata)
-        ));
-    }
-    for option in config.hardware_options() {
-        sum.update(option + "\n");
-    }
-    sum.update(payload::command_line(config, Some(files)) + "\n");
-    sum.update(initramfs);
-    // A counting guest sees other inode numbers.
-    sum.update([u8::from(config.count.count)]);
-    // A guest with 9p has cached parts of the host's root.
-    sum.update([u8::from(config.program.isolate)]);
-    // The 9p server saves its cache mode.
-    sum.update([u8::from(crate::shares::use_uncached_9p(config))]);
-    // Native execution changes the kernel's arguments.
-    sum.update([u8::from(config.processor.direct.is_some())]);
-    for package in payload::packages(&config.payload)? {
-        sum.update(format!("{}\n", package.display()));
-    }
-    let sum = sum.finalize();
-    let digits = sum.iter().take(12).map(|byte| format!("{byte:02x}"));
-    Ok(digits.collect::<String>() + ".vm")
-}
-
-fn size_and_mtime(metadata: &Metadata) -> String {
-    let changed = metadata.modified().unwrap_or(UNIX_EPOCH);
-    let changed = changed.duration_since(UNIX_EPOCH).unwrap_or_default();
-    format!("{} {}", metadata.len(), changed.as_nanos())
-}
-
-/// The subprocess's exit code after a timeout. `--timeout-code` may equal that of another failure.
-const TIMED_OUT: i32 = 124;
-/// The approximate heap size for the decoded code of a short command.
-const HEAP: usize = 16 << 20;
-const SLICE: Duration = Duration::from_millis(10);
-/// The most cached snapshots, of about 70 MiB each.
-const SNAPSHOTS_MAX: usize = 6;

@@ -182,7 +182,7 @@ fn crashes_fail(account: &Account, with_all: bool) {
     ];
     for (crash, output) in cases(&crashes, with_all) {
         let script =
-            format!("[ -e /proc/1/root/etc/streams ] || exit 7; : > started; {crash}; exit 0");
+            format!("[ -e /proc/1/root/bin/guest-agent ] || exit 7; : > started; {crash}; exit 0");
         let (status, text) = Running::new(account, output, PATIENT, &script).wait();
         let reasons = ["before its commands had ended", "the kernel panicked"];
         assert_eq!(status.code(), Some(1), "{crash} {output:?}: {text}");

@@ -1,11 +1,110 @@
-//! `--warm`. Skipped without apt.
+//! Starts from a cached snapshot. Skipped without apt.
 
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use test_support::require;
 
+use crate::common::account::Account;
 use crate::common::{BOOT, RunOutput, boot, run};
+
+/// All that a command can tell about its start, other than by the time.
+const DESCRIBE: &str = "uname -a; env | sort; id; umask; ls /proc/self/fd /dev /run /sys/bus/pci/devices
+    cat /proc/cmdline /proc/self/limits; cut -d ' ' -f 1-3 /proc/mounts; cut -d ' ' -f 1 /proc/modules
+    grep -e ^flags -e '^Sig[BI]' /proc/cpuinfo /proc/self/status; printf 'a\\r\\nb\\r' >&2; exit 3";
+
+#[test]
+#[ignore = "system test"]
+fn default_start_equals_a_cold_one() {
+    require!(program "apt-get");
+    let [cold, warm] =
+        ["--cold", "--cpus=1"].map(|option| run(&[option, "--", "sh", "-c", DESCRIBE]));
+    assert_eq!(cold.out, warm.out);
+    for ended in [cold, warm] {
+        assert_eq!((ended.code, &ended.errors[..]), (Some(3), "a\r\nb\r"));
+    }
+}
+
+#[test]
+#[ignore = "system test"]
+fn clock_and_random_numbers_are_fresh() {
+    require!(program "apt-get");
+    let script = "date +%s; cat /proc/sys/kernel/random/boot_id; od -An -N 8 -tx8 /dev/urandom";
+    let now = || UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let [first, second] = [(); 2].map(|()| {
+        let (before, ended) = (now(), run(&["--counters", "--", "sh", "-c", script]));
+        assert!(ended.errors.contains("restored:"), "{ended:?}");
+        let lines: Vec<_> = ended.out.lines().map(str::to_owned).collect();
+        assert!((before..=now() + 1).contains(&lines[0].parse().unwrap()));
+        lines
+    });
+    assert!(first[1] != second[1] && first[2] != second[2], "{first:?}");
+}
+
+#[test]
+#[ignore = "system test"]
+fn programs_start_as_from_a_shell() {
+    require!(program "apt-get");
+    let dir = tempfile::tempdir().unwrap();
+    for (name, mode) in [("false", 0o755), ("true", 0o644)] {
+        fs::write(dir.path().join(name), "exit $((${#1} / 10000))").unwrap();
+        fs::set_permissions(dir.path().join(name), Permissions::from_mode(mode)).unwrap();
+    }
+    // Several chunks of the plan.
+    let argument = "x".repeat(90_000);
+    for (program, code) in [("false", 9), ("true", 0), ("./true", 126), ("missing", 127)] {
+        let mut command = boot(&["--env=PATH=.:/usr/bin:/bin", "--", program, &argument]);
+        let ended = RunOutput::from(command.current_dir(&dir).output().unwrap());
+        assert_eq!(ended.code, Some(code), "{program}: {ended:?}");
+    }
+}
+
+#[test]
+#[ignore = "system test"]
+fn state_of_the_cache_changes_no_result() {
+    // Only another user has a cache of the test's own.
+    require!("root", rustix::process::geteuid().is_root());
+    let Some(account) = Account::new(false, "6.12") else {
+        return;
+    };
+    let cache = account.path("../.cache/softmetal/guests/private/snapshots");
+    let entries = || Vec::from_iter(cache.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+    // The numbers of snapshots that were created and restored.
+    let starts = |script: &str| {
+        let run = "run() { [ $($RUN --counters --timeout=300 \"$@\" -- echo 7) = 7 ]; }";
+        let ended = account.succeed(&format!("{run}\n{script}"));
+        ["creating a snapshot", "restored:"].map(|text| ended.errors.matches(text).count())
+    };
+    let can_isolate = vmm_sandbox::Landlock::of_host() >= vmm_sandbox::Landlock::SIGNALS;
+    if can_isolate {
+        assert_eq!(starts("run --isolate --share ."), [0, 0]);
+        assert!(entries().is_empty());
+    }
+    assert_eq!(starts("run & run; wait $!")[1], 2);
+    assert_eq!(starts("mkdir other; cd other; run --env A=b"), [0, 1]);
+    if can_isolate {
+        assert_eq!(starts("run --isolate --share ."), [0, 1]);
+    }
+    let [snapshot] = &entries()[..] else {
+        panic!("{:?}", entries());
+    };
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .open(snapshot)
+        .unwrap();
+    let (metadata, mut byte) = (file.metadata().unwrap(), [0]);
+    assert_eq!(metadata.mode() & 0o777, 0o600);
+    file.read_exact_at(&mut byte, metadata.len() / 2).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], metadata.len() / 2)
+        .unwrap();
+    assert_eq!(starts("run; run"), [1, 2]);
+    fs::remove_file(snapshot).unwrap();
+    fs::set_permissions(&cache, Permissions::from_mode(0o500)).unwrap();
+    assert_eq!(starts("run"), [0, 0]);
+}
 
 #[test]
 #[ignore = "system test"]
@@ -61,7 +160,7 @@ fn warm_run_keeps_the_kernel_and_reseeds_it() {
 fn each_kernel_reads_the_input_file() {
     require!(program "apt-get");
     let mut command = boot(&["--warm", "-k6.1", "-k6.1", "--run", "head -n 1"]);
-    command.stdin(std::fs::File::open("Cargo.toml").unwrap());
+    command.stdin(File::open("Cargo.toml").unwrap());
     let ended = RunOutput::from(command.output().unwrap());
     assert_eq!(ended.out, "[package]\n[package]\n", "{ended:?}");
 }

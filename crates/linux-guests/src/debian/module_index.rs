@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 
 use object::{Object, ObjectSection, ReadCache, ReadRef};
 use rustix::fs::{FlockOperation, flock};
-use sha2::{Digest, Sha256};
 
 use super::modules::{self, Modules};
 use super::{Files, release_of_build};
@@ -64,11 +63,7 @@ impl Files {
         let Some(tree) = self.tree() else {
             return Ok(None);
         };
-        let hash = Sha256::digest(tree.as_os_str().as_encoded_bytes());
-        let name: String = hash[..12]
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let name = cache::short_hash(tree.as_os_str().as_encoded_bytes());
         let directory = cache::directory()?.join("modules").join(name);
         let modules = Modules::of(&tree)?;
         let times = [&self.kernel, &tree.join("modules.order")];

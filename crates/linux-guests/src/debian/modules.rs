@@ -10,7 +10,7 @@ use machine::kernel::KernelImage;
 
 use crate::error::ErrorContext;
 use crate::skipped::SkippedFiles;
-use crate::{Error, Result};
+use crate::{Error, Result, cache};
 
 /// The modules of one kernel.
 pub(super) struct Modules {
@@ -27,8 +27,11 @@ impl Modules {
         if let Some(modules) = known.get(tree) {
             return Ok(Arc::clone(modules));
         }
-        let mut files = HashMap::new();
-        list(tree, &mut files)?;
+        let listing = cache::derived(tree, || list(tree))?;
+        let paths = listing.split_terminator('\0').map(Path::new);
+        let files = paths
+            .filter_map(|path| Some((name(path)?, tree.join(path))))
+            .collect();
         let text = fs::read_to_string(tree.join(BUILT_IN)).unwrap_or_default();
         let built_in = text.lines().filter_map(|line| name(Path::new(line)));
         let built_in = built_in.collect();
@@ -78,16 +81,18 @@ impl Modules {
         if ordered.contains(path) {
             return Ok(());
         }
-        let module = read(path).at(path)?;
-        for needed in dependencies(&module) {
-            self.add(&needed, ordered)?;
+        let list = cache::derived(path, || Ok(dependencies(&read(path).at(path)?).join(",")))?;
+        for needed in list.split_terminator(',') {
+            self.add(needed, ordered)?;
         }
         ordered.push(path.clone());
         Ok(())
     }
 }
 
-fn list(tree: &Path, files: &mut HashMap<String, PathBuf>) -> Result<()> {
+/// The relative path of each module, followed by a zero.
+fn list(tree: &Path) -> Result<String> {
+    let mut listing = String::new();
     let mut skipped = SkippedFiles::default();
     let mut open = vec![tree.to_path_buf()];
     while let Some(dir) = open.pop() {
@@ -104,16 +109,17 @@ fn list(tree: &Path, files: &mut HashMap<String, PathBuf>) -> Result<()> {
             // Do not follow directory symlinks, which may leave the tree.
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 open.push(path);
-            } else if let Some(name) = name(&path) {
+            } else if name(&path).is_some() {
                 let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
                 if is_file || !skipped.add_if_dangling(&path) {
-                    files.insert(name, path);
+                    listing += &path.strip_prefix(tree).unwrap_or(&path).to_string_lossy();
+                    listing.push('\0');
                 }
             }
         }
     }
     skipped.warn();
-    Ok(())
+    Ok(listing)
 }
 
 /// The module name for `file`, if it is a kernel module.

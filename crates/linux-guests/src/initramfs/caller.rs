@@ -3,7 +3,12 @@
 use std::fmt::Write;
 use std::{fs, io};
 
-use rustix::process::{Resource, Signal, getegid, getgroups, getpriority_process, getrlimit};
+use rustix::process::{
+    Resource, Rlimit, Signal, getegid, getgroups, getpriority_process, getrlimit,
+};
+
+use super::plan::Field::{Bytes, Number};
+use super::plan::{Call, Plan};
 
 /// Each limit with its option and unit in busybox's `ulimit`.
 const LIMITS: [(Resource, char, u64); 15] = [
@@ -29,8 +34,13 @@ const NR_OPEN: u64 = 1 << 20;
 /// Resource limits, umask, nice value, ignored signals and supplementary groups of a process.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// Shell commands that set everything but the groups.
-    pub(super) script: String,
+    /// In the order of [`LIMITS`].
+    limits: [Rlimit; LIMITS.len()],
+    /// The value that `fs.nr_open` needs, if more than its default.
+    nr_open: Option<u64>,
+    umask: Option<u64>,
+    nice: i32,
+    ignored_signals: Vec<i32>,
     pub(super) groups: Vec<u32>,
 }
 
@@ -48,23 +58,21 @@ impl Caller {
             let value = status.lines().find_map(|line| line.strip_prefix(name))?;
             u64::from_str_radix(value.trim(), radix).ok()
         };
-        let mut script = limits();
-        if let Some(umask) = field("Umask:", 8) {
-            let _ = writeln!(script, "umask {umask:03o}");
-        }
-        let nice = getpriority_process(None)?;
-        if nice != 0 {
-            let _ = writeln!(script, "renice -n {nice} -p $$");
-        }
         let ignored = field("SigIgn:", 16).unwrap_or(0);
         // Rust's runtime ignores SIGPIPE in every program, and libc reserves 32 and 33.
         let signals = (1..=64).filter(|signal| ![Signal::PIPE.as_raw(), 32, 33].contains(signal));
-        for signal in signals.filter(|signal| ignored >> (signal - 1) & 1 == 1) {
-            let _ = writeln!(script, "trap '' {signal}");
-        }
+        let signals = signals.filter(|signal| ignored >> (signal - 1) & 1 == 1);
         let groups = getgroups()?.into_iter().filter(|&group| group != getegid());
         let groups = groups.map(rustix::process::Gid::as_raw).collect();
-        Ok(Self { script, groups })
+        let files_max = getrlimit(Resource::Nofile).maximum;
+        Ok(Self {
+            limits: LIMITS.map(|(resource, ..)| getrlimit(resource)),
+            nr_open: files_max.filter(|&files| files > NR_OPEN),
+            umask: field("Umask:", 8),
+            nice: getpriority_process(None)?,
+            ignored_signals: signals.collect(),
+            groups,
+        })
     }
 
     /// Drops the supplementary groups, for commands that run as another user.
@@ -73,29 +81,64 @@ impl Caller {
         self.groups.clear();
         self
     }
-}
 
-fn limits() -> String {
-    let mut script = "{\n".to_owned();
-    if let Some(files) = getrlimit(Resource::Nofile)
-        .maximum
-        .filter(|&files| files > NR_OPEN)
-    {
-        let _ = writeln!(script, "echo {files} > /proc/sys/fs/nr_open");
-    }
-    for (resource, option, unit) in LIMITS {
-        let limit = getrlimit(resource);
-        let [soft, hard] = [limit.current, limit.maximum].map(|value| {
-            value.map_or_else(
-                || "unlimited".to_owned(),
-                |value| (value / unit).to_string(),
-            )
-        });
-        let _ = writeln!(script, "ulimit -{option} {hard}");
-        if soft != hard {
-            let _ = writeln!(script, "ulimit -S -{option} {soft}");
+    /// Adds the steps that set everything but the groups.
+    pub(super) fn apply(&self, plan: &mut Plan) {
+        if let Some(files) = self.nr_open {
+            plan.append("/proc/sys/fs/nr_open", 0, &files.to_string());
+        }
+        for ((resource, ..), limit) in LIMITS.into_iter().zip(self.limits) {
+            let limit = [limit.current, limit.maximum].map(|value| value.unwrap_or(u64::MAX));
+            let limit = limit.map(u64::to_le_bytes).concat();
+            plan.call(Call::Setrlimit, &[Number(resource as i64), Bytes(&limit)]);
+        }
+        if let Some(umask) = self.umask {
+            plan.call(Call::Umask, &[Number(umask.cast_signed())]);
+        }
+        plan.call(Call::Setpriority, &[0, 0, self.nice.into()].map(Number));
+        // `struct sigaction` with `SIG_IGN`.
+        let ignore = [1, 0, 0, 0].map(u64::to_le_bytes).concat();
+        for &signal in &self.ignored_signals {
+            let arguments = [Number(signal.into()), Bytes(&ignore), Number(0), Number(8)];
+            plan.call(Call::Sigaction, &arguments);
         }
     }
-    // Old versions of busybox lack some of the options.
-    script + "} 2> /dev/null\n"
+
+    pub(super) fn apply_groups(&self, plan: &mut Plan) {
+        let groups: Vec<_> = self.groups.iter().flat_map(|id| id.to_le_bytes()).collect();
+        let count = i64::try_from(self.groups.len()).unwrap_or(0);
+        plan.call(Call::Setgroups, &[Number(count), Bytes(&groups)]);
+    }
+
+    /// Like [`apply`](Self::apply), for a guest without a supervisor.
+    pub(super) fn script(&self) -> String {
+        let mut script = "{\n".to_owned();
+        if let Some(files) = self.nr_open {
+            let _ = writeln!(script, "echo {files} > /proc/sys/fs/nr_open");
+        }
+        for ((_, option, unit), limit) in LIMITS.into_iter().zip(self.limits) {
+            let [soft, hard] = [limit.current, limit.maximum].map(|value| {
+                value.map_or_else(
+                    || "unlimited".to_owned(),
+                    |value| (value / unit).to_string(),
+                )
+            });
+            let _ = writeln!(script, "ulimit -{option} {hard}");
+            if soft != hard {
+                let _ = writeln!(script, "ulimit -S -{option} {soft}");
+            }
+        }
+        // Old versions of busybox lack some of the options.
+        script += "} 2> /dev/null\n";
+        if let Some(umask) = self.umask {
+            let _ = writeln!(script, "umask {umask:03o}");
+        }
+        if self.nice != 0 {
+            let _ = writeln!(script, "renice -n {} -p $$", self.nice);
+        }
+        for signal in &self.ignored_signals {
+            let _ = writeln!(script, "trap '' {signal}");
+        }
+        script
+    }
 }

@@ -3,7 +3,7 @@
 use super::archive::{EXECUTABLE, FILE};
 use super::scripts::{self, ROOT};
 use super::shares::AGENT_PATH;
-use super::{FAILED, Overlay, RamDisk, Streams, quoted, streams, supervisor};
+use super::{FAILED, RamDisk, Streams, quoted, streams};
 
 impl RamDisk<'_> {
     pub(super) fn mount_tools(&self) -> String {
@@ -14,7 +14,7 @@ impl RamDisk<'_> {
         tools.unwrap_or_default()
     }
 
-    pub(super) fn mounts(&self) -> String {
+    pub(super) fn mount_root(&self) -> String {
         if let Some(root) = self.shared_root {
             return scripts::mount_shared_root(root);
         }
@@ -29,38 +29,57 @@ impl RamDisk<'_> {
             };
             scripts::mount_root(root) + &root_setup
         });
-        let base = if root.is_some() { ROOT } else { "" };
-        let files = self.files.map(|files| files.mounts(base, self));
-        let has_names = self.files.is_some_and(|files| files.tools) && !self.network.is_empty();
-        let names = has_names.then(|| scripts::SETUP_RESOLV_CONF.to_owned());
-        let linked_names = (has_names && self.full_setup)
-            .then(|| scripts::bind_resolv_conf_target("/etc/resolv.conf".as_ref()));
-        let overlay = self.overlay.map(Overlay::mount);
-        [
-            root,
-            overlay,
-            files,
-            names,
-            linked_names.flatten(),
-            self.start_share_agent(),
-        ]
-        .into_iter()
-        .flatten()
-        .collect()
+        root.unwrap_or_default()
     }
 
-    /// The quoted paths at which init finds the directories that use virtio-fs.
+    pub(super) fn mounts(&self) -> String {
+        let mut script = self.mount_root();
+        if self.shared_root.is_none() {
+            script.extend(self.files.map(|files| files.mounts(self)));
+            script.extend(self.resolver_setup());
+            script.extend(self.start_share_agent());
+        }
+        script
+    }
+
+    /// The commands that point the host's programs at the guest's DNS server.
+    pub(super) fn resolver_setup(&self) -> Option<String> {
+        (self.has_host_tools() && !self.network.is_empty()).then(|| {
+            let mut script = scripts::SETUP_RESOLV_CONF.to_owned();
+            if self.full_setup {
+                script.extend(scripts::bind_resolv_conf_target(
+                    "/etc/resolv.conf".as_ref(),
+                ));
+            }
+            script
+        })
+    }
+
+    /// The path at which init finds the commands' root.
+    pub(super) fn base(&self) -> &'static str {
+        match (self.has_host_tools(), self.root) {
+            (true, _) => "/host",
+            (false, Some(_)) => ROOT,
+            (false, None) => "",
+        }
+    }
+
+    /// The home directory of commands that run outside the initramfs.
+    pub(super) fn home(&self) -> &'static str {
+        if self.has_host_tools() {
+            "/tmp"
+        } else {
+            "/root"
+        }
+    }
+
+    /// The paths at which init finds the directories that use virtio-fs.
     pub(super) fn virtio_fs_mount_points(&self) -> Vec<String> {
         let Some(files) = self.files.filter(|_| self.virtio_fs) else {
             return Vec::new();
         };
-        let base = match (files.tools, self.root) {
-            (true, _) => "/host",
-            (false, Some(_)) => ROOT,
-            (false, None) => "",
-        };
         let all = std::iter::once(&files.at).chain(self.folders.iter().map(|(_, at)| at));
-        all.map(|at| quoted(&format!("{base}{at}"))).collect()
+        all.map(|at| format!("{}{at}", self.base())).collect()
     }
 
     /// Whether the guest hands over to the system on its disk.
@@ -76,10 +95,8 @@ impl RamDisk<'_> {
 
     fn streams_script(&self, streams: Streams) -> String {
         let virtio_fs = self.virtio_fs_mount_points();
-        let script = match self.supervisor {
-            true => supervisor::script(streams, !virtio_fs.is_empty(), self.overlay),
-            false => streams.script(self.is_full(), &virtio_fs),
-        };
+        let virtio_fs: Vec<_> = virtio_fs.iter().map(|path| quoted(path)).collect();
+        let script = streams.script(self.is_full(), &virtio_fs);
         // The agent is no leftover of the commands. Other guests' digests depend on the plain text.
         match self.share_agent {
             true => script.replace("$name in ''", &format!("$name in /{AGENT_PATH}* | ''")),
@@ -106,6 +123,12 @@ impl RamDisk<'_> {
                 ]
             }
         };
+        files.extend(self.command_files());
+        files
+    }
+
+    /// `/etc/run`, and the commands that it starts.
+    pub(super) fn command_files(&self) -> Vec<(&'static str, u32, String)> {
         let run = self
             .commands
             .map_or_else(String::new, |run| self.script(run));
@@ -118,12 +141,9 @@ impl RamDisk<'_> {
             _ => self.user.map(scripts::run_as),
         };
         match enter {
-            Some(enter) => {
-                files.extend([("etc/commands", FILE, run), ("etc/run", EXECUTABLE, enter)]);
-            }
-            None => files.push(("etc/run", EXECUTABLE, run)),
+            Some(enter) => vec![("etc/commands", FILE, run), ("etc/run", EXECUTABLE, enter)],
+            None => vec![("etc/run", EXECUTABLE, run)],
         }
-        files
     }
 
     /// The shell script to send to a guest that gets its [commands
@@ -148,7 +168,7 @@ impl RamDisk<'_> {
     }
 
     /// The script that runs the commands in their working directory.
-    fn script(&self, commands: &str) -> String {
+    pub(super) fn script(&self, commands: &str) -> String {
         let commands = format!("export LANG=C.UTF-8\n{commands}");
         match (self.files, self.streams) {
             (None, _) => format!("#!/bin/sh\n{commands}\n"),

@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 
 use super::archive::{Archive, DIRECTORY, FILE, LINK, STICKY_DIRECTORY};
-use super::scripts::{self, ROOT};
+use super::scripts;
 use super::{Caller, RamDisk, quoted};
 use crate::debian::ModuleIndex;
 
@@ -58,7 +58,7 @@ impl<'a> RamDisk<'a> {
         self.full_setup && !self.starts_system()
     }
 
-    fn has_host_tools(&self) -> bool {
+    pub(super) fn has_host_tools(&self) -> bool {
         self.files.is_some_and(|files| files.tools)
     }
 
@@ -113,11 +113,7 @@ impl<'a> RamDisk<'a> {
 
     /// Returns the script that runs `/etc/commands` in their root, as their user.
     pub(super) fn launcher(&self) -> String {
-        let (base, home) = match (self.has_host_tools(), self.root) {
-            (true, _) => ("/host", "/tmp"),
-            (false, Some(_)) => (ROOT, "/root"),
-            (false, None) => ("", ""),
-        };
+        let (base, home) = (self.base(), self.home());
         let mut script = "#!/bin/sh\n".to_owned();
         for path in mounted_by(self.commands.unwrap_or_default()) {
             let _ = writeln!(script, "umount {base}{path} 2> /dev/null");
@@ -139,12 +135,12 @@ impl<'a> RamDisk<'a> {
             );
         }
         let command = self.as_user(&mut script, root, shell);
-        let inherited = self.caller.map_or("", |caller| &caller.script);
+        let inherited = self.caller.map(Caller::script).unwrap_or_default();
         format!("{script}{inherited}exec {command}\n")
     }
 
     /// Returns the command that runs `shell` in `root` as the user, and prepares it in `script`.
-    fn as_user(&self, script: &mut String, root: &str, shell: &str) -> String {
+    pub(super) fn as_user(&self, script: &mut String, root: &str, shell: &str) -> String {
         let groups = self.caller.map_or(&[][..], |caller| &caller.groups);
         let (uid, gid) = match self.user.map(|user| numeric_user(user).ok_or(user)) {
             None if groups.is_empty() => return format!("chroot {root} {shell}"),
@@ -197,26 +193,24 @@ pub(super) fn add_stream_links(archive: &mut Archive) -> io::Result<()> {
     Ok(())
 }
 
+/// The path at which init finds a file of the host.
+fn on_host(path: &Path) -> Vec<u8> {
+    let path = path.as_os_str().as_encoded_bytes();
+    [b"/", HOST_FILES.as_bytes(), path].concat()
+}
+
+/// The configuration for the host's modprobe, which needs none for a kernel that is installed.
+pub(super) fn kmod_config(index: &ModuleIndex) -> Option<Vec<u8>> {
+    let installed = format!("/lib/modules/{}/modules.dep.bin", index.release);
+    let config = on_host(&index.directory.join(ModuleIndex::KMOD_CONFIG));
+    (!Path::new(&installed).exists()).then(|| [b"/proc/1/root", &config[..]].concat())
+}
+
 fn add_module_index(archive: &mut Archive, index: &ModuleIndex) -> io::Result<()> {
-    let on_host = |path: &Path| {
-        [
-            b"/",
-            HOST_FILES.as_bytes(),
-            path.as_os_str().as_encoded_bytes(),
-        ]
-        .concat()
-    };
     let directory = format!("lib/modules/{}", index.release);
     archive.add_with_parents(&directory, LINK, &on_host(&index.directory))?;
     archive.add(ModuleIndex::TREE, LINK, &on_host(&index.tree))?;
-    // The host's modprobe needs no help with a kernel that is installed there.
-    if !Path::new("/")
-        .join(directory)
-        .join("modules.dep.bin")
-        .exists()
-    {
-        let config = on_host(&index.directory.join(ModuleIndex::KMOD_CONFIG));
-        let config = [b"/proc/1/root", &config[..]].concat();
+    if let Some(config) = kmod_config(index) {
         archive.add_with_parents("etc/run.d/modprobe.d/softmetal.conf", LINK, &config)?;
     }
     for (path, major, minor) in &index.devices {
@@ -232,7 +226,7 @@ fn add_module_index(archive: &mut Archive, index: &ModuleIndex) -> io::Result<()
 
 /// Returns the mount points of [`KERNEL_MOUNTS`] that `commands` mount themselves, as commands for
 /// the minimal setup have to. A second mount would fail with `EBUSY`.
-fn mounted_by(commands: &str) -> impl Iterator<Item = &'static str> {
+pub(super) fn mounted_by(commands: &str) -> impl Iterator<Item = &'static str> {
     let mounts = KERNEL_MOUNTS.into_iter().filter(|&(kind, path)| {
         commands.split(['\n', ';', '&', '|']).any(|command| {
             let words = command.split([' ', '\t', '\'', '"', '(', ')']);

@@ -1,12 +1,11 @@
 //! A host directory that the guest can write without changing it.
 
-use std::fmt::Write;
-
 use super::full_setup::HOST_FILES;
-use super::{Streams, quoted};
+use super::plan::Field::{Number, Text};
+use super::plan::{Call, Plan};
 
 /// An overlay on a directory of the host's root. Changes stay in the guest's memory, and are
-/// reported with [`Streams::DISCARDED`].
+/// reported with [`Streams::DISCARDED`](super::Streams::DISCARDED).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overlay {
     path: String,
@@ -28,35 +27,27 @@ impl Overlay {
         &self.path
     }
 
-    /// Returns the commands that mount it. Without overlayfs the directory is read-only.
-    pub(super) fn mount(&self) -> String {
-        let (path, mode, (uid, gid)) = (quoted(&self.path), self.mode, self.owner);
-        let mut script = format!("mkdir -p -m {mode:o} {UPPER} {WORK} /host{path}\n");
-        if self.owner != (0, 0) {
-            let _ = writeln!(script, "chown {uid}:{gid} {UPPER}");
-        }
+    /// Without overlayfs the directory is read-only.
+    pub(super) fn mount(&self, plan: &mut Plan) {
+        let target = format!("/host{}", self.path);
+        let [mode, uid, gid] = [self.mode, self.owner.0, self.owner.1].map(|id| Number(id.into()));
+        plan.create_directory(UPPER)
+            .create_directory(WORK)
+            .create_directory(&target)
+            .call(Call::Chown, &[Text(UPPER), uid, gid])
+            .call(Call::Chmod, &[Text(UPPER), mode]);
         // Commas and colons in a path would split the option. Without `xino`, a remount would
         // change the inode numbers of directories.
         let options = format!("lowerdir=.,upperdir={UPPER},workdir={WORK},redirect_dir=on,xino=on");
-        format!(
-            "{script}cd /{HOST_FILES}{path} && {{\n\
-             mount -t overlay -o {options} overlay /host{path} || mount -o bind . /host{path}\n\
-             }} 2> /dev/null\ncd /\n"
-        )
-    }
-
-    /// Returns the commands that report each changed entry. A name must not end its line.
-    pub(super) fn report() -> String {
-        format!(
-            "for name in {UPPER}/* {UPPER}/.[!.]* {UPPER}/..?*; do\n\
-             [ -e \"$name\" ] || [ -h \"$name\" ] || continue\n\
-             name=${{name##*/}}\n\
-             echo \"{}${{name//[!a-zA-Z0-9._+-]/?}}\" >&8\n\
-             done\n",
-            Streams::DISCARDED
-        )
+        let lower = format!("/{HOST_FILES}{}", self.path);
+        plan.call(Call::Chdir, &[Text(&lower)])
+            .and()
+            .mount(["overlay", &target, "overlay"], 0, &options)
+            .or()
+            .bind(&lower, &target, 0)
+            .call(Call::Chdir, &[Text("/")]);
     }
 }
 
-const UPPER: &str = "/overlay/upper";
+pub(super) const UPPER: &str = "/overlay/upper";
 const WORK: &str = "/overlay/work";

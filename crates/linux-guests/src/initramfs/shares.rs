@@ -16,21 +16,31 @@ impl RamDisk<'_> {
         }
     }
 
-    /// Returns the command that starts the agent, after all mounts.
-    pub(super) fn start_share_agent(&self) -> Option<String> {
+    /// Returns the program and arguments that start the agent, after all mounts.
+    pub(super) fn share_agent_command(&self) -> Option<Vec<String>> {
         let files = self.files.filter(|_| self.share_agent && self.virtio_fs)?;
-        let overlay = self
-            .overlay
-            .map(|overlay| format!("--overlay /host{}", quoted(overlay.path())));
-        let arguments: Vec<_> = overlay
-            .into_iter()
-            .chain(files.tools.then(|| "/host".to_owned()))
-            .chain(self.virtio_fs_mount_points())
-            .collect();
-        Some(format!(
-            "/{AGENT_PATH} {} || cannot 'start the agent for shared directories'\n",
-            arguments.join(" ")
-        ))
+        let mut command = vec![format!("/{AGENT_PATH}")];
+        if let Some(overlay) = self.overlay.filter(|_| self.is_supervised()) {
+            command.extend(["--overlay".to_owned(), format!("/host{}", overlay.path())]);
+        }
+        command.extend(files.tools.then(|| "/host".to_owned()));
+        command.extend(self.virtio_fs_mount_points());
+        Some(command)
+    }
+
+    /// The same for a shell.
+    pub(super) fn start_share_agent(&self) -> Option<String> {
+        let words = self.share_agent_command()?.into_iter();
+        let command: String = words.map(|word| quoted(&word) + " ").collect();
+        Some(command + "|| cannot 'start the agent for shared directories'\n")
+    }
+
+    pub(super) fn options_9p(&self) -> String {
+        match self.uncached_9p {
+            // By default, Linux asks for a contended lock only every 30 s.
+            true => format!("{OPTIONS_9P},cache=none,locktimeout=1"),
+            false => format!("{OPTIONS_9P},cache=mmap"),
+        }
     }
 
     /// Mounts 9p directories with `cache=none`, which loses no data but refuses shared writable
@@ -45,22 +55,24 @@ impl RamDisk<'_> {
 }
 
 impl HostFiles {
-    /// Returns commands that mount this share and the others of `disk` under `base`, parents first.
-    pub(super) fn mounts(&self, base: &str, disk: &RamDisk<'_>) -> String {
-        let mount = match disk.virtio_fs {
-            true => "mount -t virtiofs".to_owned(),
-            // By default, Linux asks for a contended lock only every 30 s.
-            false if disk.uncached_9p => format!("{MOUNT_9P},cache=none,locktimeout=1"),
-            false => format!("{MOUNT_9P},cache=mmap"),
-        };
-        let base = if self.tools { "/host" } else { base };
+    /// The mount point and tag of this share and the others of `disk`, parents first.
+    pub(super) fn mount_order<'a>(&'a self, disk: &RamDisk<'a>) -> Vec<(&'a str, &'a str)> {
         let others = disk.folders.iter().map(|(tag, at)| (&at[..], &tag[..]));
         let mut all: Vec<_> = std::iter::once((&self.at[..], SHARE))
             .chain(others)
             .collect();
         all.sort_unstable();
-        let mut script = String::new();
-        for (at, tag) in all {
+        all
+    }
+
+    /// Returns commands that mount them.
+    pub(super) fn mounts(&self, disk: &RamDisk<'_>) -> String {
+        let mount = match disk.virtio_fs {
+            true => "mount -t virtiofs".to_owned(),
+            false => format!("mount -t 9p -o {}", disk.options_9p()),
+        };
+        let (base, mut script) = (disk.base(), String::new());
+        for (at, tag) in self.mount_order(disk) {
             let at = quoted(&format!("{base}{at}"));
             script += &format!("mkdir -p {at}\n");
             script += &format!("{mount} {tag} {at} || cannot 'mount the shared folder'\n");
@@ -82,7 +94,7 @@ impl HostFiles {
         // The host's files rarely change, so the guest may cache them.
         let mount = match by_virtio_fs {
             true => "mount -t virtiofs -o ro".to_owned(),
-            false => format!("{MOUNT_9P},ro,cache=loose"),
+            false => format!("mount -t 9p -o {OPTIONS_9P},ro,cache=loose"),
         };
         let mount =
             format!("mkdir /host\n{mount} {TOOLS} /host || cannot 'mount the files of the host'\n");
@@ -90,4 +102,4 @@ impl HostFiles {
     }
 }
 
-const MOUNT_9P: &str = "mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000";
+pub(super) const OPTIONS_9P: &str = "trans=virtio,version=9p2000.L,msize=512000";

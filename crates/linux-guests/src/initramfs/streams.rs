@@ -56,7 +56,7 @@ impl Streams {
     /// directory's number, starting at 1, and a name in it follow.
     pub const REFRESH: &str = "refresh ";
     /// Sent by a guest with virtio-fs before its commands. It then waits for a line with the
-    /// seconds since 1970, or with [`NO_TIME`](Self::NO_TIME).
+    /// seconds since 1970 (nanoseconds for a supervisor), or with [`NO_TIME`](Self::NO_TIME).
     pub const TIME_REQUEST: &str = "time-request";
     /// The host's answer that leaves the guest's clock alone.
     pub const NO_TIME: &str = "none";
@@ -150,7 +150,7 @@ impl Streams {
 
 /// Opens descriptors 3 to 5 as the streams. With named pipes, opening `/dev/stdin` would block once
 /// all input has arrived, and so would `/dev/stdout` once its reader has gone.
-pub(super) fn anonymous_pipes(input: bool, joined: bool, virtio: bool) -> String {
+fn anonymous_pipes(input: bool, joined: bool, virtio: bool) -> String {
     // Busybox makes a pipe for a here-document, and /proc opens its other end.
     let pipe = |read: u8, write: u8| format!("exec {read}<<E\nE\nexec {write}> /dev/fd/{read}\n");
     let port = if virtio { "/dev/hvc" } else { "/dev/ttyS" };
@@ -173,7 +173,7 @@ pub(super) fn anonymous_pipes(input: bool, joined: bool, virtio: bool) -> String
     format!("{pump}{output}{errors}")
 }
 
-pub(super) const CLOSE_PIPES: &str = "3<&- 4>&- 5>&-";
+const CLOSE_PIPES: &str = "3<&- 4>&- 5>&-";
 
 /// The init files of a guest that receives its commands later, through the input protocol.
 pub(super) fn waiting() -> [(&'static str, u32, String); 2] {
@@ -234,7 +234,7 @@ const VIRTIO_FS_AGENT: &str = "\
 ) < /dev/ttyS3 > /dev/ttyS3 2> /dev/null & readers=$!
 ";
 /// In a subshell, because a session leader would make the port its controlling terminal.
-pub(super) const SET_TIME: &str = "\
+const SET_TIME: &str = "\
 (
     echo time-request && read -r now && [ $now != none ] && exec date -s @$now +time-set
 ) < /dev/ttyS3 > /dev/ttyS3
@@ -254,16 +254,16 @@ code=$?
 ";
 /// `stty` waits for pending output. SIGTTOU is ignored because a killed shell may have left one of
 /// its jobs in the foreground.
-pub(super) const DRAIN_CONSOLE: &str = "trap '' TTOU\nstty cs8\n";
+const DRAIN_CONSOLE: &str = "trap '' TTOU\nstty cs8\n";
 /// The kernel logs these events below the level that a quiet console shows.
-pub(super) const REPORT_CAUSES: &str = "\
+const REPORT_CAUSES: &str = "\
 log=$(dmesg -r)
 case $log in *'trap invalid opcode'*) echo illegal > /dev/ttyS3 ;; esac
 case $log in *__vm_enough_memory:*) echo refused > /dev/ttyS3 ;; esac
 ";
-pub(super) const REPORT: &str = "echo \"exit $code\" > /dev/ttyS3\n";
+const REPORT: &str = "echo \"exit $code\" > /dev/ttyS3\n";
 /// Signals all leftover processes of the commands, and sets `left` if there are any.
-pub(super) const SIGNAL_LEFTOVERS: &str = "\
+const SIGNAL_LEFTOVERS: &str = "\
 end_left() {
     left=
     for process in /proc/[1-9]*; do
@@ -284,7 +284,7 @@ end_left() {
 const END_HELPERS: &str = "[ -z \"$input$readers\" ] || kill $input $readers 2> /dev/null\n";
 /// Leftover processes hold the pipes open. They get SIGTERM, then SIGKILL, so that the pipes drain
 /// and reach EOF.
-pub(super) const END: &str = "\
+const END: &str = "\
 for signal in TERM 0 0 0 0 0 0 0 0 0 KILL KILL KILL KILL KILL KILL KILL KILL KILL KILL; do
     end_left $signal
     [ -n \"$left\" ] || break

@@ -1,115 +1,225 @@
-//! The script that starts the commands, passes the host's signals on, and reports their end.
-//!
-//! The supervisor, its helpers and the commands are one process group, so that a single `kill`
-//! reaches all of the commands' processes, as Ctrl-C does. The helpers ignore these signals.
+//! The plan for the agent that mounts shared directories, starts the commands, passes the host's
+//! signals on, and reports their end. It replaces the scripts of the other guests, which must keep
+//! their bytes.
 
-use super::overlay::Overlay;
-use super::scripts::ROOT;
-use super::streams::{
-    CLOSE_PIPES, DRAIN_CONSOLE, END, REPORT, REPORT_CAUSES, SET_TIME, SIGNAL_LEFTOVERS, Streams,
-    anonymous_pipes,
-};
+use std::io;
 
-/// The last line of the inittab. It ends a guest whose supervisor was killed.
-pub(super) const POWER_OFF: &str = "::wait:/bin/busybox poweroff -f\n";
+use machine::layout::{ACPI_PM, S5_SLEEP_TYPE};
 
-pub(super) fn script(streams: Streams, sets_time: bool, overlay: Option<&Overlay>) -> String {
-    let (pipes, redirections, close) = match streams {
-        Streams::Terminal => (String::new(), String::new(), DRAIN_CONSOLE.to_owned()),
-        Streams::Apart {
-            input,
-            joined,
-            virtio,
-        } => (
-            anonymous_pipes(input, joined, virtio),
-            format!("<&3 >&4 2>&5 {CLOSE_PIPES} 6>&- 7>&-"),
-            format!("exec {CLOSE_PIPES}\n"),
-        ),
-    };
-    [
-        "#!/bin/sh\n",
-        if sets_time { SET_TIME } else { "" },
-        PROTECT_HELPERS,
-        SIGNAL_LEFTOVERS,
-        &pipes,
-        AGENT,
-        &RUN.replace("@REDIRECTIONS@", &redirections),
-        &AWAIT_FILTERS.replace("@REDIRECTIONS@", &redirections),
-        &close,
-        REPORT_CAUSES,
-        &overlay.map(|_| Overlay::report()).unwrap_or_default(),
-        REPORT,
-        "kill -PIPE $input $readers 2> /dev/null\n",
-        &END.replace("@ROOT@", ROOT),
-    ]
-    .concat()
+use super::archive::{Archive, FILE, LINK};
+use super::full_setup::{self, HOST_FILES};
+use super::plan::Field::{Bytes, Number, Text};
+use super::plan::{Call, MS_RDONLY, MS_REC, MS_REMOUNT, Plan, code};
+use super::scripts::{self, ROOT};
+use super::shares::{AGENT_PATH, OPTIONS_9P};
+use super::{HostFiles, READY, RamDisk, Streams, TOOLS, overlay};
+
+/// ACPI's `PM1a_CNT`, and its value with `SLP_EN`.
+const POWER_OFF: [i64; 2] = [ACPI_PM as i64 + 4, (S5_SLEEP_TYPE as i64) << 10 | 1 << 13];
+
+impl RamDisk<'_> {
+    /// Makes a [supervisor](Self::with_supervisor) power off without shutting the kernel's drivers
+    /// down, once all files and output are written. The machine must have ACPI.
+    #[must_use]
+    pub fn with_quick_power_off(self, quick_power_off: bool) -> Self {
+        Self {
+            quick_power_off,
+            ..self
+        }
+    }
+
+    /// Like [`start`](Self::start), for a guest with a [supervisor](Self::with_supervisor). The
+    /// guest reseeds its kernel with `seed`, and asks for the time.
+    ///
+    /// Send the plan on the control port, in chunks as for input. The last is the first that is
+    /// shorter than [`Streams::PIECE`].
+    #[must_use]
+    pub fn plan(&self, seed: &[u8; 32]) -> Vec<u8> {
+        let mut plan = Plan::default();
+        plan.step(code::RESEED, &[Bytes(seed)])
+            .step(code::SET_TIME, &[]);
+        if self.streams == Some(Streams::Terminal) {
+            // The host may hide the console until this line.
+            plan.print(&format!("{READY}\n"));
+        }
+        self.complete(plan)
+    }
+
+    pub(super) fn is_supervised(&self) -> bool {
+        self.supervisor && (self.later || self.reports()) && !self.starts_system()
+    }
+
+    pub(super) fn add_supervisor(&self, archive: &mut Archive) -> io::Result<()> {
+        let command = match self.streams {
+            Some(Streams::Terminal) => "/bin/busybox cttyhack /bin/guest-agent --supervise",
+            Some(Streams::Apart { virtio: true, .. }) => "/bin/guest-agent --supervise hvc",
+            _ => "/bin/guest-agent --supervise ttyS",
+        };
+        // The third line ends a guest whose supervisor was killed.
+        let inittab = format!(
+            "::sysinit:/etc/rc\n::wait:{command}\n::wait:/bin/busybox poweroff -f\n\
+             ::shutdown:/bin/busybox sync\n"
+        );
+        archive.add("etc/inittab", FILE, inittab.as_bytes())?;
+        archive.add("bin/guest-agent", LINK, format!("../{AGENT_PATH}").as_bytes())?;
+        if self.later {
+            return Ok(());
+        }
+        let mut plan = Plan::default();
+        if self.virtio_fs && self.files.is_some() {
+            plan.step(code::SET_TIME, &[]);
+        }
+        archive.add("etc/plan", FILE, &self.complete(plan))
+    }
+
+    fn complete(&self, mut plan: Plan) -> Vec<u8> {
+        if let Some(files) = self.files {
+            self.plan_mounts(&mut plan, files);
+        }
+        self.plan_command(&mut plan);
+        plan.step(code::WAIT, &[]);
+        if self.overlay.is_some() {
+            plan.step(code::REPORT_DISCARDED, &[Text(overlay::UPPER)]);
+        }
+        plan.step(code::FINISH, &[]);
+        if self.root.is_some() {
+            plan.mount(["", ROOT, ""], MS_REMOUNT | MS_RDONLY, "");
+        }
+        let port = POWER_OFF.map(Number);
+        plan.step(
+            code::POWER_OFF,
+            if self.quick_power_off { &port } else { &[] },
+        );
+        plan.bytes
+    }
+
+    fn plan_mounts(&self, plan: &mut Plan, files: &HostFiles) {
+        if files.tools {
+            self.plan_host_root(plan);
+        }
+        if let Some(overlay) = self.overlay {
+            overlay.mount(plan);
+        }
+        for (at, tag) in files.mount_order(self) {
+            let at = format!("{}{at}", self.base());
+            plan.create_directory(&at);
+            match self.virtio_fs {
+                true => plan.mount([tag, &at, "virtiofs"], 0, ""),
+                false => plan.mount([tag, &at, "9p"], 0, &self.options_9p()),
+            }
+            .or_fail("mount the shared directory");
+            if !self.virtio_fs {
+                // The first open shows the 9P server how this kernel caches writes.
+                plan.step(code::PROBE, &[Text(&at)]);
+            }
+        }
+        if let Some(script) = self.resolver_setup() {
+            plan.command(code::RUN, &["/bin/sh", "-c", &script]);
+        }
+        if let Some(command) = self.share_agent_command() {
+            let command: Vec<_> = command.iter().map(String::as_str).collect();
+            plan.command(code::RUN, &command)
+                .or_fail("start the agent for shared directories");
+        }
+    }
+
+    fn plan_host_root(&self, plan: &mut Plan) {
+        let (kind, options) = match self.virtio_fs || self.virtio_fs_tools {
+            true => ("virtiofs", String::new()),
+            false => ("9p", format!("{OPTIONS_9P},cache=loose")),
+        };
+        plan.create_directory("/host")
+            .mount([TOOLS, "/host", kind], MS_RDONLY, &options)
+            .or_fail("mount the files of the host");
+        plan.mount(["run", "/host/run", "tmpfs"], 0, "");
+        for path in ["/proc", "/sys", "/dev"] {
+            plan.bind(path, &format!("/host{path}"), MS_REC);
+        }
+        plan.mount(["tmp", "/host/tmp", "tmpfs"], 0, "");
+        if self.is_full() {
+            plan.bind("/host", &format!("/{HOST_FILES}"), 0)
+                .mount(["tmp", "/host/var/tmp", "tmpfs"], 0, "")
+                .create_directory("/host/run/lock")
+                .call(Call::Chmod, &[Text("/host/run/lock"), Number(0o1777)]);
+        }
+        if let Some(config) = self.usable_module_index().and_then(full_setup::kmod_config) {
+            let link = "/host/run/modprobe.d/softmetal.conf";
+            plan.create_directory("/host/run/modprobe.d")
+                .call(Call::Symlink, &[Bytes(&config), Text(link)]);
+        }
+        // The host's programs must resolve the guest's name.
+        let (hosts, copy) = ("/host/etc/hosts", "/etc/hosts.tools");
+        plan.step(code::COPY, &[hosts, copy].map(Text))
+            .append(copy, FILE, "127.0.0.1 softmetal\n")
+            .bind(copy, hosts, 0)
+            .or()
+            .call(Call::Sethostname, &[Text("localhost"), Number(9)]);
+    }
+
+    fn plan_command(&self, plan: &mut Plan) {
+        let streams = match self.streams {
+            Some(Streams::Apart { input, joined, .. }) => [input, joined],
+            _ => [false; 2],
+        };
+        plan.step(code::SPAWN, &streams.map(|is_set| Number(is_set.into())));
+        if self.is_full() {
+            self.plan_launch(plan);
+        } else {
+            for (name, mode, text) in self.command_files() {
+                plan.append(&format!("/{name}"), mode, &text);
+            }
+            plan.command(code::EXECUTE, &["/etc/run"]);
+        }
+        plan.print("softmetal: cannot execute /bin/sh, which the commands need\n");
+    }
+
+    /// The steps of [`launcher`](Self::launcher).
+    fn plan_launch(&self, plan: &mut Plan) {
+        let (base, commands) = (self.base(), self.commands.unwrap_or_default());
+        for path in full_setup::mounted_by(commands) {
+            plan.call(Call::Umount, &[Text(&format!("{base}{path}"))]);
+        }
+        let (mut root, mut file, mut exports) = ("/", "/etc/commands", String::new());
+        if !base.is_empty() {
+            (root, file) = ("/..", "/run/commands");
+            exports = format!("export PATH={} HOME={}\n", scripts::PATH, self.home());
+        }
+        let mut script = self.script(commands);
+        if self.user.is_none() && !exports.is_empty() {
+            // In place of the first line, since a shell's messages have line numbers.
+            script = script.replacen("#!/bin/sh\n", &exports, 1);
+        }
+        if self.direct_program.is_none() || self.user.is_some() {
+            plan.append(&format!("{base}{file}"), FILE, &script)
+                .or_fail("write the commands");
+        }
+        if !base.is_empty() {
+            plan.bind(base, "/", MS_REC).or_fail("mount the root");
+        }
+        if let Some(caller) = self.caller {
+            caller.apply(plan);
+        }
+        if self.user.is_some() {
+            // Opening /dev/stdout checks the permissions of the pipe or terminal.
+            for stream in 0..3 {
+                plan.call(Call::Fchmod, &[Number(stream), Number(0o666)]);
+            }
+            // Busybox looks the account up.
+            let command = self.as_user(&mut exports, root, &format!("/bin/sh {file}"));
+            let script = format!("{exports}exec {command}");
+            plan.command(code::EXECUTE, &["/bin/sh", "-c", &script]);
+            return;
+        }
+        if let Some(caller) = self.caller {
+            caller.apply_groups(plan);
+        }
+        plan.call(Call::Chroot, &[Text(root)])
+            .or_fail("enter the root");
+        if let Some(program) = self.direct_program {
+            program.execute(plan);
+        } else {
+            plan.call(Call::Chdir, &[Text("/")])
+                .command(code::EXECUTE, &["/bin/sh", file]);
+        }
+    }
 }
-
-const PROTECT_HELPERS: &str = "\
-trap '' HUP INT QUIT TERM USR1 USR2 ALRM
-echo -1000 > /proc/self/oom_score_adj
-exec 8> /dev/ttyS3
-";
-/// Handles the host's requests. A command such as `timeout` leads a process group of its own.
-const AGENT: &str = "\
-(
-    stty -echo
-    read -r readers rest < /proc/self/stat
-    while read -r request number id; do
-        case $request in
-            out) kill -PIPE $out ;;
-            err) kill -PIPE $err ;;
-            signal) : > /run/signalled; read -r id < /run/leader; kill -$number 0 -$id
-                kill -CONT 0 -$id ;;
-            kill) rm /run/signalled; end_left KILL ;;
-        esac
-    done
-) < /dev/ttyS3 > /dev/ttyS3 2> /dev/null & readers=$!
-";
-/// The subshell has default signal actions, so no signal after `started` is lost. After a signal,
-/// a shell may exit while its children still clean up. Other process groups then get SIGTERM,
-/// because they end with the guest.
-const RUN: &str = "\
-trap : HUP INT QUIT TERM USR1 USR2 ALRM
-(
-    echo 0 > /proc/self/oom_score_adj
-    read -r leader rest < /proc/self/stat
-    echo $leader > /run/leader
-    echo started >&8
-    exec /etc/run @REDIRECTIONS@ 8>&-
-)
-code=$?
-trap '' HUP INT QUIT TERM USR1 USR2 ALRM
-[ ! -e /run/signalled ] || (
-    read -r leader < /run/leader
-    for process in /proc/[1-9]*; do
-        read -r stat < $process/stat || continue
-        set -- ${stat##*) }
-        [ $3 -gt $$ ] && [ $3 != $leader ] && kill ${process#/proc/} && kill -CONT ${process#/proc/}
-    done
-) 2> /dev/null
-while [ -e /run/signalled ] && { end_left 0; [ -n \"$left\" ]; }; do sleep 0.1; done
-";
-/// A filter, as in `exec > >(tee log)`, outlives the command, and has the last of its output. It is
-/// a process whose input is a pipe without writers, other than the command's own input.
-const AWAIT_FILTERS: &str = r#"has_filter() {
-    for process in /proc/[1-9]*; do
-        number=${process#/proc/}
-        [ $number -gt $$ ] || continue
-        case $number in $out | $err) continue ;; esac
-        [ -p $process/fd/0 ] && [ ! $process/fd/0 -ef /proc/$$/fd/3 ] || continue
-        ls -ln /proc/[1-9]*/fd | grep ^l.w | grep -qF "> $(readlink $process/fd/0)" || return 0
-    done 2> /dev/null
-    return 1
-}
-deadline=
-while has_filter; do
-    IFS=. read -r now rest < /proc/uptime
-    if [ $now -gt ${deadline:=$((now + 10))} ]; then
-        name=$(cat $process/comm)
-        (echo "softmetal: ending $name, whose output may be unfinished: wait for it" >&2) @REDIRECTIONS@
-        break
-    fi
-    sleep 0.1
-done
-"#;

@@ -34,8 +34,8 @@ const RUN: Spec = Spec {
     about: "Boot Linux, and run a host program or a shell in it",
     description: help::RUN,
     example: "-k 6.1 -- make test",
-    common: "command run user isolate warm timeout kernel share net_outside memory cpus threads",
-    rare: "install env grace no_sandbox \
+    common: "command run user isolate cold timeout kernel share net_outside memory cpus threads",
+    rare: "warm install env grace no_sandbox \
         expect timeout_code verbose counters initrd module firmware option_rom \
         write_initrd no_unpack disk root host_tools forward net_tap plant_dma console balloon \
         screen sound qmp test_device engine svm vmx direct clusters machine icount turns check \

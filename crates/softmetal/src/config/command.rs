@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use linux_guests::initramfs::{Overlay, quoted};
+use linux_guests::initramfs::{Overlay, Program, quoted};
 use linux_guests::share;
 
 use super::dirs::SharedDir;
@@ -62,14 +62,22 @@ impl Config {
             );
         }
         // Otherwise the program starts in the first shared directory.
-        let mut script = String::new();
+        let (mut script, mut directory) = (String::new(), self.shared_dirs()?.swap_remove(0).at);
         if self.is_shared(&here)? {
-            script = format!("cd {} || exit\n", quoted(text(&here)?));
+            text(&here)?.clone_into(&mut directory);
+            script = format!("cd {} || exit\n", quoted(&directory));
         }
         let variables = self.variables()?;
         self.program.run = Some(match self.has_full_setup() {
             true => {
-                script + self.git_discovery(&here)? + &exec_with(variables, &self.program.command)
+                let mut all: Vec<_> = self.variables()?.collect();
+                if self.needs_git_discovery(&here)? {
+                    script += &format!("export {GIT_DISCOVERY}=1\n");
+                    all.insert(0, (GIT_DISCOVERY.into(), "1".into()));
+                }
+                let program = Program::new(self.program.command.clone(), all, directory);
+                self.program.direct_program = Some(program);
+                script + &exec_with(variables, &self.program.command)
             }
             // The guest sets LANG, which the caller may not have.
             false => format!("unset LANG\n{}{script}{exec}", environment(variables)),
@@ -126,21 +134,16 @@ impl Config {
         ))
     }
 
-    /// Lets git find a repository above a mount point that exists only in the guest.
-    fn git_discovery(&self, here: &Path) -> Result<&'static str> {
+    /// Whether git must find a repository above a mount point that exists only in the guest.
+    fn needs_git_discovery(&self, here: &Path) -> Result<bool> {
         let repository = here.ancestors().find(|path| path.join(".git").exists());
         let Some(repository) = repository.filter(|dir| *dir != here && !self.program.isolate)
         else {
-            return Ok("");
+            return Ok(false);
         };
         let is_between =
             |dir: &SharedDir| here.starts_with(&dir.at) && !repository.starts_with(&dir.at);
-        Ok(
-            match !self.mirrors_host() || self.shared_dirs()?.iter().any(is_between) {
-                true => "export GIT_DISCOVERY_ACROSS_FILESYSTEM=1\n",
-                false => "",
-            },
-        )
+        Ok(!self.mirrors_host() || self.shared_dirs()?.iter().any(is_between))
     }
 
     /// The first path among the command's arguments that is in one of the guest's own temporary
@@ -252,6 +255,7 @@ pub(crate) fn text(path: &Path) -> Result<&str> {
     }
 }
 
+const GIT_DISCOVERY: &str = "GIT_DISCOVERY_ACROSS_FILESYSTEM";
 /// Host directories that the guest mounts over.
 const GUEST_MOUNTS: [&str; 2] = ["/tmp", "/run"];
 /// Variables that describe this process, and are not passed on.

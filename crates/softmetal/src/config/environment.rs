@@ -6,14 +6,9 @@ use std::ffi::{OsStr, OsString};
 use std::fmt::Write;
 
 use anyhow::{Result, bail};
-use linux_guests::initramfs::quoted;
+use linux_guests::initramfs::{Program, quoted};
 
 use super::Config;
-
-/// Variables that the guest's init and shells set.
-const SET_BY_GUEST: &str = "HOME LANG LOGNAME OLDPWD SHELL SHLVL TERM USER";
-/// Variables that name a directory for temporary files, which the guest may lack.
-const DIRECTORIES: [&str; 2] = ["TMPDIR", "XDG_RUNTIME_DIR"];
 
 /// The environment under `--isolate`.
 const ISOLATED: [(&str, &str); 3] = [
@@ -64,13 +59,13 @@ pub(super) fn exec_with(
     variables: impl Iterator<Item = (OsString, OsString)>,
     command: &[OsString],
 ) -> String {
-    let mut script = format!("unset {SET_BY_GUEST}\n");
+    let mut script = format!("unset {}\n", Program::SET_BY_GUEST);
     let (mut exports, mut by_env) = (String::new(), String::new());
     for (name, value) in variables {
         let value = word(&value);
         let _ = match name.to_str().filter(|name| is_shell_name(name)) {
             Some("_" | "PWD") => continue,
-            Some(name) if DIRECTORIES.contains(&name) => writeln!(
+            Some(name) if Program::DIRECTORIES.contains(&name) => writeln!(
                 script,
                 "mkdir -p -m 700 {value} 2> /dev/null && [ -w {value} ] && export {name}={value}"
             ),

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
-use linux_guests::initramfs::Caller;
+use linux_guests::initramfs::{Caller, Program};
 
 use super::StreamsArg;
 use super::setup::SetupArg;
@@ -48,9 +48,14 @@ pub(crate) struct ProgramArgs {
     /// --write-initrd.
     #[arg(long, value_enum)]
     pub(crate) setup: Option<SetupArg>,
-    /// Skip the boot by restoring a cached snapshot.
+    /// Boot the kernel; use no cached snapshot.
     ///
-    /// The first run with each kernel and set of options creates the snapshot.
+    /// By default, an emulated guest runs a host program from a snapshot of its boot. The first run
+    /// with each kernel and set of options creates that snapshot.
+    #[arg(long, conflicts_with_all = ["warm", "count"])]
+    pub(crate) cold: bool,
+    /// Use a cached snapshot even where the default is to boot, as with --run or --icount. This
+    /// selects the emulator, unless --engine kvm is given.
     #[arg(long, conflicts_with_all = ["disk", "root", "initrd", "firmware", "save", "restore", "record", "replay", "check", "gdb", "net_tap", "write_initrd", "module"])]
     pub(crate) warm: bool,
     /// Stop when the guest prints this text, with exit code 0. The exit code is 1 if the guest ends
@@ -85,7 +90,7 @@ pub(crate) struct ProgramArgs {
     /// How the command's streams are connected, if the VM has ports for them.
     #[arg(long, hide = true, value_enum)]
     pub(crate) streams: Option<StreamsArg>,
-    /// This process only creates the warm snapshot, in this directory.
+    /// This process only creates the warm snapshot, in this file.
     #[arg(long, hide = true)]
     pub(crate) warm_into: Option<PathBuf>,
     /// The guest passes signals on to its command.
@@ -97,13 +102,16 @@ pub(crate) struct ProgramArgs {
     /// The process attributes that the program inherits.
     #[arg(skip)]
     pub(crate) caller: Option<Caller>,
+    /// The program that the script in `run` executes.
+    #[arg(skip)]
+    pub(crate) direct_program: Option<Program>,
     /// Only the output of the commands is shown.
     #[arg(skip)]
     pub(crate) quiet: bool,
     /// The guest boots without a command, and waits for one.
     #[arg(skip)]
     pub(crate) awaits_commands: bool,
-    /// The script to send to a guest that waits for its command.
+    /// The plan or script to send to a guest that waits for its command.
     #[arg(skip)]
     pub(crate) start: Option<Vec<u8>>,
 }

@@ -11,6 +11,19 @@ impl Config {
         self.devices.console == ConsoleArg::Virtio && (self.devices.late_interrupts || is_new)
     }
 
+    /// Whether the VM is saved or restored, by the user or for a warm start.
+    pub(crate) fn uses_snapshot(&self) -> bool {
+        self.state.saves_or_restores() || self.program.awaits_commands
+    }
+
+    /// Whether nothing depends on the kernel's shutdown: its messages, or a device's last data.
+    pub(crate) fn can_skip_shutdown(&self) -> bool {
+        self.program.quiet
+            && self.storage.disk.is_empty()
+            && self.state.gdb.is_none()
+            && self.payload.load.is_empty()
+    }
+
     /// Whether the guest boots the generated initramfs, which announces when user space is up.
     pub(crate) fn has_generated_initramfs(&self) -> bool {
         let is_other = self.qemu.is_some()
@@ -21,7 +34,10 @@ impl Config {
             || !self.storage.share.is_empty()
             || !self.payload.install.is_empty();
         !is_other
-            && (self.payload.custom_kernel().is_none() || self.program.run.is_some() || has_files)
+            && (self.payload.custom_kernel().is_none()
+                || self.program.run.is_some()
+                || self.program.awaits_commands
+                || has_files)
     }
 
     /// Whether console output is the VM's only effect, so that it can stop when the reader exits.

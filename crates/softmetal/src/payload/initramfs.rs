@@ -59,10 +59,12 @@ pub(crate) fn with_initramfs<T>(
     let disk = RamDisk::new(&busybox, config.network.addressing())
         .with_full_setup(config.has_full_setup())
         .with_supervisor(config.profile() == Profile::Ordinary)
+        .with_quick_power_off(config.can_skip_shutdown())
         .with_overlay(config.storage.home.as_ref())
         .with_module_index(module_index.as_ref())
         .with_caller(config.program.caller.as_ref())
         .with_commands(config.program.run.as_deref())
+        .with_direct_program(config.program.direct_program.as_ref())
         .with_commands_later(config.program.awaits_commands)
         .with_streams(
             config
@@ -137,7 +139,9 @@ pub(super) fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<
     if config.devices.ac97 {
         names.push("snd-intel8x0");
     }
-    if config.state.save.is_some() && files.modules(&["vmgenid"]).is_ok() {
+    // A warm guest has no use for this driver, but stored counts depend on it.
+    let is_counted = config.program.awaits_commands && config.processor.icount;
+    if (config.state.save.is_some() || is_counted) && files.modules(&["vmgenid"]).is_ok() {
         names.push("vmgenid");
     }
     if config.processor.svm {

@@ -16,7 +16,7 @@ const MARGIN: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ClockSync {
     AwaitsRequest,
-    /// The guest was told a whole second, which began at this instant.
+    /// The guest was told the time of this instant.
     AwaitsAnswer(Instant),
     Done,
 }
@@ -31,13 +31,21 @@ impl Session {
                 // Catching up during the exchange would hide when the guest has set its clock.
                 engine.resume(&self.board);
                 let now = time_of_day() + MARGIN;
-                let fraction = Duration::new(0, now.subsec_nanos());
+                // The script in an older snapshot takes whole seconds.
+                let (time, fraction) = match config.program.supervisor {
+                    true => (now.as_nanos(), Duration::ZERO),
+                    false => (now.as_secs().into(), Duration::new(0, now.subsec_nanos())),
+                };
                 let began = Instant::now().checked_sub(fraction);
                 *sync = began.map_or(ClockSync::Done, ClockSync::AwaitsAnswer);
-                self.send_request(&now.as_secs().to_string());
+                self.send_request(&time.to_string());
             }
             (ClockSync::AwaitsRequest, _) if self.status.wants_time() => {
-                self.send_request(Streams::NO_TIME);
+                // A guest that has just booted has read the RTC.
+                self.send_request(&match config.program.start {
+                    Some(_) => rtc_time().as_nanos().to_string(),
+                    None => Streams::NO_TIME.to_owned(),
+                });
                 *sync = ClockSync::Done;
             }
             (ClockSync::AwaitsAnswer(began), Engine::Dbt(engine)) if self.status.has_set_time() => {
@@ -53,7 +61,7 @@ impl Session {
 }
 
 /// Whether the emulator sets this guest's clock before its command.
-pub(crate) fn sets_clock(board: &Board, config: &Config) -> bool {
+fn sets_clock(board: &Board, config: &Config) -> bool {
     shares::directories(board).next().is_some() && !config.is_explicit("--ns-per-instruction")
 }
 

@@ -1,0 +1,182 @@
+//! Sets a run up as the host's plan says, starts its command, and reports its end.
+//!
+//! A guest without `/etc/plan` asks the host for one. It may be saved while it waits, so all that
+//! does not depend on the run comes first.
+
+mod command;
+mod ports;
+mod processes;
+mod program;
+mod steps;
+mod streams;
+
+use core::ffi::CStr;
+
+use crate::linux::*;
+use crate::{plan, tracepoint};
+use command::Command;
+use ports::Ports;
+use program::Environment;
+use steps::{Fields, Steps};
+
+/// Several times Linux's limit for arguments and environment, which grow by quoting.
+const PLAN_MAX: usize = 32 << 20;
+
+/// `device` is `ttyS` or `hvc` for the ports of stdout and stderr, or `None` at a terminal.
+pub fn main(device: Option<&CStr>) -> Result<()> {
+    protect();
+    let ports = Ports::open(device)?;
+    let mut command = Command::new(&ports)?;
+    let mut environment = Environment::new()?;
+    let buffer = allocate(PLAN_MAX)?;
+    let length = match syscall!(OPENAT, AT_FDCWD, c"/etc/plan", O_CLOEXEC) {
+        Ok(file) => read_full(file, buffer)?,
+        Err(_) => {
+            if syscall!(ACCESS, c"/sys/bus/virtio/drivers/virtiofs").is_ok() {
+                let _ = tracepoint::register();
+            }
+            ports.receive_plan(buffer)?
+        }
+    };
+    follow(
+        Steps::new(&buffer[..length]),
+        &ports,
+        &mut command,
+        &mut environment,
+    )
+}
+
+fn follow(
+    mut steps: Steps<'_>,
+    ports: &Ports,
+    command: &mut Command<'_>,
+    environment: &mut Environment,
+) -> Result<()> {
+    let mut result = Ok(());
+    while let Some((operation, condition, mut fields)) = steps.next() {
+        match (condition, result) {
+            (plan::ALWAYS, _) | (plan::AFTER_SUCCESS, Ok(())) | (plan::AFTER_FAILURE, Err(_)) => {}
+            _ => continue,
+        }
+        result = match operation {
+            plan::SYSTEM_CALL => {
+                call(fields.number(), &[(); 6].map(|()| fields.number())).map(drop)
+            }
+            plan::CREATE_DIRECTORY => create_directory(fields.bytes()),
+            plan::APPEND => append(fields.path(), fields.number(), fields.bytes()),
+            plan::COPY => copy(fields.path(), fields.path()),
+            plan::RUN => run(environment, fields),
+            plan::EXECUTE => environment.execute(fields),
+            plan::SET_VARIABLE => {
+                environment.set(fields.bytes());
+                Ok(())
+            }
+            plan::RESEED => reseed(fields.bytes()),
+            plan::SET_TIME => ports.set_time(),
+            plan::SPAWN => {
+                if command.fork(fields.number() != 0, fields.number() != 0)? != 0 {
+                    steps.skip_to(plan::WAIT);
+                }
+                Ok(())
+            }
+            plan::WAIT => Ok(command.wait()?),
+            plan::REPORT_DISCARDED => report_discarded(ports, fields.path()),
+            plan::FINISH => command.finish(),
+            plan::POWER_OFF => power_off(ports, fields.number(), fields.number()),
+            plan::FAIL => fail(ports, fields.bytes(), result.err().unwrap_or(0)),
+            plan::PROBE => syscall!(OPENAT, AT_FDCWD, fields.path()).map(close),
+            _ => return Err(EINVAL),
+        };
+    }
+    result
+}
+
+fn create_directory(path: &[u8]) -> Result<()> {
+    let create = |end: usize| {
+        let mut name = [0; PATH_MAX + 1];
+        name[..end].copy_from_slice(&path[..end]);
+        syscall!(MKDIR, &name, 0o755).map(drop)
+    };
+    if path.len() > PATH_MAX {
+        return Err(EINVAL);
+    }
+    if create(path.len()) == Err(ENOENT) {
+        for end in (1..path.len()).filter(|&end| path[end] == b'/') {
+            let _ = create(end);
+        }
+        create(path.len())?;
+    }
+    Ok(())
+}
+
+fn append(path: &CStr, mode: i64, bytes: &[u8]) -> Result<()> {
+    let file = syscall!(OPENAT, AT_FDCWD, path, O_WRONLY | O_CREAT | O_APPEND, mode)?;
+    let result = write_all(file, bytes);
+    close(file);
+    result
+}
+
+fn copy(from: &CStr, to: &CStr) -> Result<()> {
+    let from = syscall!(OPENAT, AT_FDCWD, from, O_CLOEXEC)?;
+    let mut buffer = [0; 4096];
+    while let length @ 1.. = read_full(from, &mut buffer)? {
+        append(to, 0o644, &buffer[..length])?;
+    }
+    close(from);
+    Ok(())
+}
+
+fn run(environment: &mut Environment, arguments: Fields<'_>) -> Result<()> {
+    let mut status = 0_i32;
+    syscall!(
+        WAIT4,
+        spawn(|| environment.execute(arguments))?,
+        &mut status
+    )?;
+    (status == 0).then_some(()).ok_or(i64::from(status >> 8))
+}
+
+fn reseed(seed: &[u8]) -> Result<()> {
+    let file = syscall!(OPENAT, AT_FDCWD, c"/dev/urandom", O_WRONLY | O_CLOEXEC)?;
+    write_all(file, seed)?;
+    syscall!(IOCTL, file, RNDRESEEDCRNG).map(drop)
+}
+
+/// The host sorts the names. None may end its line.
+fn report_discarded(ports: &Ports, directory: &CStr) -> Result<()> {
+    let directory = syscall!(OPENAT, AT_FDCWD, directory)?;
+    for_each_name(directory, |name| {
+        for byte in name.iter_mut() {
+            if !byte.is_ascii_alphanumeric() && !b"._+-".contains(byte) {
+                *byte = b'?';
+            }
+        }
+        if let Ok(name) = str::from_utf8(name) {
+            ports.report(format_args!("discarded {name}"));
+        }
+    });
+    Ok(())
+}
+
+fn fail(ports: &Ports, message: &[u8], error: i64) -> ! {
+    let console = syscall!(OPENAT, AT_FDCWD, c"/dev/console", O_WRONLY | O_NOCTTY);
+    let console = console.unwrap_or(ports::CONSOLE);
+    let cause = match error {
+        ENOENT => Text::of(format_args!(": No such file or directory\n")),
+        ENODEV => Text::of(format_args!(": No such device\n")),
+        _ => Text::of(format_args!(": os error {error}\n")),
+    };
+    let _ = write_all(console, message).and_then(|()| write_all(console, cause.as_bytes()));
+    ports::drain(console);
+    exit(power_off(ports, 0, 0))
+}
+
+fn power_off(ports: &Ports, port: i64, value: i64) -> Result<()> {
+    syscall!(SYNC)?;
+    ports.drain();
+    if port != 0 && syscall!(IOPERM, port, 2, 1).is_ok() {
+        // SAFETY: The write has no effect on memory.
+        unsafe { core::arch::asm!("out dx, ax", in("dx") port as u16, in("ax") value as u16) };
+    }
+    syscall!(REBOOT, REBOOT_MAGIC1, REBOOT_MAGIC2, REBOOT_POWER_OFF).map(drop)
+}

@@ -1,0 +1,256 @@
+//! The command's process: its streams, the host's signals, and its end.
+//!
+//! The supervisor and the command are one process group, so that a single `kill` reaches all of the
+//! command's processes, as Ctrl-C does. The supervisor blocks every signal.
+
+use super::ports::{self, CONSOLE, Ports};
+use super::processes;
+use super::streams::{Input, Output};
+use crate::linux::*;
+
+/// The interval at which processes that are no children are looked for.
+const POLL_INTERVAL_MS: i64 = 20;
+const FILTER_TIMEOUT_MS: i64 = 10_000;
+/// For leftover processes, after SIGTERM and again after SIGKILL.
+const EXIT_TIMEOUT_MS: i64 = 1000;
+const PIPE_CAPACITY: usize = 64 << 10;
+/// A shell's exit code for a program that it cannot start.
+const CANNOT_EXECUTE: i64 = 127;
+
+pub struct Command<'a> {
+    ports: &'a Ports,
+    /// The control port, until it hangs up.
+    requests: Fd,
+    /// Readable after SIGCHLD.
+    children: Fd,
+    kernel_log: Result<Fd>,
+    input: Input,
+    outputs: [Output; 2],
+    /// The command's stdin, stdout and stderr.
+    streams: [Fd; 3],
+    buffer: &'static mut [u8],
+    /// Zero in that process itself.
+    leader: i64,
+    code: Option<i32>,
+    /// The host has sent a signal, and the grace period lasts.
+    is_signalled: bool,
+}
+
+impl<'a> Command<'a> {
+    pub fn new(ports: &'a Ports) -> Result<Self> {
+        let flags = O_NONBLOCK | O_CLOEXEC;
+        let kernel_log = syscall!(OPENAT, AT_FDCWD, c"/dev/kmsg", flags);
+        let (mut outputs, mut streams) = ([Output::NONE; 2], [0, 1, 2]);
+        if let Some([_, output, errors]) = ports.streams {
+            streams = [
+                syscall!(OPENAT, AT_FDCWD, c"/dev/null", O_CLOEXEC)?,
+                outputs[0].connect(output)?,
+                outputs[1].connect(errors)?,
+            ];
+        }
+        Ok(Self {
+            ports,
+            requests: ports.control,
+            children: syscall!(SIGNALFD4, -1, &(1_u64 << (SIGCHLD - 1)), 8, flags)?,
+            kernel_log: kernel_log.and_then(|log| syscall!(LSEEK, log, 0, SEEK_END).map(|_| log)),
+            input: Input::new()?,
+            outputs,
+            streams,
+            buffer: allocate(PIPE_CAPACITY)?,
+            leader: 0,
+            code: None,
+            is_signalled: false,
+        })
+    }
+
+    /// Like `fork`. A signal for the child stays pending until it executes a program.
+    pub fn fork(&mut self, has_input: bool, is_joined: bool) -> Result<i64> {
+        if let Some([port, ..]) = self.ports.streams.filter(|_| has_input) {
+            self.streams[0] = self.input.connect(port, self.ports)?;
+        }
+        if is_joined {
+            self.streams[2] = self.streams[1];
+        }
+        self.leader = syscall!(FORK)?;
+        if self.leader == 0 {
+            set_oom_score(b"0");
+            for (number, stream) in (0..).zip(self.streams) {
+                syscall!(DUP2, stream, number)?;
+            }
+            self.ports.report(format_args!("started"));
+        }
+        Ok(self.leader)
+    }
+
+    pub fn wait(&mut self) -> Result<()> {
+        if self.leader == 0 {
+            return Err(CANNOT_EXECUTE);
+        }
+        while self.code.is_none() {
+            self.serve(-1);
+        }
+        if self.is_signalled {
+            self.await_cleanup()?;
+        }
+        self.await_filters();
+        if self.ports.streams.is_none() {
+            // The host hides what the console shows after the exit code.
+            ports::drain(CONSOLE);
+        }
+        self.report_causes();
+        Ok(())
+    }
+
+    pub fn finish(&mut self) -> Result<()> {
+        let code = self.code.ok_or(EINVAL)?;
+        self.ports.report(format_args!("exit {code}"));
+        self.input.close();
+        let (started, mut signal) = (now_ms(), SIGTERM);
+        while processes::signal_all(self.leader, signal) {
+            self.pause();
+            signal = match (now_ms() - started) / EXIT_TIMEOUT_MS {
+                0 => 0,
+                // A process that survives this waits for a device, and writes nothing more.
+                2.. if signal == SIGKILL => break,
+                _ => SIGKILL,
+            };
+        }
+        for output in &mut self.outputs {
+            while output.copy(self.buffer) {}
+        }
+        Ok(())
+    }
+
+    /// After a signal, a shell may exit while its children still clean up. Other process groups
+    /// then get SIGTERM, because they end with the guest.
+    fn await_cleanup(&mut self) -> Result<()> {
+        let own_group = syscall!(GETPGRP)?;
+        processes::for_each(self.leader, |pid, group| {
+            if group > own_group && group != self.leader {
+                signal_and_continue(pid, SIGTERM);
+            }
+        });
+        while self.is_signalled && processes::signal_all(self.leader, 0) {
+            self.pause();
+        }
+        Ok(())
+    }
+
+    fn await_filters(&mut self) {
+        let deadline = now_ms() + FILTER_TIMEOUT_MS;
+        while let Some(filter) = processes::find_filter(self.leader, self.streams[0]) {
+            if now_ms() > deadline {
+                let name = read(AT_FDCWD, format_args!("/proc/{filter}/comm"));
+                let name = name.as_ref().map_or("", Text::as_str).trim_end();
+                let line = Text::of(format_args!(
+                    "softmetal: ending {name}, whose output may be unfinished: wait for it\n"
+                ));
+                // Not through the pipe, which may be full.
+                let stream = if self.streams[2] == self.streams[1] {
+                    1
+                } else {
+                    2
+                };
+                let port = self.ports.streams.map_or(CONSOLE, |ports| ports[stream]);
+                let _ = write_all(port, line.as_bytes());
+                return;
+            }
+            self.pause();
+        }
+    }
+
+    /// The kernel logs these events below the level that a quiet console shows.
+    fn report_causes(&mut self) {
+        const CAUSES: [(&[u8], &str); 2] = [
+            (b"trap invalid opcode", "illegal"),
+            (b"__vm_enough_memory:", "refused"),
+        ];
+        while let Ok(log) = self.kernel_log {
+            let record = match syscall!(READ, log, &mut *self.buffer, PIPE_CAPACITY as i64) {
+                Ok(length @ 1..) => &self.buffer[..length as usize],
+                // Some records were overwritten.
+                Err(EPIPE) => continue,
+                _ => return,
+            };
+            for (text, cause) in CAUSES {
+                if record.windows(text.len()).any(|part| part.iter().eq(text)) {
+                    self.ports.report(format_args!("{cause}"));
+                }
+            }
+        }
+    }
+
+    fn pause(&mut self) {
+        let end = now_ms() + POLL_INTERVAL_MS;
+        while let left @ 1.. = end - now_ms() {
+            self.serve(left);
+        }
+    }
+
+    /// Waits for events, and handles each once.
+    fn serve(&mut self, timeout_ms: i64) {
+        let mut polled = [
+            self.outputs[0].awaited(),
+            self.outputs[1].awaited(),
+            self.input.awaited(),
+            [self.requests as i32, POLLIN],
+            [self.children as i32, POLLIN],
+        ];
+        let _ = syscall!(POLL, &mut polled, 5, timeout_ms);
+        let [outputs @ .., input, request, child] = polled.map(|[_, events]| events >> 16 != 0);
+        for (output, is_ready) in self.outputs.iter_mut().zip(outputs) {
+            if is_ready {
+                output.copy(self.buffer);
+            }
+        }
+        if input {
+            self.input.copy(self.ports);
+        }
+        if request {
+            match ports::read_line(self.requests) {
+                Ok(line) => self.handle(line.as_str()),
+                Err(_) => self.requests = -1,
+            }
+        }
+        if child {
+            self.reap();
+        }
+    }
+
+    fn handle(&mut self, request: &str) {
+        match (request, request.strip_prefix("signal ").map(str::parse)) {
+            ("out", _) => self.outputs[0].close(),
+            ("err", _) => self.outputs[1].close(),
+            ("kill", _) => {
+                self.is_signalled = false;
+                processes::signal_all(self.leader, SIGKILL);
+            }
+            (_, Some(Ok(signal))) => {
+                self.is_signalled = true;
+                signal_and_continue(0, signal);
+                // A command such as `timeout` leads a process group of its own.
+                signal_and_continue(-self.leader, signal);
+            }
+            _ => {}
+        }
+    }
+
+    fn reap(&mut self) {
+        let _ = syscall!(READ, self.children, &mut [0_u8; 128], 128);
+        let mut status = 0_i32;
+        while let Ok(pid @ 1..) = syscall!(WAIT4, -1, &mut status, WNOHANG) {
+            match status & 0x7f {
+                _ if pid != self.leader => {}
+                0 => self.code = Some(status >> 8),
+                // Stopped after `PTRACE_TRACEME`.
+                0x7f => {}
+                signal => self.code = Some(128 + signal),
+            }
+        }
+    }
+}
+
+fn signal_and_continue(target: i64, signal: i64) {
+    let _ = syscall!(KILL, target, signal);
+    let _ = syscall!(KILL, target, SIGCONT);
+}

@@ -1,0 +1,91 @@
+//! Finds the command's processes in `/proc`.
+
+use core::fmt::Arguments;
+
+use crate::linux::*;
+
+/// In `/proc`, a process's offset is at least its ID plus this.
+const FIRST_PROCESS_ENTRY: i64 = 256;
+const PF_KTHREAD: i64 = 0x20_0000;
+
+/// Calls `visit` with the ID and group of each live process since `leader`.
+pub fn for_each(leader: i64, mut visit: impl FnMut(i64, i64)) {
+    for_each_number(format_args!("/proc"), FIRST_PROCESS_ENTRY + leader, |pid| {
+        if let Some(group) = (pid >= leader).then(|| group_if_live(pid)).flatten() {
+            visit(pid, group);
+        }
+    });
+}
+
+/// Returns whether there is any such process.
+pub fn signal_all(leader: i64, signal: i64) -> bool {
+    let mut is_any_left = false;
+    for_each(leader, |pid, _| {
+        is_any_left |= syscall!(KILL, pid, signal).is_ok();
+    });
+    is_any_left
+}
+
+fn group_if_live(pid: i64) -> Option<i64> {
+    let stat = read(AT_FDCWD, format_args!("/proc/{pid}/stat")).ok()?;
+    let mut parts = stat.as_bytes().rsplitn(2, |&byte| byte == b')');
+    let (fields, name) = (str::from_utf8(parts.next()?).ok()?, parts.next()?);
+    // Numbered as in proc_pid_stat(5).
+    let field = |number: usize| fields.split(' ').nth(number - 2)?.parse::<i64>().ok();
+    let (group, flags, threads) = (field(5)?, field(9)?, field(20)?);
+    let is_dead = fields.starts_with(" Z") && threads <= 1;
+    (!is_dead && flags & PF_KTHREAD == 0 && !name.ends_with(b"(share-agent")).then_some(group)
+}
+
+/// A filter, as in `exec > >(tee log)`, outlives the command, and has the last of its output. It is
+/// a process whose input is a pipe without writers, other than the command's own `input`.
+pub fn find_filter(leader: i64, input: Fd) -> Option<i64> {
+    let mut filter = None;
+    for_each(leader, |pid, _| {
+        if filter.is_none()
+            && let Some(pipe) = pipe_at(format_args!("/proc/{pid}/fd/0"))
+            && Some(pipe) != pipe_at(format_args!("/proc/self/fd/{input}"))
+            && !has_writer(leader, pipe)
+        {
+            filter = Some(pid);
+        }
+    });
+    filter
+}
+
+fn has_writer(leader: i64, pipe: FileId) -> bool {
+    let mut is_found = false;
+    for_each(leader, |pid, _| {
+        for_each_number(format_args!("/proc/{pid}/fd"), 0, |file| {
+            let link = format_args!("/proc/{pid}/fd/{file}");
+            is_found |= pipe_at(link) == Some(pipe)
+                && status(link, AT_SYMLINK_NOFOLLOW).is_some_and(|(mode, _)| mode & S_IWUSR != 0);
+        });
+    });
+    is_found
+}
+
+/// The inode and device numbers.
+type FileId = [u32; 4];
+
+fn pipe_at(path: Arguments<'_>) -> Option<FileId> {
+    status(path, 0).and_then(|(mode, id)| (mode & S_IFMT == S_IFIFO).then_some(id))
+}
+
+fn status(path: Arguments<'_>, flags: i64) -> Option<(u32, FileId)> {
+    let (path, mut stat) = (Text::of(path), [0_u32; 36]);
+    syscall!(NEWFSTATAT, AT_FDCWD, path.as_c_str(), &mut stat, flags).ok()?;
+    Some((stat[6], *stat.first_chunk()?))
+}
+
+fn for_each_number(directory: Arguments<'_>, offset: i64, mut visit: impl FnMut(i64)) {
+    if let Ok(directory) = open(AT_FDCWD, directory, O_RDONLY) {
+        let _ = syscall!(LSEEK, directory, offset);
+        for_each_name(directory, |name| {
+            if let Ok(Ok(number)) = str::from_utf8(name).map(str::parse) {
+                visit(number);
+            }
+        });
+        close(directory);
+    }
+}

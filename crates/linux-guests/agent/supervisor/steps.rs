@@ -1,0 +1,68 @@
+//! Decodes a [plan](crate::plan).
+
+use core::ffi::CStr;
+
+use crate::linux::Argument;
+use crate::plan::NUMBER;
+
+/// Yields the operation, condition and fields of each step.
+pub struct Steps<'a>(&'a [u8]);
+
+impl<'a> Steps<'a> {
+    pub fn new(plan: &'a [u8]) -> Self {
+        Self(plan)
+    }
+
+    pub fn skip_to(&mut self, operation: u8) {
+        while self.0.first() != Some(&operation) && self.next().is_some() {}
+    }
+}
+
+impl<'a> Iterator for Steps<'a> {
+    type Item = (u8, u8, Fields<'a>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let [operation, condition] = take(&mut self.0)?;
+        let count = u32::from_le_bytes(take(&mut self.0)?);
+        let mut rest = Fields(self.0);
+        for _ in 0..count {
+            rest.field()?;
+        }
+        let fields = self.0.split_off(..self.0.len() - rest.0.len())?;
+        Some((operation, condition, Fields(fields)))
+    }
+}
+
+/// The fields that have not been read. Missing ones are zero or empty.
+#[derive(Clone, Copy)]
+pub struct Fields<'a>(&'a [u8]);
+
+impl<'a> Fields<'a> {
+    /// A number, or the address of bytes.
+    pub fn number(&mut self) -> i64 {
+        self.field().unwrap_or_default().0
+    }
+
+    pub fn bytes(&mut self) -> &'a [u8] {
+        let bytes = self.field().unwrap_or_default().1;
+        bytes.strip_suffix(&[0]).unwrap_or_default()
+    }
+
+    pub fn path(&mut self) -> &'a CStr {
+        CStr::from_bytes_until_nul(self.field().unwrap_or_default().1).unwrap_or_default()
+    }
+
+    fn field(&mut self) -> Option<(i64, &'a [u8])> {
+        Some(match u32::from_le_bytes(take(&mut self.0)?) {
+            NUMBER => (i64::from_le_bytes(take(&mut self.0)?), &[]),
+            length => {
+                let bytes = self.0.split_off(..=length as usize)?;
+                (bytes.register(), bytes)
+            }
+        })
+    }
+}
+
+fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    bytes.split_off(..N)?.try_into().ok()
+}

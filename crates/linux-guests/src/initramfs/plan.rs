@@ -1,0 +1,134 @@
+//! Encodes the steps that the guest's supervisor takes.
+
+#[path = "../../agent/plan.rs"]
+pub(super) mod code;
+
+use super::CANNOT;
+
+/// The guest's numbers, which do not depend on the host.
+#[derive(Clone, Copy)]
+pub(super) enum Call {
+    Write = 1,
+    Sigaction = 13,
+    Access = 21,
+    Chdir = 80,
+    Mkdir = 83,
+    Symlink = 88,
+    Chmod = 90,
+    Fchmod = 91,
+    Chown = 92,
+    Umask = 95,
+    Setgroups = 116,
+    Setpriority = 141,
+    Setrlimit = 160,
+    Chroot = 161,
+    Mount = 165,
+    Umount = 166,
+    Sethostname = 170,
+}
+
+pub(super) const MS_RDONLY: i64 = 1;
+pub(super) const MS_REMOUNT: i64 = 1 << 5;
+pub(super) const MS_BIND: i64 = 1 << 12;
+pub(super) const MS_REC: i64 = 1 << 14;
+
+#[derive(Clone, Copy)]
+pub(super) enum Field<'a> {
+    Number(i64),
+    Text(&'a str),
+    Bytes(&'a [u8]),
+}
+
+use Field::{Bytes, Number, Text};
+
+/// As in a shell script, a step that fails does not end the plan.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Plan {
+    pub(super) bytes: Vec<u8>,
+    condition: Option<u8>,
+}
+
+impl Plan {
+    pub(super) fn step(&mut self, operation: u8, fields: &[Field<'_>]) -> &mut Self {
+        let encoded = |length| u32::try_from(length).unwrap_or(0).to_le_bytes();
+        let condition = self.condition.take().unwrap_or(code::ALWAYS);
+        self.bytes.extend([operation, condition]);
+        self.bytes.extend(encoded(fields.len()));
+        for field in fields {
+            let parts: [&[u8]; 3] = match field {
+                Number(number) => [&code::NUMBER.to_le_bytes(), &number.to_le_bytes(), &[]],
+                Text(text) => [&encoded(text.len()), text.as_bytes(), &[0]],
+                Bytes(bytes) => [&encoded(bytes.len()), bytes, &[0]],
+            };
+            self.bytes.extend(parts.concat());
+        }
+        self
+    }
+
+    /// A shell's `&&`.
+    pub(super) fn and(&mut self) -> &mut Self {
+        self.condition = Some(code::AFTER_SUCCESS);
+        self
+    }
+
+    /// A shell's `||`.
+    pub(super) fn or(&mut self) -> &mut Self {
+        self.condition = Some(code::AFTER_FAILURE);
+        self
+    }
+
+    /// Ends the run if the last step has failed.
+    pub(super) fn or_fail(&mut self, action: &str) {
+        let message = format!("{CANNOT}{action}");
+        self.or().step(code::FAIL, &[Text(&message)]);
+    }
+
+    pub(super) fn call(&mut self, call: Call, arguments: &[Field<'_>]) -> &mut Self {
+        let fields = [&[Number(call as i64)], arguments].concat();
+        self.step(code::SYSTEM_CALL, &fields)
+    }
+
+    pub(super) fn mount(
+        &mut self,
+        [source, target, kind]: [&str; 3],
+        flags: i64,
+        options: &str,
+    ) -> &mut Self {
+        let arguments = [
+            Text(source),
+            Text(target),
+            Text(kind),
+            Number(flags),
+            Text(options),
+        ];
+        self.call(Call::Mount, &arguments)
+    }
+
+    pub(super) fn bind(&mut self, source: &str, target: &str, flags: i64) -> &mut Self {
+        self.mount([source, target, ""], MS_BIND | flags, "")
+    }
+
+    /// A `RUN` or `EXECUTE` step, whose first word is a path.
+    pub(super) fn command(&mut self, operation: u8, words: &[&str]) -> &mut Self {
+        let fields: Vec<_> = words[..1]
+            .iter()
+            .chain(words)
+            .map(|word| Text(word))
+            .collect();
+        self.step(operation, &fields)
+    }
+
+    pub(super) fn create_directory(&mut self, path: &str) -> &mut Self {
+        self.step(code::CREATE_DIRECTORY, &[Text(path)])
+    }
+
+    pub(super) fn append(&mut self, path: &str, mode: u32, text: &str) -> &mut Self {
+        self.step(code::APPEND, &[Text(path), Number(mode.into()), Text(text)])
+    }
+
+    /// Writes to stderr, which is the console until the command's process exists.
+    pub(super) fn print(&mut self, text: &str) -> &mut Self {
+        let length = i64::try_from(text.len()).unwrap_or(0);
+        self.call(Call::Write, &[Number(2), Text(text), Number(length)])
+    }
+}

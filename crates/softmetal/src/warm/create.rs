@@ -1,0 +1,177 @@
+//! Boots a VM until it waits for its command, and saves it. This takes another process, because a
+//! sandbox cannot be left. Of the cache, that process can write only the one open file.
+
+use std::fs::{self, File, TryLockError};
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+use std::{fmt, io, thread};
+
+use anyhow::{Result, bail, ensure};
+use linux_guests::output::{self, say};
+use machine::{Engine, Stop};
+use rustix::process::{Resource, getrlimit};
+use tempfile::NamedTempFile;
+
+use super::key;
+use crate::config::Config;
+use crate::private_cache::{PrivateCache, UNPUBLISHED};
+use crate::session::STEP;
+use crate::{assembly, payload, signals, snapshot, subprocess};
+
+/// Exit codes of the subprocess. `--timeout-code` may equal that of another failure.
+const TIMED_OUT: i32 = 124;
+const CANNOT_WRITE: i32 = 74;
+const SLICE: Duration = Duration::from_millis(10);
+/// A snapshot must leave room for the command's own files.
+const FREE_BYTES_MIN: u64 = 512 << 20;
+/// Another run that takes longer to boot may be stopped, or hang.
+const WAIT_SECONDS_MAX: u64 = 15;
+
+/// `--timeout` has ended the boot that creates the snapshot.
+#[derive(Debug)]
+pub(crate) struct TimedOut {
+    seconds: u64,
+    pub(crate) code: u8,
+}
+
+impl fmt::Display for TimedOut {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "timed out after {} s while creating the snapshot: raise --timeout for the first run",
+            self.seconds
+        )
+    }
+}
+
+impl std::error::Error for TimedOut {}
+
+#[derive(Debug)]
+pub(super) struct BootFailed(ExitStatus);
+
+impl fmt::Display for BootFailed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the boot has created no snapshot ({})", self.0)
+    }
+}
+
+impl std::error::Error for BootFailed {}
+
+/// Spares each run a boot whose snapshot could not be written.
+pub(super) fn check_space(dir: &Path) -> io::Result<()> {
+    let space = rustix::fs::statvfs(dir)?;
+    if space.f_bavail.saturating_mul(space.f_frsize) < FREE_BYTES_MIN {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    match getrlimit(Resource::Fsize).current {
+        Some(..FREE_BYTES_MIN) => Err(io::ErrorKind::FileTooLarge.into()),
+        _ => Ok(()),
+    }
+}
+
+/// A lock with which parallel runs share one boot. It only saves time: publishing is atomic.
+pub(super) struct Turn {
+    path: PathBuf,
+    _file: File,
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+pub(super) fn await_turn(cache: &PrivateCache, name: &str, config: &Config) -> io::Result<Turn> {
+    let path = cache.dir().join(format!("{UNPUBLISHED}{name}.lock"));
+    let (file, started) = (File::create(&path)?, Instant::now());
+    let limit = WAIT_SECONDS_MAX.min(config.program.timeout.unwrap_or(u64::MAX));
+    while matches!(file.try_lock(), Err(TryLockError::WouldBlock))
+        && !cache.dir().join(name).exists()
+        && started.elapsed().as_secs() < limit
+    {
+        thread::sleep(SLICE);
+    }
+    Ok(Turn { path, _file: file })
+}
+
+/// Writes the snapshot with the key `name` to `file`.
+pub(super) fn in_subprocess(
+    config: &Config,
+    file: &NamedTempFile,
+    name: &str,
+    shows_errors: bool,
+) -> Result<()> {
+    say("warm:    creating a snapshot; later runs restore it");
+    fs::write(file, name)?;
+    let option = ("--warm-into", file.path());
+    let mut command = subprocess::command(option, &config.raw_options, &config.program.command);
+    if !shows_errors {
+        command.stderr(Stdio::null());
+    }
+    let status = subprocess::wait(command)?;
+    match (status.code(), config.program.timeout) {
+        (Some(0), _) => Ok(()),
+        (Some(CANNOT_WRITE), _) => bail!("cannot write {}", file.path().display()),
+        (Some(TIMED_OUT), Some(seconds)) => {
+            let code = config.program.timeout_code;
+            Err(TimedOut { seconds, code }.into())
+        }
+        _ => Err(BootFailed(status).into()),
+    }
+}
+
+/// The other side of [`in_subprocess`].
+pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
+    subprocess::end_with_parent()?;
+    // The parent process has named the packages.
+    output::hold_back();
+    ensure!(
+        fs::read(path)? == key::of(config, &payload::files(config)?)?.as_bytes(),
+        "the kernel or this program has just changed: try again"
+    );
+    // ext4 would flush a truncated file when it is closed.
+    let file = File::options().write(true).open(path)?;
+    let started = Instant::now();
+    let limit = config.program.timeout.map(Duration::from_secs);
+    let mut session = assembly::prepare(config, None)?;
+    if config.program.quiet {
+        session.console.end_commands();
+    }
+    while !session.status.wants_input() {
+        let stop = match &mut session.engine {
+            // The snapshot is then the same on each host.
+            Engine::Dbt(engine) if config.processor.icount => {
+                let stop = engine.run_for(&mut session.board, STEP);
+                stop.unwrap_or(Stop::TimeLimit)
+            }
+            engine => engine.run(&mut session.board, SLICE)?,
+        };
+        session.console.write_pending();
+        if stop != Stop::TimeLimit {
+            let output = session.console.last_lines();
+            bail!("the guest ended before it was ready for commands:\n{output}");
+        }
+        if signals::pending().is_some() {
+            bail!("ended by a signal");
+        }
+        if limit.is_some_and(|limit| started.elapsed() > limit) {
+            drop(session);
+            std::process::exit(TIMED_OUT);
+        }
+    }
+    if !config.processor.icount {
+        // Deferred work of the boot would otherwise be repeated in each run.
+        session.engine.advance_clock(Duration::from_secs(2));
+        snapshot::settle(&mut session.engine, &mut session.board);
+    }
+    let options = config.hardware_options();
+    let written = snapshot::write(&mut session.engine, &mut session.board, &options, &file);
+    session.close();
+    match written {
+        Err(error) if error.chain().any(|cause| cause.is::<io::Error>()) => {
+            std::process::exit(CANNOT_WRITE)
+        }
+        written => written,
+    }
+}

@@ -1,0 +1,64 @@
+//! A snapshot's name in the cache: a hash of everything that its VM depends on.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use linux_guests::debian;
+use sha2::{Digest, Sha256};
+
+use crate::config::{Config, EngineArg};
+use crate::payload;
+
+pub(super) fn of(config: &Config, files: &debian::Files) -> Result<String> {
+    let initramfs = payload::with_initramfs(config, files, |disk| disk.identity())?;
+    let mut lines = config.hardware_options();
+    lines.extend([
+        // Not by its path, where a newer program may be installed by now.
+        version(Path::new("/proc/self/exe"))?,
+        version(&files.kernel)?,
+        payload::command_line(config, Some(files)),
+        initramfs.context("cannot build the initramfs")?,
+        host_features().unwrap_or_default(),
+        format!("{:?}", payload::packages(&config.payload)?),
+        format!("{:?}", config.devices.balloon),
+    ]);
+    let flags = [
+        // A counting guest sees other inode numbers.
+        config.count.count,
+        // A deterministic guest has cached parts of the host's root.
+        config.program.isolate && config.processor.icount,
+        // Each engine has its own CPU features and clocks.
+        config.processor.direct.is_some(),
+        config.processor.threads,
+        config.processor.engine == EngineArg::Kvm,
+        config.payload.no_unpack,
+    ];
+    let sum = Sha256::digest(format!("{lines:?} {flags:?}"));
+    let digits = sum.iter().take(12).map(|byte| format!("{byte:02x}"));
+    Ok(digits.collect::<String>() + ".vm")
+}
+
+/// Reproducible builds and `cp -p` keep the size and mtime of a file that they replace.
+fn version(path: &Path) -> Result<String> {
+    let file = path
+        .metadata()
+        .with_context(|| path.display().to_string())?;
+    let times = [
+        file.mtime(),
+        file.mtime_nsec(),
+        file.ctime(),
+        file.ctime_nsec(),
+    ];
+    Ok(format!("{} {} {times:?}", file.ino(), file.len()))
+}
+
+/// Several hosts may share a home directory.
+fn host_features() -> Option<String> {
+    let lines = BufReader::new(File::open("/proc/cpuinfo").ok()?).lines();
+    lines
+        .map_while(Result::ok)
+        .find(|line| line.starts_with("flags"))
+}
