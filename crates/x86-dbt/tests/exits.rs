@@ -159,3 +159,24 @@ fn many_hits_of_one_watchpoint_do_not_hide_another() {
         assert_eq!(offsets, [0, 1, 2, 3, 4, 5, 6, 7, 0x20, 0x80]);
     }
 }
+
+#[test]
+fn single_kick_ends_an_endless_loop_and_leaves_the_tsc_exact() {
+    use iced_x86::code_asm::{ebx, edx};
+    let mut guest = Guest::long_mode(|a| {
+        for _ in 0..8 {
+            a.rdtsc().unwrap();
+            a.or(ebx, edx).unwrap();
+        }
+        a.jmp(CODE).unwrap();
+    });
+    guest.bare.deadline = u64::MAX;
+    for _ in 0..200 {
+        let kicker = guest.cpu.kicker();
+        let thread = std::thread::spawn(move || kicker.kick());
+        assert_eq!(guest.run(), ExitReason::Kicked);
+        thread.join().unwrap();
+    }
+    // RBX has collected the upper half of each reading.
+    assert_eq!(guest.gpr(3) >> 16, 0);
+}

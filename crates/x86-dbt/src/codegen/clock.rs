@@ -14,7 +14,8 @@ impl Lowering<'_> {
         if aux {
             self.interpret_if_equal(offset_of!(Header, tsc_aux), -1);
         }
-        self.code.load(S0, offset_of!(Header, budget));
+        // The upper half may hold a kick.
+        self.code.load32(S0, offset_of!(Header, budget));
         // The whole unit has been charged to the budget.
         self.code
             .lea(S0, S0, count(self.guest.instructions.len() - op));

@@ -257,8 +257,12 @@ impl Cpu {
         self.rip = self.translator.leave(header.link, header.rip);
     }
 
-    /// Number of instructions to the deadline, limited to a signed word.
+    /// Number of instructions until translated code must return to the run loop.
     fn budget(&self) -> u64 {
-        (self.run.deadline - self.ticks).min(i64::MAX.cast_unsigned() / 2)
+        (self.run.deadline - self.ticks).min(BUDGET_MAX)
     }
 }
+
+/// Translated code can overwrite a kick in its budget. Only the run loop reads the kick's flag, so
+/// it must get a turn even without a deadline.
+const BUDGET_MAX: u64 = 1 << 19;

@@ -11,15 +11,14 @@ use super::layout::{Header, SIGNAL_STACK};
 use crate::arena::Mapping;
 
 /// Subtracted from the budget of translated code, which then ends at its next check. Budgets are
-/// smaller.
+/// smaller, and the low 32 bits stay intact.
 const KICK: i64 = 1 << 62;
 
 /// Ends the [run](crate::Cpu::resume) of a processor from another thread: the current one soon, or
 /// the next one at once.
 ///
-/// Usually the processor executes a few more instructions. A kick that arrives while it changes
-/// between interpreted and translated code can be lost until its budget is used up, so repeat it if
-/// you wait.
+/// Usually the processor executes a few more instructions, and at most about half a million. Repeat
+/// the kick if that is too late.
 ///
 /// ```
 /// # let guest = include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/guest.rs"));
