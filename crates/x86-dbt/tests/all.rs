@@ -44,6 +44,7 @@ mod resumption;
 mod retranslation;
 mod rings;
 mod saved;
+mod second_tier;
 mod segments;
 mod shadow_paging;
 mod stops;

@@ -162,7 +162,6 @@ fn many_hits_of_one_watchpoint_do_not_hide_another() {
 
 #[test]
 fn single_kick_ends_an_endless_loop_and_leaves_the_tsc_exact() {
-    use iced_x86::code_asm::{ebx, edx};
     let mut guest = Guest::long_mode(|a| {
         for _ in 0..8 {
             a.rdtsc().unwrap();

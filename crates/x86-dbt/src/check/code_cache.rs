@@ -13,6 +13,8 @@ use crate::memory::entry_point::{CallEntry, JumpEntry};
 /// A link is two instructions of this length: [`NOP`], then a jump or call to the unit's exit.
 pub(super) const HALF_LINK: usize = 5;
 pub(super) const NOP: [u8; HALF_LINK] = [0x0f, 0x1f, 0x44, 0, 0];
+/// One NOP for a whole link. Nothing enters a jump's link in the middle (invariant 7).
+const LONG_NOP: [[u8; HALF_LINK]; 2] = [[0x66, 0x2e, 0x0f, 0x1f, 0x84], [0; HALF_LINK]];
 const CALL: u8 = 0xe8;
 const JUMP: u8 = 0xe9;
 
@@ -114,7 +116,7 @@ impl CodeCache {
             _ if link.mode != to.mode => return false,
             (true, None) => return false,
             (true, Some(entry)) => [branch(CALL, link.at, entry), NOP],
-            (false, _) if link.end() == to.checked_entry => [NOP, NOP],
+            (false, _) if link.end() == to.checked_entry => LONG_NOP,
             (false, _) => {
                 let entry = if is_near { to.start } else { to.checked_entry };
                 [branch(JUMP, link.at, entry), link.jump_to_exit()]

@@ -6,10 +6,10 @@ use super::form::access::{CALL, JUMP, POP, READ, WRITE};
 use super::form::{Form, Memory};
 use crate::codegen::unit::Mode;
 use crate::memory::layout::{
-    EDGE_COUNTS, Entry, FETCH_PAGES, FETCH_PAGES_MAX, FILLED_PINS, Header, JUMP_CACHE_BYTES,
-    JUMP_CACHES, Jump, PIN_COUNT, PIN_GROUP, PINS, PINS_EACH, Pin, RETURN_CACHE_BYTES,
-    RETURN_CACHES, RETURNS, Returns, SHARES, STACK_PIN_COUNT, STACK_PINS, SegmentCache, StackPin,
-    call_cache, table,
+    EDGE_COUNTS, Entry, FETCH_PAGES, FETCH_PAGES_MAX, FILLED_PINS, HOT_PINS, Header,
+    JUMP_CACHE_BYTES, JUMP_CACHES, Jump, PIN_COUNT, PIN_GROUP, PINS, PINS_EACH, Pin,
+    RETURN_CACHE_BYTES, RETURN_CACHES, RETURNS, Returns, SHARES, STACK_PIN_COUNT, STACK_PINS,
+    SegmentCache, StackPin, call_cache, table,
 };
 
 /// The target of an operand that is based on RSP. Fields are offsets in their structures.
@@ -175,7 +175,7 @@ static HEADER: [u8; size_of::<Header>() / 8] = {
     }
     permit!(READ | WRITE; flags, operand, spill_slots[3], budget, shares[SHARES], temporary[2]);
     permit!(READ | WRITE; fs_base, gs_base, kernel_gs_base, system, count, edge);
-    permit!(WRITE; ring, system_calls, site, link, fop, fip, fdp);
+    permit!(WRITE; ring, system_calls, site, link, fop, fip, fdp, pin_misses[HOT_PINS]);
     permit!(READ; quiet, ignores_pause, has_fsgsbase, fast_calls, lstar, kept_system, kept_flags);
     permit!(READ; ring_selectors[4], missed_address, xmm_live, x87_live, ymm_live, code_base);
     permit!(READ; tsc_end, tsc_rate, tsc_aux, segments[6 * size_of::<SegmentCache>() / 8]);

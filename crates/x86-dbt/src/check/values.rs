@@ -51,7 +51,7 @@ pub(super) enum Meaning {
     Unknown,
     /// The 64-bit result of an operation.
     Result(Operation, Value, Value),
-    /// A guest address XOR a tag: the offset in the page, if the tag matches.
+    /// The difference of a guest address and a tag: the offset in the page, if the tag matches.
     Probe(Value, Tag),
     /// The offset of the TLB entry that this probe has read.
     ProbedEntry(Value),

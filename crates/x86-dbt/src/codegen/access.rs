@@ -1,25 +1,19 @@
 //! Translates the guest address of a memory operand to a host address, or exits to the interpreter.
 //!
 //! A memory access looks up its page in the soft TLB in one of two ways. The usual one computes the
-//! entry's index from the address. The short one checks a [`Pin`], which belongs to the access site
-//! and holds the page last used there. Loops that walk through memory have pins, and so have
-//! programs for the stack accesses that [`stack_pin`](super::stack_pin) does not cover. Elsewhere
-//! pins are not profitable: changes of address space empty them too often.
+//! entry's index from the address. The short one checks a [pin](super::pin).
 
 use core::mem::offset_of;
 
-use iced_x86::{Instruction, Mnemonic, Register};
+use iced_x86::{Instruction, Register};
 
 use super::emit::*;
 use super::forms::gpr_number;
 use super::lower::Lowering;
+use super::pin::RepinSite;
 use super::share::Operand;
 use super::stack_pin::RepinStack;
-use super::written::Written;
-use crate::memory::layout::{
-    Bank, Entry, FILLED_PINS, Header, Jump, LAST_JUMP, LAST_SET, PIN_GROUP, PINS, PINS_EACH, Pin,
-    SPAN_MAX, table,
-};
+use crate::memory::layout::{Entry, Header, Jump, LAST_JUMP, LAST_SET, Pin, SPAN_MAX, table};
 use crate::memory::pages::PAGE;
 
 /// A memory access.
@@ -55,20 +49,11 @@ enum LookupTarget {
     Jump(usize),
 }
 
-/// Out-of-line slow path for a miss in a pin (a one-page TLB entry).
+/// Out-of-line slow path for a miss in a pin.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Repin {
     Site(RepinSite),
     Stack(RepinStack),
-}
-
-/// Slow path that refills the pin (a one-page TLB entry) of an access site.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RepinSite {
-    from: Fixup,
-    back: usize,
-    pin: usize,
-    access: Access,
 }
 
 impl Access {
@@ -128,7 +113,7 @@ impl Access {
     }
 
     /// Offset in a [`Pin`] of the limit for this access.
-    fn pin_limit(self) -> usize {
+    pub(super) fn pin_limit(self) -> usize {
         if self.span > 16 {
             offset_of!(Pin, wide_limit)
         } else {
@@ -192,8 +177,13 @@ impl Lowering<'_> {
 
     /// Like `host_address`, but never shares its TLB check with another access.
     pub(super) fn host_address_unshared(&mut self, op: usize, i: &Instruction, access: Access) {
-        self.offset(op, i);
-        self.apply_segment(i.memory_segment(), access);
+        if let Some((base, offset)) = self.constant_offset(i) {
+            self.code.load(S0, base);
+            self.code.lea(S0, S0, offset);
+        } else {
+            self.offset(op, i);
+            self.apply_segment(i.memory_segment(), access);
+        }
         self.check(access);
     }
 
@@ -282,99 +272,7 @@ impl Lowering<'_> {
         };
         self.code.bind(found, miss.back);
     }
-
-    fn check_pin(&mut self, pin: usize, access: Access) {
-        self.code
-            .alu_frame(Alu::Xor, S0, pin + offset_of!(Pin, page));
-        self.code.alu_frame(Alu::Cmp, S0, pin + access.pin_limit());
-        let from = self.code.jcc(ABOVE_EQUAL);
-        self.repins.push(Repin::Site(RepinSite {
-            from,
-            back: self.code.here(),
-            pin,
-            access,
-        }));
-        self.code
-            .alu_frame(Alu::Add, S0, pin + offset_of!(Pin, host));
-    }
-
-    /// Loads the page from the TLB into the pin, and jumps back to the access.
-    pub(super) fn repin(&mut self, repin: RepinSite) -> Miss {
-        let RepinSite {
-            from,
-            back,
-            pin,
-            access,
-        } = repin;
-        let here = self.code.here();
-        self.code.bind(from, here);
-        let page = pin + offset_of!(Pin, page);
-        self.code.alu_frame(Alu::Xor, S0, page);
-        let miss = self.look_up_page(Access {
-            keeps_page: true,
-            ..access
-        });
-        let offset = offset_of!(Header, temporary) + 8;
-        self.code.store(S0, offset);
-        self.code.load_indexed(S0, S1, self.table() + access.tag());
-        self.code.store(S0, page);
-        self.code
-            .load_indexed(S0, S1, self.table() + offset_of!(Entry, host));
-        self.code.store(S0, pin + offset_of!(Pin, host));
-        self.code
-            .store_imm(pin + offset_of!(Pin, limit), Pin::LIMIT);
-        self.code
-            .store_imm(pin + offset_of!(Pin, wide_limit), Pin::WIDE_LIMIT);
-        // A flush skips groups without this mark, and would leave the pin stale (invariant 9).
-        let group = (pin - PINS) / size_of::<Pin>() / PIN_GROUP;
-        self.code.store8_imm(FILLED_PINS + group, 1);
-        self.code.load(S0, offset);
-        let jump = self.code.jmp();
-        self.code.bind(jump, back);
-        miss
-    }
-
-    /// Offset in the frame of the pin for `access`. Reads and writes, and each bank, have pins of
-    /// their own: a pin's page has been checked for exactly this use.
-    fn pin(&mut self, access: Access) -> Option<usize> {
-        let on_user_stack = access.base == Register::RSP && self.mode.bank() == Bank::User as u8;
-        let slot = if on_user_stack {
-            STACK_PIN
-        } else if self.is_loop && self.strides(access) {
-            self.loop_pin(access.base)
-        } else {
-            return None;
-        };
-        let kind = usize::from(self.mode.bank()) * 2 + usize::from(access.write);
-        Some(PINS + (kind * PINS_EACH + slot) * size_of::<Pin>())
-    }
-
-    /// Whether the unit changes the address's registers only by advancing them.
-    fn strides(&mut self, access: Access) -> bool {
-        use Mnemonic as M;
-        self.guest.translated().iter().all(|i| {
-            let moves = matches!(i.mnemonic(), M::Add | M::Sub | M::Inc | M::Dec);
-            let written = Written::by(i, &mut self.factory);
-            moves || !(written.has(access.base) || written.has(access.index))
-        })
-    }
-
-    /// Selects the pin (a one-page TLB entry) for a loop's accesses through `base`. The choice does
-    /// not depend on the address at which the unit's page is mapped.
-    fn loop_pin(&self, base: Register) -> usize {
-        let base = if base == Register::None {
-            0
-        } else {
-            usize::from(gpr_number(base))
-        };
-        // Nearby units start at different pin indices, so that an outer loop's pins are not
-        // evicted.
-        (base + (self.guest.rip % PAGE) as usize * 5) % STACK_PIN
-    }
 }
-
-/// Index of the pin for a program's stack page. Loops use the remaining pins.
-const STACK_PIN: usize = PINS_EACH - 1;
 
 /// `look_up_page` turns a page number into a TLB entry's offset by a shift.
 const _: () = assert!(size_of::<Entry>() == 32);

@@ -202,6 +202,10 @@ impl Lowering<'_> {
             (self.flags, self.x87) = (Flags::ENTRY, None);
             return self.exit(op + 1, self.after(&self.guest.instructions[op]));
         }
+        let lag = self.stack_lag(op + 1);
+        if lag != 0 {
+            self.move_stack(STACK, -lag);
+        }
         if flags.host {
             self.code.restore_flags();
         }

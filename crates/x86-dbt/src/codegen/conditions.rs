@@ -14,7 +14,7 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
-    /// A number that differs for any two values.
+    /// A number that differs for any two values of the first tier, which alone is stored.
     pub(crate) fn number(self) -> u16 {
         // Without `..`, so that no new input can be missing from the key of stored code.
         let Self {
@@ -26,6 +26,7 @@ impl Conditions {
                     counts_edges,
                     is_parallel,
                     is_unshared,
+                    hot_pins: _,
                 },
         } = self;
         let flags = [has_vex, has_waits, counts_edges, is_parallel, is_unshared];

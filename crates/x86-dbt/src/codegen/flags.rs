@@ -2,15 +2,17 @@
 
 use core::mem::offset_of;
 
-use iced_x86::{Instruction, Register};
+use iced_x86::{Instruction, Mnemonic, Register};
 
 use super::Few;
 use super::classify::{Class, FlagUse, flag_use};
 use super::emit::RCX;
-use super::lazy_flags::{flag_inputs, is_recomputable, needs_header, needs_operand};
-use super::lower::Lowering;
+use super::lazy_flags::{flag_inputs, is_recomputable, is_zeroing, needs_header, needs_operand};
+use super::lower::{Lowering, is_branch_to};
 use super::undefined::{Undefined, is_by_cl};
 use super::written::Written;
+use crate::alu::image;
+use crate::flags::{PF, ZF};
 use crate::memory::layout::Header;
 
 /// Where the flags are: in the host's flags, in the header, or in neither, to be recomputed on
@@ -87,6 +89,14 @@ impl Lowering<'_> {
         if flags.header {
             return;
         }
+        if flags
+            .source
+            .is_some_and(|source| is_zeroing(&self.guest.instructions[source.op]))
+        {
+            return self
+                .code
+                .store_imm(offset_of!(Header, flags), image(ZF | PF) as u32);
+        }
         if flags.host {
             return self.code.save_flags(flags.undefined);
         }
@@ -126,10 +136,13 @@ impl Lowering<'_> {
             FlagUse::Changes { reads } => reads || !self.are_flags_dead(op + 1),
             FlagUse::None | FlagUse::Overwrites => false,
         };
-        if needed {
+        let keeps_only_carry = matches!(i.mnemonic(), Mnemonic::Inc | Mnemonic::Dec);
+        if needed && keeps_only_carry && self.flags.header && !self.flags.host {
+            self.code.restore_carry();
+        } else if needed {
             self.fill_flags();
         }
-        if needs_header(i) && self.are_flags_live_at_clobber(op + 1) {
+        if needs_header(i) && self.is_lazy(op) {
             self.keep_in_header(i);
         }
     }
@@ -163,9 +176,37 @@ impl Lowering<'_> {
         false
     }
 
+    /// Whether the flags that instruction `op` sets are recomputed on demand.
+    fn is_lazy(&self, op: usize) -> bool {
+        let i = &self.guest.instructions[op];
+        is_zeroing(i)
+            || is_recomputable(i)
+                && (!needs_header(i) || self.are_flags_live_at_clobber(op + 1))
+                && !self.are_flags_live_out(op + 1)
+    }
+
+    /// Whether the flags before instruction `op` last until the unit's end, and are read only before
+    /// the host's are clobbered. Saving them at once is then cheaper than recomputing them for that.
+    fn are_flags_live_out(&self, op: usize) -> bool {
+        let mut is_clobbered = false;
+        for (i, class) in self.guest.translated().iter().zip(&self.classes).skip(op) {
+            is_clobbered |= match class {
+                Class::Nothing | Class::Lea | Class::Branch => false,
+                Class::Passthrough(passthrough) => passthrough.span > 0,
+                _ => true,
+            };
+            match flag_use(i) {
+                FlagUse::None => {}
+                FlagUse::Reads if !is_clobbered => {}
+                _ => return false,
+            }
+        }
+        !self.is_loop
+    }
+
     /// Whether instruction `op` saves its memory operand to the header.
     pub(super) fn copies_operand(&self, op: usize) -> bool {
-        needs_operand(&self.guest.instructions[op]) && self.are_flags_live_at_clobber(op + 1)
+        needs_operand(&self.guest.instructions[op]) && self.is_lazy(op)
     }
 
     /// Whether later code relies on the copy of the memory operand in the frame header.
@@ -176,8 +217,12 @@ impl Lowering<'_> {
     /// Whether the flags before instruction `op` are still needed when other code clobbers the
     /// host's.
     fn are_flags_live_at_clobber(&self, op: usize) -> bool {
-        for (i, class) in self.guest.translated().iter().zip(&self.classes).skip(op) {
+        let instructions = self.guest.translated().iter().zip(&self.guest.details);
+        for ((i, detail), class) in instructions.zip(&self.classes).skip(op) {
             match class {
+                Class::Branch if is_branch_to(i, self.guest.rip) && !detail.is_joint => {
+                    return true;
+                }
                 Class::Nothing | Class::Lea | Class::Branch => {}
                 Class::Passthrough(passthrough) if passthrough.span == 0 => match flag_use(i) {
                     FlagUse::None | FlagUse::Reads => {}
@@ -192,8 +237,7 @@ impl Lowering<'_> {
     /// Updates the tracked location of the flags after instruction `op`.
     pub(super) fn update_flags(&mut self, op: usize, i: &Instruction) {
         if matches!(flag_use(i), FlagUse::Overwrites | FlagUse::Changes { .. }) {
-            let is_kept = is_recomputable(i)
-                && (!needs_header(i) || self.are_flags_live_at_clobber(op + 1))
+            let is_kept = self.is_lazy(op)
                 // Otherwise the interpreter could not return into the middle of the unit.
                 && !(needs_operand(i) && self.counts_edges);
             let undefined = self.flags.undefined.after(i);

@@ -28,6 +28,8 @@ const KEPT_OPERAND: HostOperand = HostOperand {
 /// How the flags are recomputed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Recompute {
+    /// XOR of a register with itself: the flags are constant.
+    Zero,
     /// CMP and TEST: repeat the instruction.
     Repeat,
     /// AND, OR and XOR, and TEST of a register with itself: a TEST of the result.
@@ -52,6 +54,7 @@ impl Recompute {
         let is_whole = is_register(0) && i.op_register(0).size() >= 4;
         let is_same = is_register(1) && i.op_register(1) == i.op_register(0);
         Some(match i.mnemonic() {
+            M::Xor if is_register(0) && is_same => Self::Zero,
             M::Test if is_same => Self::Test,
             // One spilled operand can be loaded into a free register.
             M::Cmp | M::Test if in_slots() < 2 => Self::Repeat,
@@ -69,6 +72,10 @@ pub(super) fn is_recomputable(i: &Instruction) -> bool {
     Recompute::of(i).is_some()
 }
 
+pub(super) fn is_zeroing(i: &Instruction) -> bool {
+    i.mnemonic() == Mnemonic::Xor && Recompute::of(i) == Some(Recompute::Zero)
+}
+
 /// Whether the memory operand that `i` reads must be saved to the header to recompute the flags.
 pub(super) fn needs_operand(i: &Instruction) -> bool {
     let reads = i.op_kinds().any(|kind| kind == OpKind::Memory);
@@ -84,7 +91,7 @@ pub(super) fn needs_header(i: &Instruction) -> bool {
 pub(super) fn flag_inputs(i: &Instruction) -> impl Iterator<Item = Register> {
     let count = match Recompute::of(i) {
         Some(Recompute::Test | Recompute::Count) => 1,
-        Some(Recompute::Shift) => 0,
+        Some(Recompute::Shift | Recompute::Zero) => 0,
         _ => i.op_count(),
     };
     (0..count)
@@ -136,6 +143,7 @@ impl Lowering<'_> {
     pub(super) fn recompute_flags(&mut self, source: Source) -> Undefined {
         let i = self.guest.instructions[source.op];
         match Recompute::of(&i).expect("it was asked before") {
+            Recompute::Zero => self.code.alu(Alu::Xor, false, S1, S1),
             Recompute::Repeat => self.repeat(source, &i),
             Recompute::Test => self.test(source, i.op_register(0)),
             Recompute::Undo => {

@@ -19,6 +19,7 @@ use super::flags::Flags;
 use super::guest_code::GuestCode;
 use super::interpret::{as_executed, ends};
 use super::lowered::{Link, Lowered, Mark};
+use super::pin::HotPins;
 use super::share::{Leader, Shares};
 use super::system::System;
 use super::treatment::Treatment;
@@ -59,6 +60,11 @@ pub(crate) struct Lowering<'a> {
     pub(super) misses: Few<Miss>,
     /// Pins of the current instruction that may hold another page.
     pub(super) repins: Few<Repin>,
+    pub(super) hot_pins: Option<HotPins>,
+    /// The number of TLB checks so far that could have one of `hot_pins`.
+    pub(super) hot_sites: usize,
+    /// The current instruction.
+    pub(super) op: usize,
     pub(super) shares: Shares,
     /// The current instruction's TLB check, if later accesses share it.
     pub(super) lead: Option<Leader>,
@@ -66,6 +72,8 @@ pub(crate) struct Lowering<'a> {
     /// instruction. `previous_slot_in_s0` is the same for the previous instruction.
     pub(super) slot_in_s0: Option<usize>,
     pub(super) previous_slot_in_s0: Option<usize>,
+    /// Shared-check slots whose addend is only in S0, a bit each.
+    pub(super) unsaved_slots: u8,
     /// The unit branches back to its own start.
     pub(super) is_loop: bool,
     /// The encoder cannot encode the current instruction with its operands remapped.
@@ -79,7 +87,7 @@ pub(crate) struct Lowering<'a> {
     marks: Option<Vec<Mark>>,
 }
 
-/// Translation settings for a unit. All but `is_unshared` are configured by the user.
+/// Translation settings for a unit. All but the last two are configured by the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Policy {
     /// PAUSE may end a run, or be intercepted.
@@ -90,6 +98,8 @@ pub(crate) struct Policy {
     pub(crate) is_parallel: bool,
     /// Every memory access has its own TLB check.
     pub(crate) is_unshared: bool,
+    /// Set for a unit of the second tier.
+    pub(crate) hot_pins: Option<HotPins>,
 }
 
 impl<'a> Lowering<'a> {
@@ -158,8 +168,12 @@ impl<'a> Lowering<'a> {
             slow: Few::new(),
             misses: Few::new(),
             repins: Few::new(),
+            hot_pins: policy.hot_pins,
+            hot_sites: 0,
+            op: 0,
             shares,
             lead: None,
+            unsaved_slots: 0,
             slot_in_s0: None,
             previous_slot_in_s0: None,
             is_loop: instructions.iter().any(|i| is_branch_to(i, guest.rip)),
@@ -341,6 +355,11 @@ impl<'a> Lowering<'a> {
 
     pub(super) fn instruction(&mut self, op: usize, i: &Instruction, class: Class) {
         self.mark(Some(op));
+        self.op = op;
+        // Each iteration of a loop uses the same pins.
+        if i.ip() == self.guest.rip {
+            self.hot_sites = 0;
+        }
         let dies = self.keep_flags(op);
         let (start, flags, cold) = (self.code.here(), self.flags, self.cold.len());
         let x87 = self.x87;
@@ -400,7 +419,7 @@ impl<'a> Lowering<'a> {
     ///
     /// The next access then uses S0 as its addend without reloading it, so a wrong `true` lets the
     /// guest choose a host address (invariant 8).
-    fn preserves_s0(&self, i: &Instruction, class: Class) -> bool {
+    pub(super) fn preserves_s0(&self, i: &Instruction, class: Class) -> bool {
         let spilled = || named(i).filter(|&number| is_spilled(number)).count();
         match class {
             Class::Nothing | Class::Branch => true,
@@ -434,6 +453,10 @@ impl<'a> Lowering<'a> {
             Class::Jump => self.exit(op + 1, i.near_branch_target()),
             Class::Branch => self.branch(op, i),
             Class::Counted(counted) => self.counted(op, i, counted),
+            Class::Call if self.guest.details[op].is_joint => {
+                _ = self.push_return(op, 8, i.next_ip())
+            }
+            Class::Return if self.guest.details[op].is_joint => self.inline_return(op),
             Class::Call => self.call(op, i),
             Class::Return => self.ret(op, i),
             Class::JumpIndirect => self.jump_indirect(op, i),
@@ -449,8 +472,8 @@ impl<'a> Lowering<'a> {
     }
 }
 
-fn is_branch_to(i: &Instruction, target: u64) -> bool {
-    is_near(i) && i.near_branch_target() == target
+pub(super) fn is_branch_to(i: &Instruction, target: u64) -> bool {
+    is_near(i) && !i.is_call_near() && i.near_branch_target() == target
 }
 
 pub(super) fn count(instructions: usize) -> i32 {

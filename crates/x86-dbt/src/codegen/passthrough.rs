@@ -213,7 +213,7 @@ impl Lowering<'_> {
         moved.set_op_kind(n, OpKind::Memory);
         moved.set_memory_base(Register::RSP);
         moved.set_memory_displacement64(spill_slot(gpr_number(register)) as u64);
-        moved.set_memory_displ_size(8);
+        moved.set_memory_displ_size(1);
         // PEXTRB stores a byte, and clears the rest of a register.
         if moved.memory_size().size() != register.size() {
             return None;

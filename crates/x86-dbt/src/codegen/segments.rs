@@ -51,15 +51,24 @@ impl Lowering<'_> {
             && matches!(segment, Register::ES | Register::SS | Register::DS)
     }
 
-    /// 64-bit code has no segment limits, and only FS and GS have a base.
     fn add_base(&mut self, segment: Register) {
-        let base = match segment {
-            Register::FS => offset_of!(Header, fs_base),
-            Register::GS => offset_of!(Header, gs_base),
-            _ => return,
-        };
-        self.code.load(S1, base);
-        self.code.add_preserving_flags(S0, S1);
+        if let Some(base) = long_base(segment) {
+            self.code.load(S1, base);
+            self.code.add_preserving_flags(S0, S1);
+        }
+    }
+
+    /// For a per-CPU or thread-local variable in 64-bit code: the header's word with the segment's
+    /// base, and the constant offset.
+    pub(super) fn constant_offset(&mut self, i: &Instruction) -> Option<(usize, i32)> {
+        let base = long_base(i.memory_segment()).filter(|_| self.is_wide())?;
+        let offset = i32::try_from(i.memory_displacement64().cast_signed()).ok()?;
+        match (i.memory_base(), i.memory_index()) {
+            (Register::None, Register::None) => {}
+            (Register::RIP, _) => self.code.is_fixed = true,
+            _ => return None,
+        }
+        Some((base, offset))
     }
 
     /// MOV from a segment register.
@@ -87,4 +96,13 @@ impl Lowering<'_> {
 /// Offset in the header of the data for `segment`.
 pub(super) fn segment_offset(segment: Register) -> usize {
     offset_of!(Header, segments) + segment.number() * size_of::<SegmentCache>()
+}
+
+/// Offset in the header of the base of `segment`. In 64-bit code, only FS and GS have one.
+fn long_base(segment: Register) -> Option<usize> {
+    match segment {
+        Register::FS => Some(offset_of!(Header, fs_base)),
+        Register::GS => Some(offset_of!(Header, gs_base)),
+        _ => None,
+    }
 }

@@ -12,7 +12,7 @@ use iced_x86::{Instruction, InstructionInfoFactory, OpKind, Register};
 
 use super::PerOp;
 use super::access::{Access, Miss, Repin};
-use super::classify::Class;
+use super::classify::{Class, Registers, is_gpr};
 use super::cold::Cold;
 use super::emit::*;
 use super::forms::gpr_number;
@@ -91,6 +91,10 @@ impl Shares {
         let mut registers = Values::new();
         let mut branches = 0;
         for (op, (i, &class)) in instructions.iter().zip(classes).enumerate() {
+            // An unrolled loop walks through memory, and would leave the unit at each page's end.
+            if op > 0 && i.ip() == instructions[0].ip() {
+                registers.forget_all();
+            }
             for (operand, place, span, write) in registers.accesses(i, class) {
                 seen.push(RelativeAccess {
                     op,
@@ -108,7 +112,7 @@ impl Shares {
         Self(share(&seen))
     }
 
-    fn get(&self, op: usize, operand: Operand) -> Option<Share> {
+    pub(super) fn get(&self, op: usize, operand: Operand) -> Option<Share> {
         let same = |entry: &&(usize, Operand, Share)| entry.0 == op && entry.1 == operand;
         self.0.iter().find(same).map(|entry| entry.2)
     }
@@ -172,6 +176,8 @@ impl Lowering<'_> {
             }
             Some(Share::Follower(slot)) => {
                 if self.previous_slot_in_s0 != Some(slot) {
+                    // Were `needs_slot` wrong, the interpreter would take over (invariant 8).
+                    self.is_unencodable |= self.unsaved_slots >> slot & 1 != 0;
                     self.code.load(S0, addend_slot(slot));
                 }
                 self.slot_in_s0 = Some(slot);
@@ -181,7 +187,10 @@ impl Lowering<'_> {
                 self.release_flags();
                 let way = if let Some(pin) = pin {
                     let repin = self.check_stack_pin(pin, range.access());
-                    self.code.store(S0, addend_slot(range.slot));
+                    match self.needs_slot(op, range.slot) {
+                        true => self.code.store(S0, addend_slot(range.slot)),
+                        false => self.unsaved_slots |= 1 << range.slot,
+                    }
                     PageLookup::Stack(repin)
                 } else {
                     PageLookup::Tlb(self.fill_slot(range))
@@ -192,6 +201,27 @@ impl Lowering<'_> {
             }
         }
         true
+    }
+
+    /// Whether S0 may lose the addend of `leader` before the last follower. In most prologues and
+    /// epilogues it does not.
+    fn needs_slot(&self, leader: usize, slot: usize) -> bool {
+        let follower = Share::Follower(slot);
+        let followers = self.shares.0.iter().filter(|entry| entry.2 == follower);
+        let last = followers.map(|entry| entry.0).max().unwrap_or(leader);
+        let keeps_addend = |op: usize| {
+            let (i, class) = (&self.guest.instructions[op], self.classes[op]);
+            let is_member = op == leader || self.shares.get(op, Operand::Stack) == Some(follower);
+            match class {
+                Class::Push | Class::Pop => {
+                    is_member && is_gpr(i, 0) && i.op0_register() != Register::RSP
+                }
+                Class::Call => is_member,
+                Class::Return => op == last,
+                _ => self.preserves_s0(i, class),
+            }
+        };
+        self.registers == Registers::X87 || !(leader..=last).all(keeps_addend)
     }
 
     /// Loads into S0, or adds to it, the linear address of an access without an index, or the
@@ -206,6 +236,9 @@ impl Lowering<'_> {
             let displacement = displacement as i32;
             match gpr_number(access.base) {
                 4 => (STACK, displacement),
+                number if is_spilled(number) && !add && displacement == 0 => {
+                    return self.code.load(S0, spill_slot(number));
+                }
                 number if is_spilled(number) => {
                     self.code.load(S1, spill_slot(number));
                     (S1, displacement)

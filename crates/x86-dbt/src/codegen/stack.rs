@@ -5,10 +5,11 @@ use core::mem::offset_of;
 use iced_x86::{Code as Opcode, Instruction, OpKind, Register};
 
 use super::access::Access;
+use super::classify::{Class, is_gpr};
 use super::emit::*;
 use super::forms::gpr_number;
 use super::lower::Lowering;
-use super::share::Operand;
+use super::share::{Operand, Share};
 use super::unit::Shape;
 use crate::memory::layout::Header;
 
@@ -61,9 +62,9 @@ impl Lowering<'_> {
             self.code.store_at(word, S1, S0);
         } else if i.op_kind(0) == OpKind::Register {
             if let Some((base, below)) = self.stack_addend_operand(op, Access::push(word)) {
-                let from = self.pushed(i.op_register(0));
-                self.code.store_with_addend(from, base, below);
-                return self.move_stack(STACK, -i32::from(word));
+                let (from, lag) = (self.pushed(i.op_register(0)), self.stack_lag(op));
+                self.code.store_with_addend(from, base, below + lag);
+                return self.update_stack_pointer(op, lag - 8);
             }
             self.stack_host_address(op, Access::push(word));
             let from = self.pushed(i.op_register(0));
@@ -74,6 +75,31 @@ impl Lowering<'_> {
             self.code.store_imm_at(word, S0, value);
         }
         self.move_stack(STACK, -i32::from(word));
+    }
+
+    /// The guest's RSP minus its host register before instruction `op`. A series of pushes or pops
+    /// under one check cannot be left in the middle, so only the last one updates the register.
+    pub(super) fn stack_lag(&self, op: usize) -> i32 {
+        let deferred = (0..op).rev().take_while(|&op| self.defers_stack_update(op));
+        deferred
+            .map(|op| self.guest.instructions[op].stack_pointer_increment())
+            .sum()
+    }
+
+    fn defers_stack_update(&self, op: usize) -> bool {
+        let share = |op: usize| {
+            matches!(self.classes.get(op)?, Class::Push | Class::Pop).then_some(())?;
+            let i = &self.guest.instructions[op];
+            (is_gpr(i, 0) && i.op0_register() != Register::RSP).then_some(())?;
+            self.shares.get(op, Operand::Stack)
+        };
+        share(op).is_some() && matches!(share(op + 1), Some(Share::Follower(_)))
+    }
+
+    fn update_stack_pointer(&mut self, op: usize, by: i32) {
+        if !self.defers_stack_update(op) {
+            self.move_stack(STACK, by);
+        }
     }
 
     /// The host register that holds the value of `register` to push: S1, if it was in no other.
@@ -98,13 +124,14 @@ impl Lowering<'_> {
         if number != 4
             && let Some((base, above)) = self.stack_addend_operand(op, Access::pop(word))
         {
+            let lag = self.stack_lag(op);
             if is_spilled(number) {
-                self.code.load_with_addend(S1, base, above);
+                self.code.load_with_addend(S1, base, above + lag);
                 self.code.store(S1, spill_slot(number));
             } else {
-                self.code.load_with_addend(number, base, above);
+                self.code.load_with_addend(number, base, above + lag);
             }
-            return self.move_stack(STACK, word.into());
+            return self.update_stack_pointer(op, lag + 8);
         }
         self.stack_host_address(op, Access::pop(word));
         if number == 4 {
@@ -139,13 +166,15 @@ impl Lowering<'_> {
     }
 
     /// Pushes the return address `to` for call `op`; returns whether it is also in S1. The flags
-    /// are in the header then.
+    /// are in the header then, unless the call is inline.
     pub(super) fn push_return(&mut self, op: usize, word: u8, to: u64) -> bool {
         let operand = self.stack_addend_operand(op, Access::push(word));
         if operand.is_none() {
             self.stack_host_address(op, Access::push(word));
         }
-        self.spill_flags();
+        if !self.guest.details[op].is_joint {
+            self.spill_flags();
+        }
         let short = (to as u32).cast_signed();
         let is_in_s1 = word == 8 && i64::from(short) != to.cast_signed();
         if is_in_s1 {

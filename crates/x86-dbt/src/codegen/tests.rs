@@ -47,6 +47,7 @@ fn lower(bytes: &[u8]) -> Lowered {
     };
     let mode = Mode::new(Bank::User, false, Shape::Long);
     let policy = Policy {
+        hot_pins: None,
         has_waits: false,
         counts_edges: false,
         is_parallel: false,

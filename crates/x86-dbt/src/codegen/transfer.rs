@@ -15,6 +15,7 @@ use super::cold::Cold;
 use super::emit::*;
 use super::flags::Flags;
 use super::forms::gpr_number;
+use super::inline_call::is_short;
 use super::lower::Lowering;
 use super::lowered::{Link, LinkKind};
 use super::stack::stack_word;
@@ -137,7 +138,7 @@ impl Lowering<'_> {
 
     /// Calls the following code, so that the host expects a return, and records that returns to
     /// `rip` continue after the call.
-    fn remember_return(&mut self, rip: u64) {
+    pub(super) fn remember_return(&mut self, rip: u64) {
         let slot = self.expect_return(rip, false) * size_of::<u64>();
         let call = self.code.call();
         self.link_as(rip, LinkKind::Return);
@@ -155,12 +156,7 @@ impl Lowering<'_> {
         let word = stack_word(i);
         self.spill_flags();
         self.store_x87_pointers(self.x87);
-        if let Some((base, above)) = self.stack_addend_operand(op, Access::pop(word)) {
-            self.code.load_with_addend(S0, base, above);
-        } else {
-            self.stack_host_address(op, Access::pop(word));
-            self.code.load_at(word, S0, S0);
-        }
+        self.load_return_address(op, word);
         if !self.keeps_returns() || self.is_retpoline(op) {
             self.look_up();
             self.refund_budget(self.guest.instructions.len());
@@ -172,6 +168,16 @@ impl Lowering<'_> {
         let code = self.return_cache() + offset_of!(Returns, code);
         self.code.return_to_word(S1, code);
         self.cold.push(Cold::Return { from, op });
+    }
+
+    /// Loads the word at the top of the stack into S0.
+    pub(super) fn load_return_address(&mut self, op: usize, word: u8) {
+        if let Some((base, above)) = self.stack_addend_operand(op, Access::pop(word)) {
+            self.code.load_with_addend(S0, base, above);
+        } else {
+            self.stack_host_address(op, Access::pop(word));
+            self.code.load_at(word, S0, S0);
+        }
     }
 
     /// The slow path of RET, for a return that does not match the latest call.
@@ -322,6 +328,7 @@ impl Lowering<'_> {
 
     /// Leaves the unit for `target`, after `executed` instructions.
     pub(super) fn exit(&mut self, executed: usize, target: u64) {
+        self.remember_open_calls(executed);
         let is_back_edge = target == self.guest.rip;
         if let Some(flags) = self.back_edge_flags().filter(|_| is_back_edge) {
             return self.back_edge(executed, flags);
@@ -370,12 +377,6 @@ pub(super) fn jump_cache(mode: Mode) -> usize {
 /// Offset of the return cache of `mode`.
 pub(super) fn return_cache(mode: Mode) -> usize {
     RETURN_CACHES + mode.index() * RETURN_CACHE_BYTES
-}
-
-/// A call over a few bytes does not call a function: it is part of a retpoline, fills the
-/// processor's return stack, or reads RIP.
-fn is_short(call: &Instruction) -> bool {
-    call.near_branch_target().wrapping_sub(call.next_ip()) < 16
 }
 
 /// The condition's encoding.

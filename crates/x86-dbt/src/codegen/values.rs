@@ -96,7 +96,8 @@ impl Values {
         factory: &mut InstructionInfoFactory,
     ) {
         match class {
-            Class::Push | Class::System(System::PushFlags) => {
+            Class::Return => self.registers[RSP] = self.registers[RSP].moved(8),
+            Class::Push | Class::Call | Class::System(System::PushFlags) => {
                 self.registers[RSP] = self.registers[RSP].moved(8u64.wrapping_neg());
             }
             Class::Pop => {
@@ -118,7 +119,7 @@ impl Values {
             }
             Class::Nothing | Class::Branch | Class::BitString | Class::System(_) => {}
             // The interpreter may change any register; the other classes end the unit, or are rare.
-            _ => (0..16).for_each(|n| self.forget_number(n)),
+            _ => self.forget_all(),
         }
     }
 
@@ -142,6 +143,10 @@ impl Values {
             Mnemonic::Dec => Some(old.moved(u64::MAX)),
             _ => None,
         }
+    }
+
+    pub(super) fn forget_all(&mut self) {
+        (0..16).for_each(|n| self.forget_number(n));
     }
 
     fn forget(&mut self, register: Register) {

@@ -14,6 +14,7 @@ mod recent;
 mod rest;
 mod shorter;
 mod stored;
+mod trace;
 mod watched;
 
 use std::cell::{Cell, OnceCell};
@@ -79,6 +80,8 @@ pub(crate) struct Block {
     unshared: UnitCell,
     /// The block ends at its first branch, as it has hardly run: see [`longer`].
     is_short: Cell<bool>,
+    /// The block is a [`trace`].
+    pub(crate) is_trace: bool,
     /// The block has been the target of a call.
     is_called: Cell<bool>,
     /// The checker has rejected a translation, so the block is not translated again.
@@ -190,6 +193,7 @@ impl Block {
             units: [const { UnitCell::new() }; VARIANTS],
             unshared: UnitCell::new(),
             is_short: Cell::new(false),
+            is_trace: false,
             is_called: Cell::new(false),
             is_rejected: Cell::new(false),
             is_moved: false,
@@ -206,6 +210,7 @@ impl Block {
             left_after: self.left_after.clone(),
             reached: self.reached.clone(),
             is_short: self.is_short.clone(),
+            is_trace: self.is_trace,
             is_called: self.is_called.clone(),
             is_moved: true,
             relocatable: self.relocatable.clone(),

@@ -53,6 +53,8 @@ impl Cpu {
             && at + 1 == end
             // No code follows the call for a unit's last instruction (invariant 16).
             && ahead > 1
+            // A return in a trace may lead to the byte after it, where the trace does not continue.
+            && !block.is_joint(at)
             && block.is_valid()
             // No TLB invalidation or write protection has outdated the unit's address checks.
             && self.tlb.epoch == epoch

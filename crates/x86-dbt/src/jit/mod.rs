@@ -72,8 +72,11 @@ impl Jit {
 
 impl Cpu {
     /// Runs `block` as host code, and continues in the code that it leads to, if it is or should be
-    /// translated; returns whether it ran.
+    /// translated; returns `false` if it must be interpreted.
     pub(crate) fn run_translated(&mut self, p: &mut dyn Platform, block: &Rc<Block>) -> bool {
+        if self.translator.hot_units.is_sample_due && self.sample(block, self.translation_mode()) {
+            return true;
+        }
         let code = self.host_code(block);
         if let Some(code) = code {
             self.enter(p, code);
@@ -84,7 +87,10 @@ impl Cpu {
     /// Runs the host code for RIP, if it is known and no link waits to be chained to it; returns
     /// whether it ran.
     pub(crate) fn run_known(&mut self, p: &mut dyn Platform) -> bool {
-        if self.translator.pending.is_some() || self.translator.steady_state.is_due(self.ticks) {
+        if self.translator.pending.is_some()
+            || self.translator.hot_units.is_sample_due
+            || self.translator.steady_state.is_due(self.ticks)
+        {
             return false;
         }
         let code = self.known_code();
@@ -255,14 +261,21 @@ impl Cpu {
         self.ticks = self.translator.end.wrapping_add_signed(-budget);
         let header = self.tlb.frame.header();
         self.rip = self.translator.leave(header.link, header.rip);
+        if let (NO_LINK, Some(threshold)) = (header.link, self.translator.threshold) {
+            self.translator
+                .hot_units
+                .budget_ended(self.ticks, threshold);
+        }
     }
 
     /// Number of instructions until translated code must return to the run loop.
     fn budget(&self) -> u64 {
-        (self.run.deadline - self.ticks).min(BUDGET_MAX)
+        // A constant period would sample the same unit of a loop each time.
+        let jitter = self.ticks.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
+        (self.run.deadline - self.ticks).min(BUDGET_MAX - jitter)
     }
 }
 
 /// Translated code can overwrite a kick in its budget. Only the run loop reads the kick's flag, so
 /// it must get a turn even without a deadline.
-const BUDGET_MAX: u64 = 1 << 19;
+const BUDGET_MAX: u64 = 1 << 20;

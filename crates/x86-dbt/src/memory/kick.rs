@@ -17,7 +17,7 @@ const KICK: i64 = 1 << 62;
 /// Ends the [run](crate::Cpu::resume) of a processor from another thread: the current one soon, or
 /// the next one at once.
 ///
-/// Usually the processor executes a few more instructions, and at most about half a million. Repeat
+/// Usually the processor executes a few more instructions, and at most about a million. Repeat
 /// the kick if that is too late.
 ///
 /// ```

@@ -32,8 +32,9 @@ pub(crate) const CACHES: usize = 2 * MODES;
 
 /// Maximum number of pages with translated code, a byte each: see [`super::fetch_pages`].
 pub(crate) const FETCH_PAGES_MAX: usize = 1 << 18;
-/// Offset of the code pages' presence bytes from RSP.
-pub(crate) const FETCH_PAGES: usize = 4096;
+/// Offset of the code pages' presence bytes from RSP. The first pages are the busiest. The host
+/// would delay their loads after stores to the header's first words, were the low 12 bits equal.
+pub(crate) const FETCH_PAGES: usize = 4096 + 512;
 
 /// Number of recorded returns for one mode, indexed by the lowest byte of their linear address: the
 /// host can extract that in one instruction.
@@ -50,8 +51,11 @@ pub(crate) const EDGE_COUNTS: usize = RETURN_CACHES + MODES * RETURN_CACHE_BYTES
 /// Space for signal handlers, which may need an AVX-512 frame and more.
 pub(crate) const SIGNAL_STACK: usize = 256 << 10;
 
-/// Pins for reads, and for writes, of each TLB bank.
-pub(crate) const PINS_EACH: usize = 64;
+/// Pins for reads, and for writes, of each TLB bank: see [`crate::codegen::pin`]. The first
+/// [`HOT_PINS`] belong to the units of the second tier, a [`PIN_GROUP`] each.
+pub(crate) const PINS_EACH: usize = 512;
+pub(crate) const HOT_UNITS: usize = 48;
+pub(crate) const HOT_PINS: usize = HOT_UNITS * PIN_GROUP;
 pub(crate) const PIN_COUNT: usize = 4 * 2 * PINS_EACH;
 /// Offset of the pins from RSP. The memory that belongs to a view is in a huge page of its own, as
 /// translated code reads it at each access.
@@ -81,6 +85,11 @@ const _: () = assert!(LAST_SET as usize == (SETS - 1) * size_of::<Entry>());
 /// Offset of a bank's TLB entries in the frame.
 pub(crate) const fn table(bank: usize) -> usize {
     TLB + bank * SETS * size_of::<Entry>()
+}
+
+/// The index among all pins of number `pin` of a bank's pins for reads or for writes.
+pub(crate) const fn pin_index(bank: usize, write: bool, pin: usize) -> usize {
+    (bank * 2 + write as usize) * PINS_EACH + pin
 }
 
 /// Distance from an entry of the first way to the one in the second.
@@ -225,6 +234,8 @@ pub(crate) struct Header {
     /// The function that it calls, and the first two arguments.
     pub(crate) block_thunk: usize,
     pub(crate) thunk_arguments: [*mut u8; 2],
+    /// The misses of each hot pin since the latest sample.
+    pub(crate) pin_misses: [u64; HOT_PINS],
 }
 
 const _: () = assert!(size_of::<Header>() <= FETCH_PAGES);
@@ -257,14 +268,15 @@ pub(crate) const NO_LINK: u64 = u64::MAX;
 /// is absent. All link IDs are below this value.
 pub(crate) const ENTRY_CHECK_FAILED: u32 = 1 << 30;
 
-/// A one-page TLB entry: the page last used by one access site. All zeros is an empty pin.
+/// A TLB entry for one access site: the page last used there, or a range of pages that are
+/// contiguous on the host, too. All zeros is an empty pin.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Pin {
-    /// Linear address of the pinned page.
+    /// Linear address of the first page.
     pub(crate) page: u64,
     pub(crate) host: u64,
-    /// Offsets below this are in the page; 0 for an empty pin.
+    /// From offsets below this, 16 bytes are in the range; 0 for an empty pin.
     pub(crate) limit: u64,
     /// Like `limit`, for accesses of more than 16 bytes.
     pub(crate) wide_limit: u64,

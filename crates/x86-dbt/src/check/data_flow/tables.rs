@@ -23,15 +23,15 @@ const X87_LIVE: usize = offset_of!(Header, x87_live);
 const R14_AND_MEMORY: [Operand; 2] = [Operand::Register(R14 as u8), Operand::Memory];
 
 impl Path<'_> {
-    /// Interprets an XOR of R14 with a tag; returns whether `i` is one.
+    /// Interprets the difference of R14 and a tag, or its inverse; returns whether `i` is one.
     #[inline]
     pub(super) fn probe(&mut self, i: &Instruction, slot: Slot) -> Result<bool, Invariant> {
-        if i.form.operation != Operation::Xor || i.form.operands != R14_AND_MEMORY {
+        if i.form.operands != R14_AND_MEMORY {
             return Ok(false);
         }
         let address = self.get(R14);
         match slot {
-            Slot::TlbTag { write } => {
+            Slot::TlbTag { write } if i.form.operation == Operation::Xor => {
                 Invariant::Table.require(
                     usize::from(i.form.index) == R15 && self.address_of_set() == Some(address),
                 )?;
@@ -41,10 +41,18 @@ impl Path<'_> {
                 pin,
                 field: PinField::Page,
             } => {
+                // A site's pin may cover several pages, for which XOR yields no offset.
+                let (probes, undoes) = match (pin, i.form.operation) {
+                    (PinId::Stack, Operation::Xor) => (true, true),
+                    (PinId::Site(_), Operation::Sub) => (true, false),
+                    (PinId::Site(_), Operation::Add) => (false, true),
+                    _ => return Ok(false),
+                };
                 Invariant::Table.require(self.state.update.is_none())?;
                 self.state.locations[R14] = match *self.values.meaning(address) {
-                    Meaning::Probe(original, tag) if tag == Tag::Pin(pin) => original,
-                    _ => self.values.define(Meaning::Probe(address, Tag::Pin(pin))),
+                    Meaning::Probe(original, tag) if undoes && tag == Tag::Pin(pin) => original,
+                    _ if probes => self.values.define(Meaning::Probe(address, Tag::Pin(pin))),
+                    _ => return Ok(false),
                 };
             }
             _ => return Ok(false),

@@ -9,6 +9,7 @@ use crate::codegen::exchange::Exchanges;
 use crate::codegen::guest_code::{Detail, GuestCode};
 use crate::codegen::lower::{Lowering, Policy};
 use crate::codegen::lowered::UncheckedUnit;
+use crate::codegen::pin::HotPins;
 use crate::codegen::template::Instance;
 use crate::codegen::unit::{Mode, Shape, UnitId};
 use crate::memory::layout::{Bank, FetchPageId, UnitPages};
@@ -253,6 +254,10 @@ impl Generator {
             omits_edge_counter: false,
         };
         let policy = Policy {
+            hot_pins: (self.rng.below(4) == 3).then_some(HotPins {
+                group: 15,
+                disabled: 2,
+            }),
             has_waits: self.rng.below(2) == 0,
             counts_edges: self.rng.below(8) == 7,
             is_parallel: self.rng.below(2) == 0,

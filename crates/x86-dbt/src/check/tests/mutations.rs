@@ -99,6 +99,10 @@ fn is_lookup(code: &[Instruction]) -> bool {
     begins(code, &[M::Xor, M::Cmp, M::Ja, M::Add]) && code[4].memory_base() == R::R14
 }
 
+fn is_pin_check(code: &[Instruction]) -> bool {
+    begins(code, &[M::Sub, M::Cmp, M::Jae]) && slot(&code[0]) >= PINS
+}
+
 /// An access with the addend of a shared check or a stack pin.
 fn is_shared(i: &Instruction) -> bool {
     i.memory_index() == R::R14 && i.memory_base() != R::RSP && i.mnemonic() != M::Lea
@@ -206,7 +210,8 @@ const MUTATIONS: &[Mutation] = &[
         |c| c[0].op0_register() == R::R14 && slot(&c[0]) == offset_of!(Header, shares),
         |p| p.bytes(0)[4] += 7 * 8),
     ("no branch on a pin", GuestAccess,
-        |c| begins(c, &[M::Xor, M::Cmp, M::Jae]) && slot(&c[0]) >= PINS, |p| p.remove(2)),
+        |c| begins(c, &[M::Xor, M::Cmp, M::Jae]) || is_pin_check(c), |p| p.remove(2)),
+    ("XOR with the start of a range", GuestAccess, is_pin_check, |p| p.bytes(0)[1] = 0x33),
     ("string beyond its page", GuestAccess,
         |c| begins(c, &[M::And, M::Add, M::Cmp, M::Ja]) && has_immediate(&c[2], M::Cmp, 4096),
         |p| p.add(2, 1)),
@@ -236,7 +241,8 @@ const MUTATIONS: &[Mutation] = &[
     ("unguarded IDIV", HostFault, |c| guards(c, M::Idiv, 4), |p| p.remove(0)),
     ("unguarded MOVAPS", HostFault, |c| guards(c, M::Movaps, 1), |p| p.remove(0)),
     ("vector registers not loaded", VectorState,
-        |c| c[0].ip() < 64 && slot(&c[0]) == offset_of!(Header, load_xmm), |p| p.remove(0)),
+        |c| c[0].ip() < 64 && c.iter().rposition(|i| slot(i) == offset_of!(Header, load_xmm)) == Some(0),
+        |p| p.remove(0)),
 ];
 
 #[test]

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::rc::Rc;
 
-use iced_x86::{Decoder, DecoderOptions, OpKind};
+use iced_x86::{Decoder, DecoderOptions, Instruction, OpKind};
 
 use super::{Block, OPS_MAX};
 use crate::codegen::unit::Mode;
@@ -63,6 +63,88 @@ impl Block {
             (start, len)
         })
     }
+
+    /// Instruction `op` of 64-bit code.
+    pub(super) fn decode(&self, op: usize) -> Instruction {
+        let (bytes, rip) = (&self.bytes[self.bytes_before(op)..], self.address(op));
+        Decoder::with_ip(64, bytes, rip, DecoderOptions::NONE).decode()
+    }
+
+    fn address(&self, op: usize) -> u64 {
+        self.linear().wrapping_add(self.start(op))
+    }
+
+    fn bytes_before(&self, op: usize) -> usize {
+        self.ops[..op].iter().map(|op| usize::from(op.len)).sum()
+    }
+
+    /// The target of `op`, if it is a jump or a branch that has been taken.
+    pub(super) fn jump_target(&self, op: usize) -> Option<u64> {
+        let (jump, is_taken) = (self.decode(op), self.left_after.get() >> op & 1 != 0);
+        let always = jump.is_jmp_short_or_near() || jump.is_jcc_short_or_near() && is_taken;
+        (always && jump.op0_kind() == OpKind::NearBranch64).then(|| jump.near_branch_target())
+    }
+}
+
+/// A block while others of its page are appended. Most blocks are not extended, and not copied.
+#[derive(Clone)]
+pub(super) struct Joined<'a> {
+    first: &'a Block,
+    ops: Cow<'a, [Op]>,
+    bytes: Cow<'a, [u8]>,
+    left_after: u64,
+    trapping: u64,
+}
+
+impl<'a> Joined<'a> {
+    /// Starts with the first `length` instructions of `first`.
+    pub(super) fn new(first: &'a Block, length: usize) -> Self {
+        Self {
+            first,
+            ops: Cow::Borrowed(&first.ops[..length]),
+            bytes: Cow::Borrowed(&first.bytes[..first.bytes_before(length)]),
+            left_after: first.left_after.get(),
+            trapping: first.trapping.get(),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.ops.len()
+    }
+
+    /// Whether an instruction starts at `linear`.
+    pub(super) fn contains(&self, linear: u64) -> bool {
+        let distance = linear.wrapping_sub(self.first.linear()) as u16;
+        self.ops.iter().any(|op| op.start == distance)
+    }
+
+    /// Appends the first `length` instructions of `next`.
+    pub(super) fn append(&mut self, next: &Block, length: usize) {
+        let (distance, at) = (next.offset.wrapping_sub(self.first.offset), self.len());
+        let concatenate = |low: u64, high: u64| low & !(u64::MAX << at) | high << at;
+        self.left_after = concatenate(self.left_after, next.left_after.get());
+        self.trapping = concatenate(self.trapping, next.trapping.get());
+        self.ops
+            .to_mut()
+            .extend(next.ops[..length].iter().cloned().map(|op| Op {
+                start: op.start.wrapping_add(distance),
+                ..op
+            }));
+        self.bytes
+            .to_mut()
+            .extend(&next.bytes[..next.bytes_before(length)]);
+    }
+
+    /// The joined block; `None` if nothing was appended.
+    pub(super) fn finish(self) -> Option<Block> {
+        if let Cow::Borrowed(_) = self.ops {
+            return None;
+        }
+        let joined = self.first.with_end(self.ops.into(), &self.bytes);
+        joined.left_after.set(self.left_after);
+        joined.trapping.set(self.trapping);
+        Some(joined)
+    }
 }
 
 impl Cpu {
@@ -78,38 +160,20 @@ impl Cpu {
         if self.derived.code_bits != 64 || !is_whole || self.is_code_noted() {
             return None;
         }
-        // Most blocks are not extended.
-        let mut ops = Cow::Borrowed(&*block.ops);
-        let mut bytes = Cow::Borrowed(block.bytes());
-        let (mut left_after, mut trapping) = (block.left_after.get(), block.trapping.get());
-        let mut last = Rc::clone(block);
+        let (mut joined, mut last) = (Joined::new(block, block.ops.len()), Rc::clone(block));
         while let Some(next) = self.always_next(&last) {
-            let distance = next.offset.wrapping_sub(block.offset);
-            let is_inside = ops.iter().any(|op| op.start == distance);
-            if is_inside
+            if joined.contains(next.linear())
                 || next.is_joined()
                 || next.unit(mode).is_some()
                 || next.runs() < runs
-                || ops.len() + next.ops.len() > OPS_MAX
+                || joined.len() + next.ops.len() > OPS_MAX
             {
                 break;
             }
-            left_after |= next.left_after.get() << ops.len();
-            trapping |= next.trapping.get() << ops.len();
-            ops.to_mut().extend(next.ops.iter().cloned().map(|op| Op {
-                start: op.start.wrapping_add(distance),
-                ..op
-            }));
-            bytes.to_mut().extend(next.bytes());
+            joined.append(&next, next.ops.len());
             last = next;
         }
-        if ops.len() == block.ops.len() {
-            return None;
-        }
-        let joined = block.with_end(ops.into(), &bytes);
-        joined.left_after.set(left_after);
-        joined.trapping.set(trapping);
-        let joined = Rc::new(joined);
+        let joined = Rc::new(joined.finish()?);
         self.keep(&joined);
         Some(joined)
     }
@@ -118,24 +182,21 @@ impl Cpu {
     /// is known.
     fn always_next(&mut self, block: &Rc<Block>) -> Option<Rc<Block>> {
         let last = block.ops.len() - 1;
-        let (op, rip) = (&block.ops[last], block.linear() + block.start(last));
-        let bytes = &block.bytes[block.len() - usize::from(op.len)..];
-        let jump = Decoder::with_ip(64, bytes, rip, DecoderOptions::NONE).decode();
-        let is_taken = block.left_after.get() >> last & 1 != 0;
-        let always = jump.is_jmp_short_or_near() || jump.is_jcc_short_or_near() && is_taken;
-        let target = jump.near_branch_target();
-        let is_near = jump.op0_kind() == OpKind::NearBranch64
-            && target != jump.next_ip()
-            && target & PAGE_MASK == block.page.linear();
-        if !always || !is_near {
-            return None;
-        }
-        let key = block.page.key((target & !PAGE_MASK) as u16);
-        let next = Rc::clone(self.blocks.find(key)?);
-        if next.second_page.is_some() {
-            return None;
-        }
+        let next = self.successor(block, last, block.jump_target(last)?)?;
         let next = self.lengthen(&next).unwrap_or(next);
         Some(self.shorten(&next).unwrap_or(next))
+    }
+
+    /// The block at `target`, if it can be appended to instruction `op` of `block`.
+    pub(super) fn successor(&self, block: &Block, op: usize, target: u64) -> Option<Rc<Block>> {
+        // A joint is recognized by the gap between two instructions.
+        let is_adjacent = target == block.address(op).wrapping_add(block.ops[op].len.into());
+        if is_adjacent || target & PAGE_MASK != block.page.linear() {
+            return None;
+        }
+        let next = self
+            .blocks
+            .find(block.page.key((target & !PAGE_MASK) as u16))?;
+        next.second_page.is_none().then(|| Rc::clone(next))
     }
 }

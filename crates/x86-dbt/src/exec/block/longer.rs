@@ -23,7 +23,7 @@ impl Cpu {
     }
 
     /// Whether an observer is notified of blocks, or requires them to end elsewhere.
-    pub(super) fn is_code_noted(&self) -> bool {
+    pub(crate) fn is_code_noted(&self) -> bool {
         let coverage = &self.observers.coverage;
         coverage.is_on || coverage.notes || self.observers.stops.has_breakpoints()
     }

@@ -3,6 +3,7 @@
 use std::io;
 use std::rc::Rc;
 
+use super::hot_units::HotUnits;
 use super::links::Link;
 use super::steady_state::SteadyState;
 use super::unit::Unit;
@@ -63,6 +64,7 @@ pub(crate) struct Translator {
     pub(crate) end: u64,
     /// Translated code was left by a simulated instruction: the whole state is in the `Cpu`.
     pub(crate) simulated: bool,
+    pub(crate) hot_units: HotUnits,
     pub(crate) steady_state: SteadyState,
     pub(crate) stats: TranslatorCounters,
     /// Number of units that the checker has rejected.
@@ -106,6 +108,7 @@ impl Translator {
             pending: None,
             end: 0,
             simulated: false,
+            hot_units: HotUnits::default(),
             steady_state: SteadyState::default(),
             stats: TranslatorCounters::default(),
             by_width: [0; 3],
@@ -185,6 +188,7 @@ impl Translator {
 
     pub(super) fn policy(&self, is_unshared: bool) -> Policy {
         Policy {
+            hot_pins: None,
             has_waits: self.has_waits,
             counts_edges: self.counts_edges,
             is_parallel: self.is_parallel,
@@ -212,7 +216,8 @@ impl Translator {
         } = &self.units[unit];
         let id = UnitId(unit as u32);
         let guest = self.guest_code(block, *mode, block.taken());
-        Lowering::new(&guest, *mode, id, self.policy(*is_unshared)).list()
+        let policy = self.conditions_of(block, *mode, *is_unshared).policy;
+        Lowering::new(&guest, *mode, id, policy).list()
     }
 }
 

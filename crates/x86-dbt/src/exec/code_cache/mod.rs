@@ -3,6 +3,7 @@
 
 pub(crate) mod cache;
 mod frame_sync;
+mod hot_units;
 mod input;
 pub(crate) mod links;
 mod placement;

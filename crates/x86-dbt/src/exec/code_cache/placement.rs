@@ -35,6 +35,13 @@ impl Translator {
         }
     }
 
+    /// Like `conditions`, with the pins of the second tier.
+    pub(super) fn conditions_of(&self, block: &Block, mode: Mode, is_unshared: bool) -> Conditions {
+        let mut conditions = self.conditions(mode, is_unshared);
+        conditions.policy.hot_pins = self.hot_units.pins(block, mode).filter(|_| !is_unshared);
+        conditions
+    }
+
     /// Places host code for `block`; `None` if the code cache is full or the code is rejected. The
     /// store is only used if the block's `page` is given.
     pub(crate) fn place(
@@ -44,7 +51,9 @@ impl Translator {
         pages: UnitPages,
         page: Option<HostPage>,
     ) -> Option<UnitId> {
-        let conditions = self.conditions(mode, is_unshared);
+        let conditions = self.conditions_of(block, mode, is_unshared);
+        // The second tier depends on the samples of this run.
+        let page = page.filter(|_| conditions.policy.hot_pins.is_none() && !block.is_trace);
         let profile = Profile {
             taken: block.taken(),
             trapping: block.trapping(),

@@ -32,7 +32,7 @@ impl Translator {
         if profile.trapping != unit.block.trapping() {
             return;
         }
-        let conditions = self.conditions(unit.mode, unit.is_unshared);
+        let conditions = self.conditions_of(&unit.block, unit.mode, unit.is_unshared);
         let mut template = self.generate(&unit.block, conditions, profile);
         template.move_exits(unit.moved_by.wrapping_neg());
         let new = template.instantiate(unit.mode, instance);

@@ -2,12 +2,16 @@
 
 use super::Frame;
 use crate::memory::layout::{
-    Bank, FILLED_PINS, PARTS, PARTS_EACH, PIN_COUNT, PIN_GROUP, PINS, Part, Parts, Pin,
-    STACK_PIN_COUNT, STACK_PINS, StackPin,
+    Bank, FILLED_PINS, PARTS, PARTS_EACH, PIN_COUNT, PIN_GROUP, PINS, Part, Parts, Pin, SETS,
+    STACK_PIN_COUNT, STACK_PINS, StackPin, pin_index,
 };
+use crate::memory::pages::PAGE;
 use crate::memory::ram::HostPage;
 
 const GROUPS: usize = PIN_COUNT / PIN_GROUP;
+/// A pin's range does not cross a multiple of this. That bounds the search, and keeps the range from
+/// wrapping around.
+const REGION: u64 = 4 << 20;
 
 impl Frame {
     /// Clears the pins, and the pages that are [watched in part](Self::open_part); must follow
@@ -24,18 +28,54 @@ impl Frame {
     /// Like `unpin`, for one linear page.
     pub(crate) fn unpin_page(&mut self, page: u64) {
         let filled = *self.filled_pins();
-        self.unpin_groups(filled, |pin| pin.page == page);
+        self.unpin_groups(filled, |pin| page.wrapping_sub(pin.page) < pin.limit);
         self.unpin_stacks(|pin| pin.page == page);
         self.close_part(page);
     }
 
     fn unpin_groups(&mut self, filled: [u8; GROUPS], is_meant: impl Fn(&Pin) -> bool) {
-        let groups = self.pins().chunks_mut(PIN_GROUP).zip(filled);
-        let pins = groups
-            .filter(|group| group.1 != 0)
-            .flat_map(|group| group.0);
-        for pin in pins.filter(|pin| is_meant(pin)) {
-            (pin.limit, pin.wide_limit) = (0, 0);
+        // Few groups are filled, so eight marks are tested at once.
+        let words = self
+            .pins()
+            .chunks_mut(8 * PIN_GROUP)
+            .zip(filled.as_chunks::<8>().0);
+        for (pins, marks) in words.filter(|word| u64::from_ne_bytes(*word.1) != 0) {
+            let groups = pins.chunks_mut(PIN_GROUP).zip(marks);
+            let pins = groups
+                .filter(|group| *group.1 != 0)
+                .flat_map(|group| group.0);
+            for pin in pins.filter(|pin| is_meant(pin)) {
+                (pin.limit, pin.wide_limit) = (0, 0);
+            }
+        }
+    }
+
+    /// Extends a pin of one page to its neighbours in the TLB that have the pin's permission and are
+    /// contiguous on the host. It then permits nothing that the TLB does not (invariant 18).
+    pub(crate) fn widen_pin(&mut self, bank: usize, number: usize) {
+        for write in [false, true] {
+            let index = pin_index(bank, write, number);
+            let pin = self.pins()[index];
+            if pin.limit != u64::from(Pin::LIMIT) {
+                continue;
+            }
+            let is_contiguous = |page: &u64| {
+                let entry = &self.entries()[bank * SETS + (page / PAGE) as usize % SETS];
+                let tag = if write { entry.write } else { entry.read };
+                let distance = entry.host.address().wrapping_sub(pin.host);
+                tag == *page && distance == page.wrapping_sub(pin.page)
+            };
+            let [below, above] = [PAGE.wrapping_neg(), PAGE].map(|step| {
+                let pages = (1..).map(|n| pin.page.wrapping_add(step.wrapping_mul(n)));
+                let near = pages.take_while(|page| page / REGION == pin.page / REGION);
+                near.take_while(is_contiguous).count() as u64 * PAGE
+            });
+            self.pins()[index] = Pin {
+                page: pin.page - below,
+                host: pin.host - below,
+                limit: pin.limit + below + above,
+                wide_limit: pin.wide_limit + below + above,
+            };
         }
     }
 

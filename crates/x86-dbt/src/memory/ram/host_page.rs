@@ -10,6 +10,11 @@ use crate::memory::pages::PAGE;
 pub(crate) struct HostPage(pub(super) *mut u8);
 
 impl HostPage {
+    /// The number that translated code computes with.
+    pub(crate) fn address(self) -> u64 {
+        self.0.addr() as u64
+    }
+
     /// A null pointer, for TLB entries whose tags match nothing.
     pub(crate) const NONE: Self = Self(std::ptr::null_mut());
 

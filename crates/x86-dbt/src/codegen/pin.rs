@@ -1,0 +1,159 @@
+//! Pins: TLB entries that belong to an access site, and hold the page last used there. Their check
+//! needs no index, so it is shorter and its loads do not wait for the address.
+//!
+//! A miss is expensive, so only sites that seldom change their page have one: loops that walk through
+//! memory, a kernel's per-CPU variables, the stack accesses of programs that
+//! [`stack_pin`](super::stack_pin) does not cover, and, as long as they hit, those of hot units.
+
+use core::mem::offset_of;
+
+use iced_x86::{Mnemonic, Register};
+
+use super::access::{Access, Miss, Repin};
+use super::emit::*;
+use super::forms::gpr_number;
+use super::lower::Lowering;
+use super::written::Written;
+use crate::memory::layout::{
+    Bank, Entry, FILLED_PINS, HOT_PINS, Header, PIN_GROUP, PINS, PINS_EACH, Pin, pin_index,
+};
+use crate::memory::pages::PAGE;
+
+/// The pins after [`HOT_PINS`]: one for each page of per-CPU variables, those of loops, and one for
+/// a program's stack.
+const PER_CPU_PINS: usize = 64;
+const FIRST_LOOP_PIN: usize = HOT_PINS + PER_CPU_PINS;
+const STACK_PIN: usize = PINS_EACH - 1;
+
+/// The pins of a unit of the second tier, one for each of its first TLB checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct HotPins {
+    pub(crate) group: u8,
+    /// Checks whose pin has missed too often, a bit each.
+    pub(crate) disabled: u8,
+}
+
+/// Slow path that refills the pin of an access site.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RepinSite {
+    from: Fixup,
+    back: usize,
+    pin: usize,
+    access: Access,
+}
+
+impl Lowering<'_> {
+    pub(super) fn check_pin(&mut self, pin: usize, access: Access) {
+        self.code
+            .alu_frame(Alu::Sub, S0, pin + offset_of!(Pin, page));
+        self.code.alu_frame(Alu::Cmp, S0, pin + access.pin_limit());
+        let from = self.code.jcc(ABOVE_EQUAL);
+        self.repins.push(Repin::Site(RepinSite {
+            from,
+            back: self.code.here(),
+            pin,
+            access,
+        }));
+        self.code
+            .alu_frame(Alu::Add, S0, pin + offset_of!(Pin, host));
+    }
+
+    /// Loads the page from the TLB into the pin, and jumps back to the access.
+    pub(super) fn repin(&mut self, repin: RepinSite) -> Miss {
+        let RepinSite {
+            from,
+            back,
+            pin,
+            access,
+        } = repin;
+        let here = self.code.here();
+        self.code.bind(from, here);
+        let page = pin + offset_of!(Pin, page);
+        self.code.alu_frame(Alu::Add, S0, page);
+        let index = (pin - PINS) / size_of::<Pin>();
+        if index % PINS_EACH < HOT_PINS {
+            let misses = offset_of!(Header, pin_misses) + index % PINS_EACH * size_of::<u64>();
+            self.code.alu_frame_imm(Alu::Add, misses, 1);
+        }
+        let miss = self.look_up_page(Access {
+            keeps_page: true,
+            ..access
+        });
+        let offset = offset_of!(Header, temporary) + 8;
+        self.code.store(S0, offset);
+        self.code.load_indexed(S0, S1, self.table() + access.tag());
+        self.code.store(S0, page);
+        self.code
+            .load_indexed(S0, S1, self.table() + offset_of!(Entry, host));
+        self.code.store(S0, pin + offset_of!(Pin, host));
+        self.code
+            .store_imm(pin + offset_of!(Pin, limit), Pin::LIMIT);
+        self.code
+            .store_imm(pin + offset_of!(Pin, wide_limit), Pin::WIDE_LIMIT);
+        // A flush skips groups without this mark, and would leave the pin stale (invariant 9).
+        self.code.store8_imm(FILLED_PINS + index / PIN_GROUP, 1);
+        self.code.load(S0, offset);
+        let jump = self.code.jmp();
+        self.code.bind(jump, back);
+        miss
+    }
+
+    /// Offset in the frame of the pin for `access`. Reads and writes, and each bank, have pins of
+    /// their own: a pin's page has been checked for exactly this use.
+    pub(super) fn pin(&mut self, access: Access) -> Option<usize> {
+        let on_user_stack = access.base == Register::RSP && self.mode.bank() == Bank::User as u8;
+        let slot = if let Some(pin) = self.per_cpu_pin().or_else(|| self.hot_pin()) {
+            pin
+        } else if on_user_stack {
+            STACK_PIN
+        } else if self.is_loop && self.strides(access) {
+            self.loop_pin(access.base)
+        } else {
+            return None;
+        };
+        Some(PINS + pin_index(self.mode.bank().into(), access.write, slot) * size_of::<Pin>())
+    }
+
+    fn per_cpu_pin(&mut self) -> Option<usize> {
+        let (base, offset) = self.constant_offset(&self.guest.instructions[self.op])?;
+        let page = (u64::from(offset.cast_unsigned()) / PAGE) as usize;
+        (base == offset_of!(Header, gs_base) && self.mode.bank() == Bank::Supervisor as u8)
+            .then_some(HOT_PINS + page % PER_CPU_PINS)
+    }
+
+    fn hot_pin(&mut self) -> Option<usize> {
+        let (pins, i) = (self.hot_pins?, &self.guest.instructions[self.op]);
+        // A range would let a locked operand cross a page without the interpreter's mutex.
+        if i.has_lock_prefix() || i.mnemonic() == Mnemonic::Xchg {
+            return None;
+        }
+        let site = self.hot_sites;
+        self.hot_sites += 1;
+        (site < PIN_GROUP && pins.disabled >> site & 1 == 0)
+            .then_some(usize::from(pins.group) * PIN_GROUP + site)
+    }
+
+    /// Whether the unit changes the address's registers only by advancing them.
+    fn strides(&mut self, access: Access) -> bool {
+        use Mnemonic as M;
+        self.guest.translated().iter().all(|i| {
+            let moves = matches!(i.mnemonic(), M::Add | M::Sub | M::Inc | M::Dec);
+            let written = Written::by(i, &mut self.factory);
+            moves || !(written.has(access.base) || written.has(access.index))
+        })
+    }
+
+    /// Selects the pin for a loop's accesses through `base`. The choice does
+    /// not depend on the address at which the unit's page is mapped.
+    fn loop_pin(&self, base: Register) -> usize {
+        let base = if base == Register::None {
+            0
+        } else {
+            usize::from(gpr_number(base))
+        };
+        // Nearby units start at different pin indices, so that an outer loop's pins are not
+        // evicted.
+        let start = (self.guest.rip % PAGE) as usize * 5;
+        FIRST_LOOP_PIN + (base + start) % (STACK_PIN - FIRST_LOOP_PIN)
+    }
+}

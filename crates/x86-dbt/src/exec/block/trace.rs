@@ -1,0 +1,92 @@
+//! Traces: hot [joined](super::joined) blocks that also repeat a loop's body, or continue through
+//! short functions and code that has a translation of its own. A trace stays on one page.
+
+use std::rc::Rc;
+
+use iced_x86::{Code, Mnemonic, OpKind, Register};
+
+use super::joined::Joined;
+use super::{Block, OPS_MAX};
+use crate::codegen::inline_call::is_short;
+use crate::exec::Cpu;
+
+/// The most iterations of a loop that share one check of the budget.
+const UNROLL_MAX: usize = 4;
+
+impl Block {
+    /// Whether 64-bit code accesses memory other than its stack frame.
+    pub(crate) fn has_unpinned_access(&self) -> bool {
+        (0..self.ops.len()).map(|op| self.decode(op)).any(|i| {
+            i.op_kinds().any(|kind| kind == OpKind::Memory)
+                && !matches!(i.mnemonic(), Mnemonic::Lea | Mnemonic::Nop)
+                && (i.memory_base(), i.memory_index()) != (Register::RSP, Register::None)
+        })
+    }
+}
+
+impl Cpu {
+    /// Replaces a hot block of 64-bit code by the trace that starts with it, if that is longer.
+    pub(crate) fn extend_to_trace(&mut self, block: &Rc<Block>) -> Option<Rc<Block>> {
+        if block.is_trace || block.second_page.is_some() {
+            return None;
+        }
+        let is_back_edge = |&op: &usize| block.jump_target(op) == Some(block.rip());
+        let trace = match Vec::from_iter((0..block.ops.len()).filter(is_back_edge))[..] {
+            [] => self.follow(block),
+            [last] => unroll(block, last + 1),
+            _ => None,
+        };
+        let trace = Rc::new(Block {
+            is_trace: true,
+            ..trace?
+        });
+        self.keep(&trace);
+        Some(trace)
+    }
+
+    /// Appends the code that runs after `block`. A call is only followed together with its return:
+    /// otherwise the host needs a call, too, and the trace is slower than its parts.
+    fn follow(&self, block: &Rc<Block>) -> Option<Block> {
+        let (mut part, mut length) = (Rc::clone(block), block.ops.len());
+        let mut trace = Joined::new(block, length);
+        let (mut returns, mut balanced) = (Vec::new(), None);
+        loop {
+            let last = part.decode(length - 1);
+            let target = match last.code() {
+                Code::Call_rel32_64 if !is_short(&last) => {
+                    returns.push(last.next_ip());
+                    Some(last.near_branch_target())
+                }
+                Code::Retnq => returns.pop(),
+                _ => part
+                    .jump_target(length - 1)
+                    .filter(|&to| !trace.contains(to)),
+            };
+            let Some(next) = target.and_then(|to| self.successor(&part, length - 1, to)) else {
+                break;
+            };
+            // One part at a time, so that each call in another trace is seen above.
+            (length, part) = (next.straight_end(0), next);
+            if trace.len() + length > OPS_MAX {
+                break;
+            }
+            trace.append(&part, length);
+            if returns.is_empty() {
+                balanced = Some(trace.clone());
+            }
+        }
+        balanced?.finish()
+    }
+}
+
+/// Repeats the first `length` instructions of `block`, the last of which jumps to the first.
+fn unroll(block: &Block, length: usize) -> Option<Block> {
+    if block.decode(length - 1).next_ip() == block.rip() {
+        return None;
+    }
+    let mut trace = Joined::new(block, length);
+    for _ in 1..UNROLL_MAX.min(OPS_MAX / length) {
+        trace.append(block, length);
+    }
+    trace.finish()
+}
