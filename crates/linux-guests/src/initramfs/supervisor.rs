@@ -61,7 +61,11 @@ impl RamDisk<'_> {
              ::shutdown:/bin/busybox sync\n"
         );
         archive.add("etc/inittab", FILE, inittab.as_bytes())?;
-        archive.add("bin/guest-agent", LINK, format!("../{AGENT_PATH}").as_bytes())?;
+        archive.add(
+            "bin/guest-agent",
+            LINK,
+            format!("../{AGENT_PATH}").as_bytes(),
+        )?;
         if self.later {
             return Ok(());
         }
