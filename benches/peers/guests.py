@@ -18,7 +18,7 @@ def require_programs():
 
 def boot(folder, processors, script, options=()):
     threads = ["--cpus", str(processors), "--threads"] if processors > 1 else []
-    shared = ["--memory", "1G", "--share", folder, "--host-tools"]
+    shared = ["-k", "6.1", "--memory", "1G", "--share", folder, "--host-tools"]
     return [BOOT, "--engine", "dbt", *threads, *options, *shared, "--run", script]
 
 

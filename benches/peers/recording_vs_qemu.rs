@@ -84,6 +84,7 @@ impl Guest {
             .args([
                 "--engine", "dbt", "--net", "virtio", "--disk", &disk, "--run", WORK,
             ])
+            .args(["-k", "6.1"])
             .args(more)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -177,5 +178,5 @@ fn kernel(guests: &Path) -> PathBuf {
             .unwrap_or_else(|| panic!("no {word} in {}", folder.display()))
             .path()
     };
-    inside(&inside(guests, "cloud").join("boot"), "vmlinuz")
+    inside(&inside(guests, "cloud-amd64_6.1.").join("boot"), "vmlinuz")
 }

@@ -133,6 +133,7 @@ fn kernel(guests: &Path) -> PathBuf {
     let packages = std::fs::read_dir(guests).expect("packages that boot has fetched");
     let cloud = packages
         .flatten()
+        .filter(|entry| entry.file_name().to_string_lossy().contains("-6.1."))
         .find(|entry| entry.file_name().to_string_lossy().contains("cloud"))
         .expect("the cloud kernel's package");
     let boot = std::fs::read_dir(cloud.path().join("boot")).expect("a boot directory");

@@ -214,7 +214,7 @@ impl Input {
     fn guest(&self, boot: &Path) -> Command {
         let mut command = Command::new(boot);
         command.args(["--memory", MEMORY, "--host-tools", "--run", &self.script]);
-        command.arg("--share").arg(&self.directory);
+        command.args(["-k", "6.1", "--share"]).arg(&self.directory);
         command
     }
 
