@@ -43,6 +43,8 @@ fn default_command_line(config: &Config, files: Option<&Files>) -> String {
         lean,
         // A busy host delays timer ticks, and Linux would then give up the TSC for a slow clock.
         is_lean.then_some("tsc=nowatchdog"),
+        // A scheduler group for each session adds 6% to the instructions of a FUSE request.
+        is_lean.then_some("noautogroup"),
         has_multi_size_pages.then_some("thp_anon=16K-256K,2M:inherit"),
         config.payload.append.as_deref(),
     ];
