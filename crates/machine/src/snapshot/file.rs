@@ -305,7 +305,8 @@ impl<S: ReadAt> KeptMemory for FileMemory<S> {
             let ranges = runs.map(|run| address(run.start)..address(run.end));
             crate::prepare_memory(ram, &ranges.collect::<Vec<_>>());
         }
-        let mut bytes = vec![0; RUN_BYTES];
+        let mut storage = Vec::new();
+        let bytes = run_buffer(&mut storage);
         for &(start, length) in &self.regions {
             let all = pages_of(start, length);
             // The last page may be partial.
@@ -336,6 +337,14 @@ impl<S> std::fmt::Debug for FileMemory<S> {
             .field("regions", &self.regions)
             .finish_non_exhaustive()
     }
+}
+
+/// Room for one run, on a page boundary. With the offset of 16 bytes that a large allocation has,
+/// reading a file takes four times as long on some AMD processors.
+pub(super) fn run_buffer(storage: &mut Vec<u8>) -> &mut [u8] {
+    *storage = vec![0; RUN_BYTES + PAGE];
+    let start = storage.as_ptr().addr().wrapping_neg() % PAGE;
+    &mut storage[start..]
 }
 
 /// Rejects overlapping regions, with which a small file could demand unbounded memory.
@@ -373,7 +382,7 @@ fn part<S: ReadAt, T: DeserializeOwned>(
 }
 
 /// The longest range that [`Memory::next_data`] returns.
-pub(super) const RUN_BYTES: usize = 2 << 20;
+const RUN_BYTES: usize = 2 << 20;
 /// The section with the caller's metadata.
 const PROGRAM: &str = "program";
 const PROCESSORS: &str = "processors";
