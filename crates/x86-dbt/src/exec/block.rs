@@ -9,6 +9,7 @@ mod joined;
 mod longer;
 mod lookup;
 mod moving;
+mod ops;
 mod outside;
 mod recent;
 mod rest;
@@ -31,6 +32,7 @@ use crate::memory::pages::{PAGE, PAGE_MASK};
 pub(crate) use ahead::HotBlock;
 pub(crate) use cache::BlockCache;
 pub(crate) use image::MappedPage;
+use ops::Ops;
 
 /// Maximum number of instructions in a block: limits how much code one write to its page drops.
 pub(crate) const OPS_MAX: usize = 48;
@@ -52,14 +54,7 @@ pub(crate) struct Block {
     pub(crate) page: Rc<MappedPage>,
     /// Page offset of the block's first instruction.
     offset: u16,
-    /// Shared by blocks of the same bytes at several linear addresses.
-    pub(crate) ops: Rc<[Op]>,
-    /// Bitmap of the instructions whose successor in the block is not adjacent in memory.
-    joints: u64,
-    /// The bytes from which `ops` were decoded, in their order. Guest RAM may change at any time,
-    /// so nothing may read the block's code there again: the translator admits an instruction by
-    /// its `Op` and emits it from these bytes, and the host's safety rests on their agreement.
-    bytes: Box<[u8]>,
+    pub(crate) ops: Ops,
     /// The page into which the block's only instruction crosses.
     second_page: Option<Rc<MappedPage>>,
     valid: Cell<bool>,
@@ -169,11 +164,14 @@ impl Block {
         bytes: &[u8],
         second_page: Option<Rc<MappedPage>>,
     ) -> Self {
-        let joints = joined::joints(&ops);
-        let len = match joints {
-            0 => ops.last().map_or(0, |op| op.start + u16::from(op.len)),
-            _ => ops.iter().map(|op| u16::from(op.len)).sum(),
-        };
+        Self::with_ops((page, offset), Ops::new(ops, bytes, offset), second_page)
+    }
+
+    fn with_ops(
+        (page, offset): (Rc<MappedPage>, u16),
+        ops: Ops,
+        second_page: Option<Rc<MappedPage>>,
+    ) -> Self {
         if let Some(second) = &second_page {
             page.join(second);
         }
@@ -181,8 +179,6 @@ impl Block {
             page,
             offset,
             ops,
-            joints,
-            bytes: bytes[..len.into()].into(),
             second_page,
             valid: Cell::new(true),
             heat: Cell::new(0),
@@ -214,7 +210,7 @@ impl Block {
             is_called: self.is_called.clone(),
             is_moved: true,
             relocatable: self.relocatable.clone(),
-            ..Self::new((page, self.offset), Rc::clone(&self.ops), &self.bytes, None)
+            ..Self::with_ops((page, self.offset), self.ops.clone(), None)
         }
     }
 
@@ -266,11 +262,11 @@ impl Block {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.bytes.len()
+        self.ops.bytes.len()
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        &self.bytes
+        &self.ops.bytes
     }
 
     /// The physical page that the block's only instruction crosses into.

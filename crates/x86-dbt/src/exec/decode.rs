@@ -63,15 +63,15 @@ use operands::{number, operands};
 use table::integer;
 
 /// Decodes the instructions in `bytes`, which lie at `linear`, up to `most` instructions or to the
-/// first that cannot fall through. They are written to `ops`, which must be empty, and stays empty
-/// if not even one instruction is complete. In 64-bit code the result does not depend on `linear`.
-/// Returns whether it is independent of the bytes that follow.
+/// first that cannot fall through. They are appended to `ops`, whose earlier ones count for `most`.
+/// In 64-bit code the result does not depend on `linear`. Without `native`, its instructions are
+/// undefined. Returns whether the result is independent of the bytes that follow.
 pub(crate) fn block(
     bytes: &[u8],
     linear: u64,
     code_bits: u8,
     (most, ends_at_branches): (usize, bool),
-    native: &mut NativeUnit,
+    mut native: Option<&mut NativeUnit>,
     ops: &mut Vec<Op>,
 ) -> bool {
     let mut decoder = Decoder::with_ip(u32::from(code_bits), bytes, linear, DecoderOptions::NONE);
@@ -83,7 +83,7 @@ pub(crate) fn block(
             return false;
         }
         let own = &bytes[start..decoder.position()];
-        let mut op = lower(&instruction, own, code_bits, native);
+        let mut op = lower(&instruction, own, code_bits, native.as_deref_mut());
         op.start = start as u16;
         ops.push(op);
         let is_branch = instruction.flow_control() != FlowControl::Next;
@@ -94,7 +94,17 @@ pub(crate) fn block(
     ops.len() == most
 }
 
-pub(super) fn lower(i: &Instruction, bytes: &[u8], code_bits: u8, native: &mut NativeUnit) -> Op {
+/// An instruction that raises #UD.
+pub(crate) fn undefined() -> Op {
+    operands(&Instruction::default(), 64)
+}
+
+pub(super) fn lower(
+    i: &Instruction,
+    bytes: &[u8],
+    code_bits: u8,
+    native: Option<&mut NativeUnit>,
+) -> Op {
     let mut op = operands(i, code_bits);
     if is_too_long(i, bytes, code_bits) {
         op.handler = interrupt::too_long;
@@ -106,7 +116,8 @@ pub(super) fn lower(i: &Instruction, bytes: &[u8], code_bits: u8, native: &mut N
     op.handler = integer(i, &mut op)
         .or_else(|| is_hint(bytes).then_some(data::nop as Handler))
         .or_else(|| vector::handler(i, &mut op))
-        .unwrap_or_else(|| native_handler(i, bytes, &mut op, native));
+        .or_else(|| Some(native_handler(i, bytes, &mut op, native?)))
+        .unwrap_or(interrupt::ud);
     op
 }
 

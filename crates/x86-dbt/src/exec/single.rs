@@ -215,7 +215,7 @@ impl InstructionUnit {
         if decode::is_too_long(&instruction, own, code_bits) {
             return Err(Incomplete::Raises(GP0));
         }
-        let op = decode::lower(&instruction, own, code_bits, &mut cpu.native);
+        let op = decode::lower(&instruction, own, code_bits, Some(&mut cpu.native));
         let mut kept = [0; INSTRUCTION_MAX];
         kept[..own.len()].copy_from_slice(own);
         self.known[slot] = Some(CachedInstruction {

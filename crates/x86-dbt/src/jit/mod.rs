@@ -132,8 +132,10 @@ impl Cpu {
         };
         self.translator.units[unit.0 as usize].is_recent = true;
         self.allow_fetch(unit, block.linear());
+        let chained = self.translator.stats.chained;
         self.translator.chain(unit);
-        if !is_unshared {
+        // Targets of links would displace those of indirect branches from the jump cache.
+        if !is_unshared && self.translator.stats.chained == chained {
             let checked_entry = self.translator.code.checked_entry(unit);
             let frame = &mut self.tlb.frame;
             frame.remember_jump(mode.index(), block.entry(), checked_entry);

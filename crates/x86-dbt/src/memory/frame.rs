@@ -21,7 +21,7 @@ use crate::arena::{HUGE_PAGE, Mapping, memfd};
 
 /// Number of jumps recorded in a pair of caches after which they, and the TLB, get huge pages:
 /// small guests only run for a moment.
-const HUGE_AFTER: u16 = 2048;
+const HUGE_AFTER: u16 = 512;
 
 const JUMPS_IN_PAGE: usize = PAGE as usize / size_of::<Jump>();
 
@@ -38,8 +38,8 @@ pub(crate) struct Frame {
     /// The pages of each jump cache that hold entries, a bit each: reading the others would
     /// make the host allocate them.
     known_jumps: [[u64; JUMP_CACHE_BYTES / PAGE as usize / 64]; CACHES],
-    /// Number of recorded jumps for each pair of caches.
-    remembered: [u16; CACHES / 2],
+    /// Number of recorded jumps for each pair of caches that has no huge page.
+    remembered: [Option<u16>; CACHES / 2],
     /// TLB entries are in huge pages.
     is_large: bool,
 }
@@ -61,7 +61,7 @@ impl Frame {
             base: std::ptr::null_mut(),
             begun: [false; MODES],
             known_jumps: [Default::default(); CACHES],
-            remembered: [0; CACHES / 2],
+            remembered: [Some(0); CACHES / 2],
             is_large: false,
         };
         frame.show(0);
@@ -231,16 +231,23 @@ impl Frame {
         }
         self.jumps(cache)[slot] = Jump { linear, code };
         let remembered = &mut self.remembered[cache / 2];
-        *remembered = remembered.saturating_add(1);
-        if *remembered == HUGE_AFTER {
-            self.enlarge(cache);
+        *remembered = remembered.map(|count| count.saturating_add(1));
+    }
+
+    /// Gives huge pages to the caches with many entries. Call it now and then in a long run: clearing
+    /// the pages takes longer than a short one would gain.
+    pub(crate) fn enlarge_busy(&mut self) {
+        for pair in 0..CACHES / 2 {
+            if self.remembered[pair].is_some_and(|count| count >= HUGE_AFTER) {
+                self.enlarge(2 * pair);
+            }
         }
     }
 
     /// Makes the host use huge pages for the TLB, and for `cache` and its neighbour.
     pub(crate) fn enlarge(&mut self, cache: usize) {
         self.begin_mode(cache % MODES);
-        self.remembered[cache / 2] = u16::MAX;
+        self.remembered[cache / 2] = None;
         let caches = SIGNAL_STACK + JUMP_CACHES + cache / 2 * HUGE_PAGE;
         self.views[self.view].collapse(caches);
         if !std::mem::replace(&mut self.is_large, true) {

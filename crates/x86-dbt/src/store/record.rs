@@ -28,29 +28,37 @@ pub(crate) struct Query {
     pub(crate) conditions: Conditions,
 }
 
+/// The page offset and the length of each run of adjacent instructions.
+pub(crate) type Stretches = SmallVec<[(u16, u16); 4]>;
+
+/// The page offset and the part of `bytes` of each stretch.
+pub(crate) fn parts<'a>(
+    stretches: &Stretches,
+    mut bytes: &'a [u8],
+) -> impl Iterator<Item = (u16, &'a [u8])> {
+    (stretches.iter())
+        .map_while(move |&(offset, length)| Some((offset, bytes.split_off(..length.into())?)))
+}
+
 /// The guest code of a translation.
 #[derive(PartialEq)]
 pub(crate) struct Source<'a> {
-    /// The page offset and the length of each run of adjacent instructions.
-    pub(crate) stretches: SmallVec<[(u16, u16); 8]>,
+    pub(crate) stretches: Stretches,
     /// The bytes of all stretches.
     pub(crate) bytes: &'a [u8],
     pub(crate) instructions: u8,
+    /// The instructions that end a stretch before the last, a bit each.
+    pub(crate) joints: u64,
+    /// There are x87, MMX, SSE or VEX-encoded instructions.
+    pub(crate) has_native_ops: bool,
 }
 
 impl Source<'_> {
-    /// The page offset and the bytes of each stretch.
-    pub(crate) fn parts(&self) -> impl Iterator<Item = (u16, &[u8])> {
-        let mut rest = self.bytes;
-        (self.stretches.iter())
-            .map_while(move |&(offset, length)| Some((offset, rest.split_off(..length.into())?)))
-    }
-
     /// Whether `page` holds all of these bytes.
     pub(crate) fn is_on(&self, page: HostPage) -> bool {
         const CHUNK: usize = 128;
         let mut copy = [0; CHUNK];
-        self.parts().all(|(offset, bytes)| {
+        parts(&self.stretches, self.bytes).all(|(offset, bytes)| {
             (bytes.chunks(CHUNK).zip((offset.into()..).step_by(CHUNK))).all(|(chunk, at)| {
                 page.read(at, &mut copy[..chunk.len()]);
                 copy.starts_with(chunk)
@@ -118,7 +126,8 @@ pub(crate) fn encode(source: &Source<'_>, generated: &Generated, out: &mut Vec<u
         out.extend(length.to_le_bytes());
     }
     out.extend(source.bytes);
-    out.push(source.instructions);
+    out.extend([source.instructions, source.has_native_ops.into()]);
+    out.extend(source.joints.to_le_bytes());
     out.extend(profile.taken.to_le_bytes());
     out.extend(profile.trapping.to_le_bytes());
     out.push(profile.is_called.into());
@@ -180,6 +189,8 @@ impl<'a> Reader<'a> {
             stretches,
             bytes: self.0.split_off(..total)?,
             instructions: self.u8()?,
+            has_native_ops: self.u8()? != 0,
+            joints: self.u64()?,
         })
     }
 

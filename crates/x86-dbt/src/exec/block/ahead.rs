@@ -169,7 +169,14 @@ impl Cpu {
         let bytes = &bytes[..bytes.len().min(OPS_MAX * INSTRUCTION_MAX)];
         let mut ops = std::mem::take(&mut self.blocks.scratch);
         let (bits, how) = (key.code_bits, (OPS_MAX, false));
-        decode::block(bytes, key.linear, bits, how, &mut self.native, &mut ops);
+        decode::block(
+            bytes,
+            key.linear,
+            bits,
+            how,
+            Some(&mut self.native),
+            &mut ops,
+        );
         let whole: Rc<[_]> = ops.drain(..).collect();
         self.blocks.scratch = ops;
         // A block whose first instruction crosses into another page is decoded when the guest

@@ -14,32 +14,23 @@ use super::{Block, OPS_MAX};
 use crate::codegen::unit::Mode;
 use crate::exec::Cpu;
 use crate::exec::op::Op;
-use crate::memory::pages::PAGE_MASK;
-
-/// The instructions in `ops` after which the next one is elsewhere, a bit each.
-pub(super) fn joints(ops: &[Op]) -> u64 {
-    let pairs = ops.iter().zip(ops.iter().skip(1)).enumerate();
-    pairs.fold(0, |joints, (at, (op, next))| {
-        let follows = next.start == op.start.wrapping_add(op.len.into());
-        joints | u64::from(!follows) << at
-    })
-}
+use crate::memory::pages::{PAGE, PAGE_MASK};
 
 impl Block {
     /// Whether some of the block's instructions are not adjacent in memory.
     pub(crate) fn is_joined(&self) -> bool {
-        self.joints != 0
+        self.ops.joints != 0
     }
 
     /// Whether instruction `op` always jumps to the one after it.
     pub(crate) fn is_joint(&self, op: usize) -> bool {
-        self.joints >> op & 1 != 0
+        self.ops.joints >> op & 1 != 0
     }
 
     /// The end of the adjacent instructions from `first` on.
     #[inline]
     pub(crate) fn straight_end(&self, first: usize) -> usize {
-        let joint = (self.joints >> first).trailing_zeros() as usize;
+        let joint = (self.ops.joints >> first).trailing_zeros() as usize;
         self.ops.len().min(first + joint + 1)
     }
 
@@ -54,19 +45,15 @@ impl Block {
 
     /// The block's code on the first page: offsets from the page's start, and lengths in bytes.
     pub(crate) fn stretches(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.parts().map(|part| {
-            let start = u64::from(self.offset).wrapping_add(self.start(part.start));
-            let len = match self.is_joined() {
-                true => self.ops[part].iter().map(|op| u64::from(op.len)).sum(),
-                false => self.len_in_first_page(),
-            };
-            (start, len)
-        })
+        self.ops
+            .stretches
+            .iter()
+            .map(|&(start, len)| (start.into(), u64::from(len).min(PAGE - u64::from(start))))
     }
 
     /// Instruction `op` of 64-bit code.
     pub(super) fn decode(&self, op: usize) -> Instruction {
-        let (bytes, rip) = (&self.bytes[self.bytes_before(op)..], self.address(op));
+        let (bytes, rip) = (&self.bytes()[self.bytes_before(op)..], self.address(op));
         Decoder::with_ip(64, bytes, rip, DecoderOptions::NONE).decode()
     }
 
@@ -102,7 +89,7 @@ impl<'a> Joined<'a> {
         Self {
             first,
             ops: Cow::Borrowed(&first.ops[..length]),
-            bytes: Cow::Borrowed(&first.bytes[..first.bytes_before(length)]),
+            bytes: Cow::Borrowed(&first.bytes()[..first.bytes_before(length)]),
             left_after: first.left_after.get(),
             trapping: first.trapping.get(),
         }
@@ -132,7 +119,7 @@ impl<'a> Joined<'a> {
             }));
         self.bytes
             .to_mut()
-            .extend(&next.bytes[..next.bytes_before(length)]);
+            .extend(&next.bytes()[..next.bytes_before(length)]);
     }
 
     /// The joined block; `None` if nothing was appended.

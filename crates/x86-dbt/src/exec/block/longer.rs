@@ -42,7 +42,14 @@ impl Cpu {
         page.read(start as u64, bytes);
         let mut ops = std::mem::take(&mut self.blocks.scratch);
         let (bits, how) = (key.code_bits, (OPS_MAX, false));
-        decode::block(bytes, key.linear, bits, how, &mut self.native, &mut ops);
+        decode::block(
+            bytes,
+            key.linear,
+            bits,
+            how,
+            Some(&mut self.native),
+            &mut ops,
+        );
         let whole: Option<Rc<[_]>> = (ops.len() > block.ops.len()).then(|| ops.drain(..).collect());
         ops.clear();
         self.blocks.scratch = ops;

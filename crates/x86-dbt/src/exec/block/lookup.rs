@@ -34,11 +34,16 @@ impl Cpu {
             _ => {
                 let block = self.find_or_decode(p, linear)?;
                 let blocks = self.blocks.blocks.len();
-                self.blocks.recent.set(linear, &block, blocks);
+                // A block that was just loaded is reached by links from now on.
+                if !block.is_loaded || self.translator.loaded.is_none() {
+                    self.blocks.recent.set(linear, &block, blocks);
+                }
                 block
             }
         };
-        self.blocks.recent.follow(linear);
+        if !block.is_loaded {
+            self.blocks.recent.follow(linear);
+        }
         self.note_user(&block.page);
         Ok(block)
     }
@@ -214,7 +219,15 @@ impl Cpu {
             (most, self.observers.coverage.is_on || self.begins_short()),
         );
         let mut cacheable = self.fetch_bytes(p, linear, &mut bytes[..len])?;
-        while !decode::block(&bytes[..len], linear, bits, how, &mut self.native, ops) && len < all {
+        while !decode::block(
+            &bytes[..len],
+            linear,
+            bits,
+            how,
+            Some(&mut self.native),
+            ops,
+        ) && len < all
+        {
             ops.clear();
             len = all;
             cacheable = self.fetch_bytes(p, linear, &mut bytes[..len])?;
@@ -235,7 +248,7 @@ impl Cpu {
         cacheable &= second_page.is_some() & self.fetch_bytes(p, next, &mut more)?;
         let whole = &mut bytes[..INSTRUCTION_MAX];
         whole[len..].copy_from_slice(&more[..INSTRUCTION_MAX - len]);
-        decode::block(whole, linear, bits, (1, true), &mut self.native, ops);
+        decode::block(whole, linear, bits, (1, true), Some(&mut self.native), ops);
         if ops.is_empty() {
             return Err(GP0);
         }

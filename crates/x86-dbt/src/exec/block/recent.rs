@@ -90,7 +90,9 @@ impl Recent {
         if blocks > self.slots.len() && self.slots.len() < SLOTS_MAX {
             self.slots = vec![Slot::default(); self.slots.len() * 4].into();
         }
-        let ops = (block.ops.as_ptr().addr()).wrapping_sub(Rc::as_ptr(block).addr());
+        let ops = (block.ops.if_decoded()).map_or(0, |ops| {
+            ops.as_ptr().addr().wrapping_sub(Rc::as_ptr(block).addr())
+        });
         let slot = &mut self.slots[self.index(linear)];
         slot.tag = tag(linear);
         // The successor of the previous block is of no use.

@@ -20,7 +20,7 @@ impl Cpu {
     /// Makes a block end after `ops` instructions, if it has more.
     pub(super) fn end_after(&mut self, block: &Rc<Block>, ops: usize) -> Option<Rc<Block>> {
         let beginning = block.ops.get(..ops).filter(|_| ops < block.ops.len())?;
-        let shorter = Rc::new(block.with_end(beginning.into(), &block.bytes));
+        let shorter = Rc::new(block.with_end(beginning.into(), block.bytes()));
         self.keep(&shorter);
         Some(shorter)
     }

@@ -80,7 +80,7 @@ impl Translator {
         }
         let generated = self.copy_or_generate(block, conditions, profile);
         if let Some((store, query)) = self.store.as_ref().zip(query) {
-            let encode = |out: &mut _| record::encode(&block.source(), &generated, out);
+            let encode = |out: &mut _| record::encode(&block.ops.source(), &generated, out);
             store.file().add(query.key(), encode);
         }
         let placed = self.insert(block, generated, pages);
@@ -103,7 +103,7 @@ impl Translator {
             .file()
             .find(query.key(), &mut self.record, |record| {
                 let (source, stored) = query.decode(record)?;
-                (stored.suits(query.conditions, profile) && source == block.source())
+                (stored.suits(query.conditions, profile) && source == block.ops.source())
                     .then_some(stored)
             })
     }

@@ -118,6 +118,7 @@ impl Cpu {
         if !steady_state.is_due(self.ticks) {
             return;
         }
+        self.tlb.frame.enlarge_busy();
         let calls = self.run.system_calls;
         let serves = calls.wrapping_sub(std::mem::replace(&mut steady_state.calls, calls)) >= CALLS;
         if steady_state.sample(self.ticks, units.len(), serves) {
