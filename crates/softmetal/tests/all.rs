@@ -32,6 +32,7 @@ mod snapshots;
 mod subcommands;
 mod tap;
 mod terminal;
+mod translations;
 mod user_network;
 mod warm;
 mod x86_64_v3;
