@@ -217,6 +217,7 @@ pub const IOCTL: i64 = 16;
 pub const ACCESS: i64 = 21;
 pub const MADVISE: i64 = 28;
 pub const DUP2: i64 = 33;
+pub const GETPID: i64 = 39;
 pub const SOCKET: i64 = 41;
 pub const BIND: i64 = 49;
 pub const FORK: i64 = 57;

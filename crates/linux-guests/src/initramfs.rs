@@ -339,6 +339,9 @@ impl<'a> RamDisk<'a> {
         }
         setup += &self.modules(&mut archive)?;
         if self.own_kernel {
+            if self.supervisor {
+                setup += &scripts::cannot();
+            }
             let needs_9p = self.files.is_some() && !self.virtio_fs;
             setup += &scripts::checks(self.streams.is_some(), needs_9p);
         }
@@ -401,8 +404,11 @@ impl<'a> RamDisk<'a> {
                 ..described
             };
         }
-        // Mount points are sent later, but the number of shares is fixed.
-        let files = self.files.map(|files| (files.tools, self.folders.len()));
+        // Mount points are sent later, but the number of shares is fixed. A supervisor mounts any
+        // of the virtio-fs devices that the machine has.
+        let is_fixed = !(self.is_supervised() && self.virtio_fs);
+        let count = is_fixed.then_some(self.folders.len());
+        let files = self.files.map(|files| (files.tools, count));
         let contents = contents.finish();
         let mut identity = format!("{described:?} {contents} {files:?}");
         let files = self.disk.iter().chain(self.network).chain(self.drivers);

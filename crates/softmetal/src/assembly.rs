@@ -63,7 +63,11 @@ fn check_chipset(config: &Config) -> anyhow::Result<Chipset> {
 
 /// User networking through host sockets.
 fn user_network(config: &Config) -> anyhow::Result<Box<dyn Wire>> {
-    let forwards = &config.network.forward;
+    // The boot that creates a snapshot must not take connections from the run that restores it.
+    let forwards = match config.program.awaits_commands {
+        true => &[],
+        false => &config.network.forward[..],
+    };
     let (network, ports): (Box<dyn Wire>, Vec<_>) = if config.network.net_outside
         && config.program.isolate
     {

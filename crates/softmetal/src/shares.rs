@@ -8,7 +8,7 @@ use linux_guests::initramfs::{SHARE, TOOLS};
 use linux_guests::{debian, share};
 use machine::kernel::Ram;
 use machine::virtio_9p::{Folder, Owner};
-use machine::virtio_fs::{Guest, ReadOnlyFolder, View};
+use machine::virtio_fs::{Directory, Guest, ReadOnlyFolder, View};
 use machine::{Board, VirtioDirectory, VirtioFiles, VirtioShare, VirtioSlot};
 
 use crate::config::{Config, Mode, ShareProtocol};
@@ -17,6 +17,21 @@ use crate::config::{Config, Mode, ShareProtocol};
 const SYSTEM_TREES: [&str; 9] = [
     "bin", "etc", "lib", "lib32", "lib64", "libx32", "nix", "sbin", "usr",
 ];
+
+/// Enough for a project, its repository, its build directory and one more.
+const DEVICES_MIN: usize = 4;
+
+/// The number of virtio-fs devices for shared directories. A host program's guest has spare ones,
+/// so that one cached snapshot serves every working directory.
+pub(crate) fn device_count(config: &Config) -> usize {
+    let is_padded =
+        config.program.quiet && config.storage.host_tools && config.state.save.is_none();
+    config
+        .storage
+        .share
+        .len()
+        .max(if is_padded { DEVICES_MIN } else { 0 })
+}
 
 /// The tags of shared directories, in order.
 pub(crate) fn tags() -> impl Iterator<Item = String> {
@@ -129,6 +144,18 @@ impl Shares {
             shares
                 .over_virtio_fs
                 .push(VirtioDirectory::new(&tag, directory)?);
+        }
+        if use_virtio_fs && let Some(first) = config.shared_dirs()?.first() {
+            for tag in tags()
+                .take(device_count(config))
+                .skip(shares.over_virtio_fs.len())
+            {
+                // Never mounted, and with no access that the guest would otherwise lack.
+                let spare = Directory::open(&first.path, true)?.with_guest(&guest);
+                shares
+                    .over_virtio_fs
+                    .push(VirtioDirectory::new(&tag, spare)?);
+            }
         }
         for dir in config.qemu.iter().flat_map(|qemu| &qemu.dirs) {
             shares.add_9p(config, &dir.tag, share::open(&dir.path, dir.read_only)?)?;

@@ -17,10 +17,10 @@ pub(crate) use create::TimedOut;
 
 /// The options with which a restored guest behaves like one that has just booted. Any other option,
 /// and so each new one, makes a run boot cold unless it has `--warm`.
-const EQUIVALENT_OPTIONS: &str = "--append --counters --cpu --cpus --direct --engine --env --grace \
-    --guest --host-tools --isolate --kernel --memory --net --net-outside --no-sandbox \
-    --no-translation-cache --perf-map --rdrand --setup --share --threads --timeout --timeout-code \
-    --translate-after --user --x86-64-v3";
+const EQUIVALENT_OPTIONS: &str = "--append --counters --cpu --cpus --direct --engine --env \
+    --forward --grace --guest --host-tools --isolate --kernel --memory --net --net-outside \
+    --no-sandbox --no-translation-cache --perf-map --rdrand --setup --share --threads --timeout \
+    --timeout-code --translate-after --user --x86-64-v3";
 /// About ten snapshots.
 const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// The approximate heap size for the decoded code of a short command.
@@ -151,7 +151,7 @@ mod tests {
             assert!(is_warm(options), "{options}");
         }
         for option in
-            "--cold --icount --verbose --gdb=1 --disk=d --save=s --forward=1:2 --load=m".split(' ')
+            "--cold --icount --verbose --gdb=1 --disk=d --save=s --expect=x --load=m".split(' ')
         {
             assert!(!is_warm(&format!("dbt {option} -- x")), "{option}");
         }

@@ -217,7 +217,7 @@ fn killed_child_produces_hint() {
         return;
     }
     let script = "./program illegal; ./program memory; true";
-    let mut command = boot(&["--memory=160", "--", "sh", "-c", script]);
+    let mut command = boot(&["--cold", "--memory=160", "--", "sh", "-c", script]);
     let ended = RunOutput::from(command.current_dir(given.dir()).output().unwrap());
     assert_eq!(ended.code, Some(0), "{ended:?}");
     for hint in [

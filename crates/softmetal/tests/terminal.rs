@@ -83,7 +83,7 @@ fn warm_run_shows_output() {
 #[ignore = "system test"]
 fn ctrl_c_interrupts_boot() {
     require!(program "apt-get");
-    for arguments in [&["--", "sleep", "1000"][..], &[]] {
+    for arguments in [&["--cold", "--", "sleep", "1000"][..], &[]] {
         let (mut user, terminal) = terminal();
         let mut child = boot(arguments)
             .stdin(terminal.try_clone().unwrap())

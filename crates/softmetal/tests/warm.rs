@@ -1,8 +1,10 @@
 //! Starts from a cached snapshot. Skipped without apt.
 
 use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use test_support::require;
@@ -45,6 +47,47 @@ fn clock_and_random_numbers_are_fresh() {
 
 #[test]
 #[ignore = "system test"]
+fn spare_devices_of_a_snapshot_serve_writable_directories() {
+    require!(program "apt-get");
+    assert_eq!(run(&["--", "true"]).code, Some(0));
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let mut command = boot(&[]);
+    for dir in &dirs[1..] {
+        command.arg("--share").arg(dir.path());
+    }
+    let files = dirs.each_ref().map(|dir| dir.path().join("new"));
+    command
+        .args(["--", "touch"])
+        .args(&files)
+        .current_dir(&dirs[0]);
+    assert!(command.status().unwrap().success());
+    assert!(files.iter().all(|file| file.exists()));
+}
+
+#[test]
+#[ignore = "system test"]
+fn connection_gets_the_data_that_was_sent_just_before_the_end() {
+    require!(program "apt-get");
+    require!(program "python3");
+    let script = "import socket
+server = socket.create_server(('', 80))
+print(flush=True)
+server.accept()[0].sendall(bytes(1 << 20))";
+    let address = TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    let forward = format!("--forward={}:80", address.port());
+    let mut command = boot(&[&forward, "--", "python3", "-Sc", script]);
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    let received = io::copy(&mut TcpStream::connect(address).unwrap(), &mut io::sink());
+    assert!(child.wait().unwrap().success());
+    assert_eq!(received.unwrap(), 1 << 20);
+}
+
+#[test]
+#[ignore = "system test"]
 fn programs_start_as_from_a_shell() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
@@ -83,7 +126,10 @@ fn state_of_the_cache_changes_no_result() {
         assert!(entries().is_empty());
     }
     assert_eq!(starts("run & run; wait $!")[1], 2);
-    assert_eq!(starts("mkdir other; cd other; run --env A=b"), [0, 1]);
+    assert_eq!(
+        starts("mkdir a b; cd a; run --env A=b --share ../b"),
+        [0, 1]
+    );
     if can_isolate {
         assert_eq!(starts("run --isolate --share ."), [0, 1]);
     }

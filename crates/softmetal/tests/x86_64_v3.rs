@@ -68,7 +68,7 @@ fn v3_program_matches_host() {
     }
     // Host programs need no option, except in the setup of earlier releases.
     let host_program = |setup| {
-        let mut command = boot(&["--direct=off", setup, "--", "./program"]);
+        let mut command = boot(&["--cold", "--direct=off", setup, "--", "./program"]);
         RunOutput::from(command.current_dir(given.dir()).output().unwrap())
     };
     assert_eq!(host_program("--setup=full").out, expected);

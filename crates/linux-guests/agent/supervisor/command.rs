@@ -21,7 +21,7 @@ pub struct Command<'a> {
     ports: &'a Ports,
     /// The control port, until it hangs up.
     requests: Fd,
-    /// Readable after SIGCHLD.
+    /// Readable after SIGCHLD. Negative without `CONFIG_SIGNALFD`.
     children: Fd,
     kernel_log: Result<Fd>,
     input: Input,
@@ -51,7 +51,7 @@ impl<'a> Command<'a> {
         Ok(Self {
             ports,
             requests: ports.control,
-            children: syscall!(SIGNALFD4, -1, &(1_u64 << (SIGCHLD - 1)), 8, flags)?,
+            children: syscall!(SIGNALFD4, -1, &(1_u64 << (SIGCHLD - 1)), 8, flags).unwrap_or(-1),
             kernel_log: kernel_log.and_then(|log| syscall!(LSEEK, log, 0, SEEK_END).map(|_| log)),
             input: Input::new()?,
             outputs,
@@ -87,7 +87,11 @@ impl<'a> Command<'a> {
             return Err(CANNOT_EXECUTE);
         }
         while self.code.is_none() {
-            self.serve(-1);
+            self.serve(if self.children < 0 {
+                POLL_INTERVAL_MS
+            } else {
+                -1
+            });
         }
         if self.is_signalled {
             self.await_cleanup()?;
@@ -212,7 +216,7 @@ impl<'a> Command<'a> {
                 Err(_) => self.requests = -1,
             }
         }
-        if child {
+        if child || self.children < 0 {
             self.reap();
         }
     }

@@ -11,7 +11,7 @@ use super::full_setup::{self, HOST_FILES};
 use super::plan::Field::{Bytes, Number, Text};
 use super::plan::{Call, MS_RDONLY, MS_REC, MS_REMOUNT, Plan, code};
 use super::scripts::{self, ROOT};
-use super::shares::{AGENT_PATH, OPTIONS_9P};
+use super::shares::OPTIONS_9P;
 use super::{HostFiles, READY, RamDisk, Streams, TOOLS, overlay};
 
 /// ACPI's `PM1a_CNT`, and its value with `SLP_EN`.
@@ -61,11 +61,7 @@ impl RamDisk<'_> {
              ::shutdown:/bin/busybox sync\n"
         );
         archive.add("etc/inittab", FILE, inittab.as_bytes())?;
-        archive.add(
-            "bin/guest-agent",
-            LINK,
-            format!("../{AGENT_PATH}").as_bytes(),
-        )?;
+        archive.add("bin/guest-agent", LINK, b"share-agent")?;
         if self.later {
             return Ok(());
         }
@@ -86,6 +82,9 @@ impl RamDisk<'_> {
             plan.step(code::REPORT_DISCARDED, &[Text(overlay::UPPER)]);
         }
         plan.step(code::FINISH, &[]);
+        if !self.network.is_empty() {
+            plan.step(code::DRAIN_NETWORK, &[]);
+        }
         if self.root.is_some() {
             plan.mount(["", ROOT, ""], MS_REMOUNT | MS_RDONLY, "");
         }

@@ -10,7 +10,7 @@ use linux_guests::debian;
 use sha2::{Digest, Sha256};
 
 use crate::config::{Config, EngineArg};
-use crate::payload;
+use crate::{payload, shares};
 
 pub(super) fn of(config: &Config, files: &debian::Files) -> Result<String> {
     let initramfs = payload::with_initramfs(config, files, |disk| disk.identity())?;
@@ -21,6 +21,7 @@ pub(super) fn of(config: &Config, files: &debian::Files) -> Result<String> {
         version(&files.kernel)?,
         payload::command_line(config, Some(files)),
         initramfs.context("cannot build the initramfs")?,
+        shares::device_count(config).to_string(),
         host_features().unwrap_or_default(),
         format!("{:?}", payload::packages(&config.payload)?),
         format!("{:?}", config.devices.balloon),
