@@ -60,6 +60,6 @@ fn descriptors(options: &[&str]) -> Vec<bool> {
 fn isolated_vmm_only_reads() {
     require!("landlock", Landlock::of_host() >= Landlock::TRUNCATION);
     assert!(descriptors(&[]).contains(&true));
-    assert_eq!(descriptors(&["--isolate"]), [false]);
+    assert_eq!(descriptors(&["--isolate", "--share", ".:ro"]), [false]);
     assert!(descriptors(&["--no-translation-cache"]).is_empty());
 }
