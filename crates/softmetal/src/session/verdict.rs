@@ -132,6 +132,7 @@ impl Session {
     /// Without ACPI, halting is how a guest powers off.
     fn halted_cleanly(&self) -> bool {
         self.console.kernel_printed("reboot: System halted")
+            || self.console.kernel_printed("System halted instead")
             || self.console.kernel_printed(embedded::RIGHT)
     }
 }
