@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """CPU time of everyday jobs on the host, in our guest, in gVisor, User-mode Linux and QEMU's TCG.
 
-Times cover the whole process tree, less an empty run. The engines alternate. Needs
+Times cover the whole process tree, start included. The engines alternate. Needs
 `cargo build --release -p boot` (or BOOT=PROGRAM), and Debian's runsc, user-mode-linux and
 qemu-system-x86. Jobs whose tools are missing are skipped. Exits with 1 if a run fails.
 """
@@ -9,13 +9,13 @@ qemu-system-x86. Jobs whose tools are missing are skipped. Exits with 1 if a run
 import argparse
 import ctypes
 import os
+import resource
 import shutil
 import socket
 import subprocess
 import sys
 import tempfile
 from contextlib import chdir, suppress
-from functools import cache
 from statistics import geometric_mean, median
 
 from engines import ENGINES, Run
@@ -45,12 +45,17 @@ def run_client(job: str, port: int) -> None:
         server.sendall(b"q")
 
 
+def children_seconds() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
 def cpu_seconds(engine: str, job: str, script: str, device: str | None) -> float:
     shell("rm -rf x disk.img; truncate -s 512M disk.img")
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     command = ENGINES[engine][1](Run(f"{script}; echo {SUCCESS}", device, port))
-    before, output = sum(os.times()[2:4]), []
+    before, output = children_seconds(), []
     with subprocess.Popen(
         ["timeout", "--signal=KILL", str(TIMEOUT_SECONDS), *command],
         stdin=subprocess.DEVNULL,
@@ -67,12 +72,19 @@ def cpu_seconds(engine: str, job: str, script: str, device: str | None) -> float
             os.wait()
     if not any(line.endswith(SUCCESS) for line in output):
         raise RunFailed("\n".join(output[-10:]))
-    return sum(os.times()[2:4]) - before
+    return children_seconds() - before
 
 
-@cache
-def empty_run(engine: str, device: str | None) -> float:
-    return min(cpu_seconds(engine, "empty", "true", device) for _ in range(2))
+def report_start(engines: list[str], rounds: int) -> None:
+    """Prints the time of an empty run. The first one, which may fill caches, is listed apart."""
+    times: dict[str, list[float]] = {engine: [] for engine in engines}
+    for engine in engines * (1 + rounds):
+        try:
+            times[engine].append(cpu_seconds(engine, "empty", "true", None))
+        except RunFailed as output:
+            sys.exit(f"an empty run failed on {engine}:\n{output}")
+    for engine, (first, *later) in times.items():
+        print(f"empty run, {engine}: {median(later):.3f} s (the first: {first:.3f} s)")
 
 
 def measure(name: str, engines: list[str], rounds: int) -> dict[str, float]:
@@ -82,8 +94,7 @@ def measure(name: str, engines: list[str], rounds: int) -> dict[str, float]:
     for engine in engines * rounds:
         job.prepare()
         try:
-            seconds = cpu_seconds(engine, name, job.script, job.device)
-            times[engine].append(max(seconds - empty_run(engine, job.device), 0.01))
+            times[engine].append(cpu_seconds(engine, name, job.script, job.device))
         except RunFailed as output:
             print(f"{name} failed on {engine}:\n{output}", file=sys.stderr)
     return {engine: median(runs) for engine, runs in times.items() if len(runs) == rounds}
@@ -126,6 +137,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=os.getcwd()) as work, chdir(work):
         os.environ.update(OPENBLAS_NUM_THREADS="1", GIT_CONFIG_GLOBAL="/dev/null")
         os.environ.update(LC_ALL="C", PWD=work)
+        report_start(engines, options.rounds)
         sys.exit(0 if report(options.jobs, engines, options.rounds) else 1)
 
 
