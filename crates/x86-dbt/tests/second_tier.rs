@@ -94,7 +94,10 @@ fn table_updates(page: u64, entry: u64) -> Guest {
         a.inc(ecx)?;
         a.cmp(ecx, 300)?;
         a.jne(again)?;
-        a.mov(qword_ptr(PAGE_TABLE + 8 * page), entry as i32)?;
+        a.mov(
+            qword_ptr(PAGE_TABLE + 8 * page),
+            i32::try_from(entry).unwrap(),
+        )?;
         a.invlpg(ptr(TABLE + 0x1000 * page))?;
         a.jmp(again)
     };

@@ -454,7 +454,7 @@ impl<'a> Lowering<'a> {
             Class::Branch => self.branch(op, i),
             Class::Counted(counted) => self.counted(op, i, counted),
             Class::Call if self.guest.details[op].is_joint => {
-                _ = self.push_return(op, 8, i.next_ip())
+                _ = self.push_return(op, 8, i.next_ip());
             }
             Class::Return if self.guest.details[op].is_joint => self.inline_return(op),
             Class::Call => self.call(op, i),
