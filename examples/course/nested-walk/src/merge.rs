@@ -1,5 +1,5 @@
 //! Merges all stages below the guest's into one, as a hypervisor does for hardware that supports
-//! only one: the answer to the exam question in the course notes.
+//! only one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

@@ -1,5 +1,4 @@
-//! The cost of a nested hypervisor on Arm, by the registers that it uses: the answer to the
-//! question in the course notes which accesses trap.
+//! The cost of a nested hypervisor on Arm, by the registers that it uses: which accesses trap.
 
 use comfy_table::{CellAlignment, Table, presets};
 use guest_paging::nested::{El2Access, El2Register, NestedSupport};
