@@ -45,5 +45,5 @@ pub(crate) const FAIL: u8 = 13;
 pub(crate) const SET_VARIABLE: u8 = 14;
 /// Opens and closes a path.
 pub(crate) const PROBE: u8 = 15;
-/// Waits a while for closed TCP connections to send their last data.
+/// Waits for closed TCP connections to send their last data.
 pub(crate) const DRAIN_NETWORK: u8 = 16;

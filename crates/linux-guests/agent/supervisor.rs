@@ -4,6 +4,7 @@
 //! does not depend on the run comes first.
 
 mod command;
+mod network;
 mod ports;
 mod processes;
 mod program;
@@ -21,8 +22,6 @@ use steps::{Fields, Steps};
 
 /// Several times Linux's limit for arguments and environment, which grow by quoting.
 const PLAN_MAX: usize = 32 << 20;
-const DRAIN_INTERVAL_MS: i64 = 20;
-const DRAIN_POLLS: u32 = 100;
 
 /// `device` is `ttyS` or `hvc` for the ports of stdout and stderr, or `None` at a terminal.
 pub fn main(device: Option<&CStr>) -> Result<()> {
@@ -94,7 +93,7 @@ fn follow(
             plan::WAIT => Ok(command.wait()?),
             plan::REPORT_DISCARDED => report_discarded(ports, fields.path()),
             plan::FINISH => command.finish(),
-            plan::DRAIN_NETWORK => drain_network(),
+            plan::DRAIN_NETWORK => network::drain(ports),
             plan::POWER_OFF => power_off(ports, fields.number(), fields.number()),
             plan::FAIL => fail(ports, fields.bytes(), result.err().unwrap_or(0)),
             plan::PROBE => syscall!(OPENAT, AT_FDCWD, fields.path()).map(close),
@@ -168,20 +167,6 @@ fn report_discarded(ports: &Ports, directory: &CStr) -> Result<()> {
             ports.report(format_args!("discarded {name}"));
         }
     });
-    Ok(())
-}
-
-/// The first pause is also for datagrams that wait for ARP.
-fn drain_network() -> Result<()> {
-    for _ in 0..DRAIN_POLLS {
-        sleep(DRAIN_INTERVAL_MS);
-        if read(AT_FDCWD, format_args!("/proc/net/sockstat"))?
-            .as_str()
-            .contains(" orphan 0 ")
-        {
-            break;
-        }
-    }
     Ok(())
 }
 

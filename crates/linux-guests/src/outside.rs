@@ -18,7 +18,7 @@ use machine::{ConnectionId, Nat, NatRequest, Section, StateError, UserAddresses,
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 
-use crate::share;
+use crate::{output, share};
 use datagrams::Datagrams;
 use links::Links;
 use ports::PortRequest;
@@ -37,6 +37,8 @@ struct ForwardedPort {
 
 /// A NAT backend on host sockets. 10.0.2.2 is the host. DNS queries to it or to 10.0.2.3 are
 /// forwarded to the host's name servers.
+///
+/// Dropping it waits up to 10 s for peers to accept the data that the guest has already sent.
 #[derive(Debug)]
 pub struct Outside {
     nat: Nat,
@@ -85,31 +87,25 @@ impl Outside {
 
     /// Gives the router, the guest and the name server these addresses.
     #[must_use]
-    pub fn with_addresses(self, addresses: UserAddresses) -> Self {
-        Self {
-            nat: Nat::with_addresses(addresses),
-            ..self
-        }
+    pub fn with_addresses(mut self, addresses: UserAddresses) -> Self {
+        self.nat = Nat::with_addresses(addresses);
+        self
     }
 
     /// Lets the guest connect to any address that this process can reach, including the host's own
     /// services.
     #[must_use]
-    pub fn allow_outbound(self) -> Self {
-        Self {
-            allows_outbound: true,
-            ..self
-        }
+    pub fn allow_outbound(mut self) -> Self {
+        self.allows_outbound = true;
+        self
     }
 
     /// Excludes the host's loopback interface, its other addresses and link-local addresses from
     /// [`allow_outbound`](Self::allow_outbound). Names are still resolved.
     #[must_use]
-    pub fn deny_host(self) -> Self {
-        Self {
-            allows_host: false,
-            ..self
-        }
+    pub fn deny_host(mut self) -> Self {
+        self.allows_host = false;
+        self
     }
 
     /// The former name of [`allow_outbound`](Self::allow_outbound).
@@ -295,6 +291,16 @@ impl Outside {
     }
 }
 
+impl Drop for Outside {
+    fn drop(&mut self) {
+        if !self.links.flush(&mut self.nat, FLUSH_TIMEOUT) {
+            output::complain(
+                "softmetal: reset a TCP connection whose peer did not read the guest's last data",
+            );
+        }
+    }
+}
+
 impl Wire for Outside {
     fn send(&mut self, frame: &[u8], now: u64) {
         self.sent_at = now;
@@ -353,6 +359,7 @@ fn as_link(socket: UnixStream) -> TcpStream {
 const DATAGRAMS: usize = 1 << 48;
 const LISTENERS: usize = 1 << 49;
 const DNS: usize = 1 << 50;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The polling intervals for a busy and an idle network.
 const BUSY_NS: u64 = 200_000;
 const QUIET_NS: u64 = 2_000_000;

@@ -1,14 +1,19 @@
 //! Forwards standard input to the guest.
 
 use std::io::{self, IsTerminal, Read};
+use std::sync::OnceLock;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::thread;
 
 use crossterm::terminal;
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::getpgrp;
 use rustix::termios::tcgetpgrp;
 
 use crate::signals;
+
+/// The error that has ended the command's input. The command itself only sees the end of a pipe.
+static READ_ERROR: OnceLock<io::Error> = OnceLock::new();
 
 /// Reads standard input on a thread. A terminal that feeds the console is in raw mode until drop.
 #[derive(Debug)]
@@ -67,15 +72,24 @@ impl Keyboard {
         }
         self.raw = self.for_console && is_terminal && signals::enter_raw_mode();
         let (sender, typed) = mpsc::sync_channel(READ_AHEAD);
+        let is_data = !self.for_console && !is_terminal;
         thread::spawn(move || {
             let mut bytes = [0; 4096];
-            while let Ok(count @ 1..) = io::stdin().read(&mut bytes) {
-                if sender.send(bytes[..count].to_vec()).is_err() {
-                    return;
+            loop {
+                match read_blocking(&mut bytes) {
+                    Ok(count @ 1..) if sender.send(bytes[..count].to_vec()).is_ok() => {}
+                    Err(error) if is_data => return drop(READ_ERROR.set(error)),
+                    _ => return,
                 }
             }
         });
         self.typed = Some(typed);
+    }
+
+    /// Describes the loss if an error has cut the command's input short.
+    pub(crate) fn lost() -> Option<String> {
+        let error = READ_ERROR.get()?;
+        Some(format!("its standard input could not be read: {error}"))
     }
 
     /// Takes new console input. Ctrl-A x quits, Ctrl-A s saves, and Ctrl-A twice sends Ctrl-A.
@@ -128,6 +142,19 @@ impl Drop for Keyboard {
     fn drop(&mut self) {
         if self.raw {
             let _ = terminal::disable_raw_mode();
+        }
+    }
+}
+
+/// Any process that shares standard input, such as Node.js or ssh, may make it non-blocking.
+fn read_blocking(bytes: &mut [u8]) -> io::Result<usize> {
+    loop {
+        match io::stdin().read(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                let _ = poll(&mut [PollFd::new(&io::stdin(), PollFlags::IN)], None);
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
         }
     }
 }

@@ -146,7 +146,13 @@ impl Session {
             .as_ref()
             .filter(|_| self.counter.is_none());
         let misdirected = names.and_then(StreamNames::lost);
-        for lost in self.console.lost().into_iter().chain(misdirected) {
+        let losses = [
+            self.console.lost(),
+            misdirected,
+            self.status.lost(),
+            Keyboard::lost(),
+        ];
+        for lost in losses.into_iter().flatten() {
             verdict = format!("{verdict}, but {lost}");
             code = code.max(FAILURE);
         }

@@ -31,6 +31,7 @@ struct StatusState {
     code: Option<u8>,
     illegal_instruction: bool,
     refused_allocation: bool,
+    has_unsent_data: bool,
     wants_time: bool,
     has_set_time: bool,
     discarded: Vec<String>,
@@ -165,6 +166,12 @@ impl GuestStatus {
         self.state().refused_allocation
     }
 
+    /// Describes the loss if the guest has given up on a TCP peer.
+    pub(crate) fn lost(&self) -> Option<String> {
+        let text = "a TCP peer did not accept its last data: make the command wait for the peer";
+        self.state().has_unsent_data.then(|| text.to_owned())
+    }
+
     /// The first names in the home directory below which the command has changed something.
     pub(crate) fn discarded(&self) -> Vec<String> {
         self.state().discarded.clone()
@@ -228,6 +235,8 @@ impl Write for GuestStatus {
                 state.illegal_instruction = true;
             } else if line.contains(Streams::REFUSED_ALLOCATION) {
                 state.refused_allocation = true;
+            } else if line.contains(Streams::UNSENT_DATA) {
+                state.has_unsent_data = true;
             } else if line.contains(Streams::TIME_REQUEST) {
                 state.wants_time = true;
             } else if line.contains(Streams::TIME_SET) {

@@ -1,10 +1,10 @@
 //! Starts from a cached snapshot. Skipped without apt.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use test_support::require;
@@ -64,15 +64,16 @@ fn spare_devices_of_a_snapshot_serve_writable_directories() {
     assert!(files.iter().all(|file| file.exists()));
 }
 
-#[test]
-#[ignore = "system test"]
-fn connection_gets_the_data_that_was_sent_just_before_the_end() {
-    require!(program "apt-get");
-    require!(program "python3");
-    let script = "import socket
+/// Connects to a guest that queues `length` bytes and exits.
+fn connect_to_sender(length: u64) -> (Child, TcpStream) {
+    let script = &format!(
+        "import socket
+SO_SNDBUFFORCE = 32
 server = socket.create_server(('', 80))
+server.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, {length})
 print(flush=True)
-server.accept()[0].sendall(bytes(1 << 20))";
+server.accept()[0].sendall(bytes({length}))"
+    );
     let address = TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -81,9 +82,67 @@ server.accept()[0].sendall(bytes(1 << 20))";
     let mut command = boot(&[&forward, "--", "python3", "-Sc", script]);
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-    let received = io::copy(&mut TcpStream::connect(address).unwrap(), &mut io::sink());
+    (child, TcpStream::connect(address).unwrap())
+}
+
+#[test]
+#[ignore = "system test"]
+fn connection_gets_the_data_that_was_sent_just_before_the_end() {
+    require!(program "apt-get");
+    require!(program "python3");
+    let (mut child, mut peer) = connect_to_sender(1 << 20);
+    let received = io::copy(&mut peer, &mut io::sink());
     assert!(child.wait().unwrap().success());
     assert_eq!(received.unwrap(), 1 << 20);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_data_that_a_peer_never_accepts_fails_both_ends() {
+    require!(program "apt-get");
+    require!(program "python3");
+    let (mut child, mut peer) = connect_to_sender(32 << 20);
+    assert_eq!(child.wait().unwrap().code(), Some(1));
+    let error = io::copy(&mut peer, &mut io::sink()).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+}
+
+#[test]
+#[ignore = "system test"]
+fn non_blocking_input_is_read_to_its_end() {
+    require!(program "apt-get");
+    let (reader, mut writer) = io::pipe().unwrap();
+    rustix::io::ioctl_fionbio(&reader, true).unwrap();
+    let mut command = boot(&["--", "cat"]);
+    let mut child = command
+        .stdin(reader)
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    for line in [b"a\n", b"b\n"] {
+        let mut echo = [0; 2];
+        writer.write_all(line).unwrap();
+        child
+            .stdout
+            .as_mut()
+            .unwrap()
+            .read_exact(&mut echo)
+            .unwrap();
+        assert_eq!(&echo, line);
+    }
+    drop(writer);
+    assert!(child.wait().unwrap().success());
+}
+
+#[test]
+#[ignore = "system test"]
+fn unreadable_input_fails_the_run() {
+    require!(program "apt-get");
+    let mut command = boot(&["--", "cat"]);
+    command.stdin(File::open(".").unwrap());
+    let ended = RunOutput::from(command.output().unwrap());
+    assert_eq!(ended.code, Some(1));
+    assert!(ended.errors.contains("Is a directory"), "{ended:?}");
 }
 
 #[test]

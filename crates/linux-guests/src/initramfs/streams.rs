@@ -39,6 +39,8 @@ impl Streams {
     /// Reported before the exit code, with the full setup, if the kernel refused an allocation as
     /// too large.
     pub const REFUSED_ALLOCATION: &str = "refused";
+    /// Reported after the exit code if a TCP peer has not accepted the commands' last data.
+    pub const UNSENT_DATA: &str = "unsent";
     /// The line that the host sends on the control port when the reader of stdout has closed it.
     pub const OUTPUT_CLOSED: &str = "out";
     /// Like [`OUTPUT_CLOSED`](Self::OUTPUT_CLOSED), for stderr.

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read, Write};
 use std::net::Shutdown;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use machine::{ConnectionId, FromGuest, Nat};
 use mio::event::Event;
@@ -127,6 +128,29 @@ impl Links {
             self.all.remove(&id);
         }
     }
+
+    /// Closes all connections, after relaying the data that the NAT has acknowledged to the guest.
+    /// Returns `false` if a peer has not accepted its data in time.
+    pub(super) fn flush(&mut self, nat: &mut Nat, timeout: Duration) -> bool {
+        let started = Instant::now();
+        self.buffer.resize(BUFFER, 0);
+        loop {
+            self.all.retain(|&id, link| {
+                let was_blocked = !std::mem::replace(&mut link.can_write, true);
+                let is_active =
+                    link.is_open && link.pass(id, nat, &mut self.buffer) == LinkState::Active;
+                let is_blocked = is_active && !link.can_write;
+                // The guest may have had more for a slow peer, which must not see a clean EOF then.
+                let is_truncated = (was_blocked || is_blocked) && !link.sent_eof_to_peer;
+                let _ = set_socket_linger(&link.socket, is_truncated.then_some(Duration::ZERO));
+                is_blocked
+            });
+            if self.all.is_empty() || started.elapsed() >= timeout {
+                return std::mem::take(&mut self.all).is_empty();
+            }
+            thread::sleep(FLUSH_INTERVAL);
+        }
+    }
 }
 
 impl Link {
@@ -198,6 +222,7 @@ impl Link {
     }
 }
 
+const FLUSH_INTERVAL: Duration = Duration::from_millis(10);
 const BUFFER: usize = 64 << 10;
 /// The number of poll tokens per guest.
 const TOKENS: usize = 1 << 40;

@@ -1,0 +1,59 @@
+//! Lets closed TCP connections send their last data before the guest powers off.
+
+use super::ports::Ports;
+use crate::linux::*;
+
+const POLL_INTERVAL_MS: i64 = 20;
+/// For connections that have sent all their data, and only await the end of the handshake.
+const CLOSE_TIMEOUT_MS: i64 = 2000;
+/// For peers that accept no more data.
+const STALL_TIMEOUT_MS: i64 = 10_000;
+/// About 100,000 sockets.
+const TABLE_MAX: usize = 16 << 20;
+
+/// Waits as long as the peers accept data, and reports a loss to the host.
+pub fn drain(ports: &Ports) -> Result<()> {
+    let buffer = allocate(TABLE_MAX)?;
+    let (mut least, mut progress_at) = (u64::MAX, 0);
+    loop {
+        // The first pause is also for datagrams that wait for ARP.
+        sleep(POLL_INTERVAL_MS);
+        let counts = read(AT_FDCWD, format_args!("/proc/net/sockstat"))?;
+        if counts.as_str().contains(" orphan 0 ") {
+            return Ok(());
+        }
+        let unsent = unsent_in("tcp", buffer)? + unsent_in("tcp6", buffer).unwrap_or(0);
+        if unsent < least {
+            (least, progress_at) = (unsent, now_ms());
+        }
+        match (unsent, now_ms() - progress_at) {
+            (0, CLOSE_TIMEOUT_MS..) => return Ok(()),
+            (_, STALL_TIMEOUT_MS..) => {
+                ports.report(format_args!("unsent"));
+                return Ok(());
+            }
+            _ => {}
+        }
+    }
+}
+
+fn unsent_in(table: &str, buffer: &mut [u8]) -> Result<u64> {
+    let file = open(AT_FDCWD, format_args!("/proc/net/{table}"), O_RDONLY)?;
+    let length = read_full(file, buffer);
+    close(file);
+    let rows = str::from_utf8(&buffer[..length?]).map_err(|_| EINVAL)?;
+    Ok(rows.lines().filter_map(unsent_of).sum())
+}
+
+/// The bytes that a peer outside the guest has not acknowledged.
+fn unsent_of(row: &str) -> Option<u64> {
+    let fields = row.split_ascii_whitespace();
+    let mut fields = fields.filter_map(|field| Some(field.split_once(':')?.0));
+    let (local, remote, queued) = (fields.nth(1)?, fields.next()?, fields.next()?);
+    // Addresses are little-endian, so this is 127.0.0.0/8.
+    if local == remote || remote.ends_with("7F") {
+        return None;
+    }
+    // The FIN counts as one byte.
+    u64::from_str_radix(queued, 16).ok()?.checked_sub(1)
+}
