@@ -1,6 +1,8 @@
 //! Compares traces and widened pins with the interpreter. Small thresholds and budgets make units
 //! hot at once.
 
+mod random;
+
 use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
