@@ -24,11 +24,14 @@ struct Entry {
     directory: Option<Inode>,
     path: PathBuf,
     file: Option<Inode>,
+    /// The directory cannot be searched, so the rest of the path is unknown.
+    is_denied: bool,
 }
 
 impl Export {
     /// Makes the host's directory `path` read-only for the guest, also if it does not exist yet.
-    /// The guest can neither remove nor replace the directories and links that lead to it.
+    /// The guest can neither remove nor replace the directories and links that lead to it. While one
+    /// of this user's directories among them cannot be searched, it can change nothing else.
     ///
     /// Hard links and bind mounts that the host makes of files *inside* it are not protected.
     ///
@@ -53,7 +56,22 @@ impl Export {
 
     /// Fails with `EROFS` unless the guest may change `file`, or give it another name.
     pub(crate) fn check_writable(&self, file: &File) -> Result<()> {
-        self.check(file, &|_| false)
+        // The guest may undo its `chmod`.
+        self.check(file, &|entries| {
+            self.unsearchable(entries)
+                .is_some_and(|parent| !file.metadata().is_ok_and(|own| inode(&own) == parent))
+        })
+    }
+
+    /// A directory on a protected path whose search permission the guest could have removed. With
+    /// root's rights it still gets past that, to files that can no longer be recognized.
+    fn unsearchable(&self, entries: &[Entry]) -> Option<Inode> {
+        let denied = entries.iter().find(|entry| entry.is_denied)?;
+        let parent = denied.path.parent()?.symlink_metadata();
+        // Another run may just have changed a mode further up.
+        denied
+            .directory
+            .filter(|_| !parent.is_ok_and(|parent| parent.uid() != self.user))
     }
 
     /// Fails with `EROFS` unless the guest may add, remove or replace `name`. With `is_mkdir`, it
@@ -63,6 +81,9 @@ impl Export {
             let Ok(parent) = directory.metadata().map(|found| inode(&found)) else {
                 return true;
             };
+            if self.unsearchable(entries).is_some() {
+                return true;
+            }
             let skipped = if is_mkdir {
                 entries.len().saturating_sub(1)
             } else {
@@ -120,12 +141,16 @@ fn resolve(path: &Path) -> Vec<Entry> {
             b".." => at.parent().unwrap_or(&at).to_owned(),
             _ => at.join(&name),
         };
-        let found = path.symlink_metadata().ok();
+        let found = path.symlink_metadata();
+        let is_denied =
+            matches!(&found, Err(error) if error.kind() == io::ErrorKind::PermissionDenied);
+        let found = found.ok();
         let file = found.as_ref().map(inode);
         entries.push(Entry {
             directory: directory.filter(|_| name != "/" && name != ".."),
             path: path.clone(),
             file,
+            is_denied,
         });
         let link = found.filter(|found| found.is_symlink() && links < LINKS_MAX);
         match link.and_then(|_| path.read_link().ok()) {

@@ -313,3 +313,26 @@ fn missing_protected_directory_cannot_be_created() {
         fs::remove_dir_all(top.path().join("parent")).unwrap();
     }
 }
+
+#[test]
+fn unsearchable_parent_does_not_lift_the_protection() {
+    let top = tempfile::tempdir().unwrap();
+    let path = top.path().to_owned();
+    let thread = std::thread::spawn(move || {
+        if geteuid().is_root() {
+            chown(&path, Some(65534), None).unwrap();
+            rustix::thread::set_thread_uid(Uid::from_raw(65534)).unwrap();
+        }
+        fs::create_dir_all(path.join("home/real/cache")).unwrap();
+        std::os::unix::fs::symlink("real", path.join("home/link")).unwrap();
+        let export = protecting(&path, &path.join("home/link/cache"));
+        let [home, real, cache] =
+            ["home", "home/real", "home/real/cache"].map(|path| find(&export, path).unwrap());
+        export.set_mode(&home, 0).unwrap();
+        let moved = export.rename((&real, b"cache"), (&real, b"moved"), RenameFlags::empty());
+        let changed = export.set_mode(&cache, 0o777);
+        export.set_mode(&home, 0o700).unwrap();
+        assert_eq!([moved, changed], [Err(Errno::ROFS); 2]);
+    });
+    thread.join().unwrap();
+}

@@ -38,27 +38,47 @@ pub fn directory() -> Result<PathBuf> {
 
 /// The directories that no guest may change, in each cache that a later run could choose.
 pub(crate) fn protected_directories() -> Vec<PathBuf> {
-    let below = |(place, _): (PathBuf, bool)| match place.join("CACHEDIR.TAG").exists() {
+    let target = build_directory();
+    let below = |(place, _): (PathBuf, bool)| match Some(&place) == target.as_ref() {
         // Nested VMs use the packages in a shared build directory, and need its lock file.
         true => vec![place.join("guests/private"), place.join("guests/warm")],
         false => vec![place],
     };
-    candidates().into_iter().flat_map(below).collect()
+    let mut all: Vec<_> = candidates().into_iter().flat_map(below).collect();
+    // That run may have neither XDG_CACHE_HOME nor TMPDIR.
+    all.extend(
+        home_cache()
+            .filter(|dir| dir.is_absolute())
+            .map(|dir| dir.join("softmetal")),
+    );
+    all.push(own_directory(Path::new("/tmp")));
+    all.sort_unstable();
+    all.dedup();
+    all
+}
+
+fn build_directory() -> Option<PathBuf> {
+    let program = env::current_exe().ok()?;
+    let mut dirs = program.ancestors();
+    Some(dirs.find(|path| path.join("CACHEDIR.TAG").exists())?.into())
+}
+
+fn home_cache() -> Option<PathBuf> {
+    Some(PathBuf::from(env::var_os("HOME")?).join(".cache"))
+}
+
+fn own_directory(shared: &Path) -> PathBuf {
+    shared.join(format!("softmetal-{}", geteuid().as_raw()))
 }
 
 /// The candidate directories in order, each with whether other users share its parent.
 fn candidates() -> Vec<(PathBuf, bool)> {
-    let program = env::current_exe().unwrap_or_default();
-    let mut dirs = program.ancestors();
-    let target = dirs.find(|path| path.join("CACHEDIR.TAG").exists());
-    let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".cache"));
     let named = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let cache = named.or_else(home).filter(|dir| dir.is_absolute());
-    let own = env::temp_dir().join(format!("softmetal-{}", geteuid().as_raw()));
+    let cache = named.or_else(home_cache).filter(|dir| dir.is_absolute());
     let candidates = [
-        target.map(|dir| (dir.to_path_buf(), false)),
+        build_directory().map(|dir| (dir, false)),
         cache.map(|dir| (dir.join("softmetal"), false)),
-        Some((own, true)),
+        Some((own_directory(&env::temp_dir()), true)),
     ];
     candidates.into_iter().flatten().collect()
 }

@@ -315,6 +315,8 @@ fn cache_is_read_only_in_a_writable_share() {
         return;
     };
     account.succeed("mkdir -p ~/.cache/softmetal; echo kept > ~/.cache/softmetal/file");
+    // Users add this tag for their backups. It does not make the cache a build directory.
+    account.succeed("touch ~/.cache/softmetal/CACHEDIR.TAG");
     for protocol in ["virtio-fs", "9p"] {
         let ended = account.succeed(&format!(
             "$RUN --share ~ --share-protocol {protocol} -- sh -c 'cd ~/.cache; touch other
