@@ -217,7 +217,7 @@ impl Directory {
         let previous = self.activities.remove(&request.pid);
         match previous {
             Some(Activity::Searching(parent)) => self.check_cached_name(request, parent)?,
-            Some(Activity::Leasing { parent, node }) => self.leases.confirm(parent, node, self.now),
+            Some(Activity::Leasing { parent, node }) => self.leases.confirm(parent, node),
             _ => {}
         }
         match request.opcode {
@@ -383,6 +383,7 @@ impl Server for Directory {
         request: Request<'_>,
         reply: &mut Vec<u8>,
     ) -> core::result::Result<(), u16> {
+        self.leases.advance(request.now.saturating_sub(self.now));
         self.now = request.now;
         if std::mem::take(&mut self.lacks_watches) {
             self.watch_restored_nodes();

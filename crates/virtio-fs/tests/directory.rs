@@ -615,10 +615,12 @@ fn parent_waits_while_a_leased_name_is_outdated() {
         if is_restored {
             share.server.restore(&state).unwrap();
         }
-        for expected in [Err(RETRY), Err(RETRY), Ok(())] {
-            assert_eq!(search(&mut share), expected);
-            share.now += 20_000_000;
+        // The first step is a stopped VMM.
+        for milliseconds in [2000, 5, 5, 5, 5, 5] {
+            assert_eq!(search(&mut share), Err(RETRY));
+            share.now += milliseconds * 1_000_000;
         }
+        assert_eq!(search(&mut share), Ok(()));
         assert_eq!(["f"; 5].map(|name| timeout(&mut share, name)), [0; 5]);
     }
 }
@@ -637,6 +639,7 @@ fn streams_bypass_the_cache_only_if_the_driver_can_map_them() {
             ("large", 1 << 20, 0, true),
             ("large", 1 << 20, 1, false),
             ("output", 0, 1, true),
+            ("output", 0, 0, true),
             ("db", 1 << 20, O_RDWR, false),
             ("db-journal", 0, O_RDWR, true),
         ] {
@@ -645,5 +648,23 @@ fn streams_bypass_the_cache_only_if_the_driver_can_map_them() {
             let flags = word(&share.ask(14, node, &[access], "").unwrap(), 8);
             assert_eq!(flags & 1 != 0, is_stream && has_streams, "{name}");
         }
+    }
+}
+
+#[test]
+fn uncached_write_outdates_pages_that_were_only_read() {
+    for (flags, expected) in [(0, Err(RETRY)), (O_APPEND, Ok(()))] {
+        let mut share = Share::new(false);
+        share.server = share.server.with_refresh_agent();
+        let (minor, access) = if flags == 0 { (41, O_RDWR) } else { (37, 0) };
+        let init = [7 | minor << 32, 1 << 62, 1 << 4];
+        share.ask(26, 0, &init, "").unwrap();
+        let node = share.find("a");
+        let [writer, reader] = [1 | flags, access].map(|flags| share.open(node, flags).unwrap());
+        share.ask(3, node, &[1, reader], "").unwrap();
+        share.ask(15, node, &[reader, 0, 4096], "").unwrap();
+        let written = share.ask(16, node, &[writer, 3, 1, 0, flags], "x");
+        assert_eq!(written.map(drop), expected);
+        assert_eq!(share.server.outdated_files().len(), 1);
     }
 }

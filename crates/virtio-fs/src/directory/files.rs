@@ -84,8 +84,9 @@ impl Directory {
         let pages = &self.nodes.get(id)?.pages;
         let bypasses_cache = is_stream || purpose == Purpose::Append;
         let may_be_mapped = match is_stream {
-            // Linux has written and dropped these pages, but a fault may have read them again.
-            true => pages.is_mapped && offset < pages.read_end,
+            // Linux has written and dropped these pages, but another thread may have read them
+            // again, and mapping them then causes no request.
+            true => offset < pages.read_end,
             false => pages.is_mapped || pages.is_mappable_from(offset),
         };
         let bypasses_mapping = bypasses_cache
@@ -109,7 +110,8 @@ impl Directory {
             }
             if is_stream {
                 self.remove_capabilities(&file)?;
-                // A `read` may have done the same, and a later mapping would keep its pages.
+            } else if bypasses_cache {
+                // The cached last page lacks this append, and may be mapped without a request.
                 let pages = &mut self.nodes.get(id)?.pages;
                 pages.expected = pages.expected.filter(|_| offset >= pages.read_end);
             }

@@ -16,6 +16,9 @@ use super::{Activity, Directory, POSTPONE};
 const TERM_NS: u64 = 30_000_000;
 /// The timeout begins when the thread handles the reply, which only its next request proves.
 const UNCONFIRMED_NS: u64 = 1_000_000_000;
+/// The guest's jiffies stand still while the host stops the vCPU that counts them, and another one
+/// takes over only after five ticks of its own. So a pause between requests counts as about a tick.
+const STEP_MAX_NS: u64 = 5_000_000;
 /// Each lease costs a `statx` in its parent's GETATTR, so a walk that visits each directory once
 /// gets none.
 const LOOKUPS_MIN: u8 = 4;
@@ -24,6 +27,8 @@ const DIRECTORIES_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Leases {
+    /// The clock of all terms.
+    now: u64,
     by_parent: FxHashMap<u64, Vec<Lease>>,
     lookups: FxHashMap<Identity, u8>,
     /// Parents in which the host has changed a leased name. They stop the guest only once.
@@ -52,7 +57,12 @@ impl Lease {
 }
 
 impl Leases {
-    fn grant(&mut self, name: Name<'_>, node: u64, identity: Identity, now: u64) -> bool {
+    pub(super) fn advance(&mut self, elapsed_ns: u64) {
+        self.now += elapsed_ns.min(STEP_MAX_NS);
+    }
+
+    fn grant(&mut self, name: Name<'_>, node: u64, identity: Identity) -> bool {
+        let now = self.now;
         if self.lookups.len() >= DIRECTORIES_MAX {
             self.lookups.clear();
             self.contended.clear();
@@ -80,10 +90,10 @@ impl Leases {
     }
 
     /// Notes that a thread which got a lease has made another request.
-    pub(super) fn confirm(&mut self, parent: u64, node: u64, now: u64) {
+    pub(super) fn confirm(&mut self, parent: u64, node: u64) {
         let siblings = self.by_parent.get_mut(&parent).into_iter().flatten();
         for lease in siblings.filter(|lease| lease.node == node) {
-            (lease.since, lease.unconfirmed) = (now, lease.unconfirmed.saturating_sub(1));
+            (lease.since, lease.unconfirmed) = (self.now, lease.unconfirmed.saturating_sub(1));
         }
     }
 
@@ -107,11 +117,11 @@ impl Leases {
         Some(lease)
     }
 
-    /// The parent, name and node of each lease that is live at `now`.
-    pub(super) fn state(&self, now: u64) -> Vec<LeaseState> {
+    /// The parent, name and node of each live lease.
+    pub(super) fn state(&self) -> Vec<LeaseState> {
         let mut all = Vec::new();
         for (&parent, siblings) in &self.by_parent {
-            let live = siblings.iter().filter(|lease| lease.is_live(now));
+            let live = siblings.iter().filter(|lease| lease.is_live(self.now));
             all.extend(live.map(|lease| (parent, lease.name.clone(), lease.node)));
         }
         all.sort_unstable();
@@ -131,7 +141,7 @@ impl Directory {
             && self.nodes.peek(id).is_some_and(|node| {
                 node.kind.is_dir()
                     && node.caching == Caching::Never
-                    && self.leases.grant(name, id, node.identity(), self.now)
+                    && self.leases.grant(name, id, node.identity())
             });
         if is_granted {
             self.note_activity(
@@ -151,8 +161,8 @@ impl Directory {
             return Ok(());
         };
         siblings.retain_mut(|lease| {
-            lease.since = lease.since.min(self.now);
-            lease.is_live(self.now)
+            lease.since = lease.since.min(self.leases.now);
+            lease.is_live(self.leases.now)
         });
         let directory = self.nodes.directory(parent)?;
         let is_current = |lease: &Lease| {

@@ -197,8 +197,8 @@ impl Directory {
     /// cache, each `read` or `write` is one request instead of two or three, and allocates no
     /// pages. A wrong guess costs only time.
     fn is_stream(&self, id: u64, purpose: Purpose, size: u64) -> bool {
-        let is_unused = |node: &&Node| node.opens == 0 && node.caching == Caching::Never;
-        let Some(node) = self.nodes.peek(id).filter(is_unused) else {
+        let is_data = |node: &&Node| node.caching == Caching::Never;
+        let Some(node) = self.nodes.peek(id).filter(is_data) else {
             return false;
         };
         let name = node.names.first().map_or(&[][..], |name| &name.1);
@@ -206,7 +206,11 @@ impl Directory {
         let is_module = || name.split(|&byte| byte == b'.').any(|part| part == b"ko");
         self.has_streams
             && match purpose {
-                Purpose::Read => size >= STREAM_SIZE_MIN && !is_module(),
+                Purpose::Read if is_module() => false,
+                // Each write of a stream would wait for the agent to drop this reader's pages.
+                Purpose::Read if node.write_only_opens > 0 => true,
+                _ if node.opens > 0 => false,
+                Purpose::Read => size >= STREAM_SIZE_MIN,
                 Purpose::Write => true,
                 Purpose::ReadWrite => name.ends_with(b"-journal"),
                 Purpose::Append | Purpose::Refresh => false,
@@ -230,6 +234,10 @@ impl Directory {
         };
         let is_valid = self.revalidate(id, &status)?;
         let node = self.nodes.get(handle.node)?;
+        if is_stream && node.opens == 0 {
+            // Linux drops the pages of earlier opens.
+            node.pages.read_end = 0;
+        }
         let flags = match handle.purpose {
             Purpose::Refresh => {
                 node.pages.has_pages = false;

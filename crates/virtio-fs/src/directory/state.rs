@@ -103,7 +103,7 @@ impl Directory {
             has_agent: self.agent.exists,
             has_overlay: guest.watches.has_overlay,
             has_streams: self.has_streams,
-            leases: self.leases.state(self.now),
+            leases: self.leases.state(),
             root_locks: self.held_locks(ROOT),
             latest_node: self.nodes.latest,
             latest_handle: self.handles.latest,
