@@ -181,12 +181,12 @@ fn hot_call_and_its_return_are_one_unit() {
 
 #[test]
 fn write_pin_is_not_widened_over_a_read_only_page() {
-    // Reads page 1, and writes pages 0 and 2 in turn. Iteration 300 writes page 1.
+    // Reads page 1, and writes pages 0 and 2 in turn. Iteration 310 writes page 1.
     let program = |a: &mut CodeAssembler| {
         a.inc(ecx)?;
         a.xor(ebx, 0x2000)?;
         a.lea(eax, ptr(rbx + 0x1000))?;
-        a.cmp(ecx, 300)?;
+        a.cmp(ecx, 310)?;
         a.cmovb(eax, ebx)?;
         a.mov(edx, dword_ptr(TABLE + 0x1000))?;
         a.mov(dword_ptr(rax + TABLE), ecx)?;
@@ -196,7 +196,8 @@ fn write_pin_is_not_widened_over_a_read_only_page() {
     guest.load(CODE, &assembled(64, CODE, |a| program(a).unwrap()));
     guest.load_words(PAGE_TABLE + 8, 8, &[(FRAMES + 0x1000) | 1]);
     guest.cpu.jit_mut().set_threshold(Some(1));
+    // That iteration must not be at the end of a budget, which the interpreter runs.
     let mut exits = (0..20).map(|_| guest.run_for(200));
     assert!(exits.any(|exit| exit == ExitReason::Shutdown));
-    assert_eq!((guest.gpr(1), guest.read_u32(FRAMES + 0x1000)), (300, 0));
+    assert_eq!((guest.gpr(1), guest.read_u32(FRAMES + 0x1000)), (310, 0));
 }
