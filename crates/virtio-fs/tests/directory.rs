@@ -668,3 +668,19 @@ fn uncached_write_outdates_pages_that_were_only_read() {
         assert_eq!(share.server.outdated_files().len(), 1);
     }
 }
+
+#[test]
+fn growth_on_the_host_outdates_a_file_without_pages() {
+    let mut share = Share::new(false);
+    let node = share.find("a");
+    share.open(node, 0).unwrap();
+    let writer = share.open(node, 1 | O_APPEND).unwrap();
+    let append = [writer, 3, 1, 0, O_APPEND];
+    share.ask(16, node, &append, "x").unwrap();
+    assert!(share.server.outdated_files().is_empty());
+    fs::write(share.path.join("a"), "longer").unwrap();
+    let [alias] = share.server.outdated_files().try_into().unwrap();
+    assert_eq!(share.find(&alias), node);
+    share.open(node, 0).unwrap();
+    assert!(share.server.outdated_files().is_empty());
+}

@@ -56,11 +56,8 @@ impl OpenFile {
     }
 
     fn is_outdated(&self) -> bool {
-        self.has_pages
-            && self
-                .file
-                .upgrade()
-                .is_some_and(|file| current_stamp(&file) != self.expected)
+        let file = self.file.upgrade();
+        file.is_some_and(|file| has_changed(&file, self.expected, self.has_pages))
     }
 
     /// The refresh after which `barrier` holds, unless it holds already.
@@ -70,6 +67,8 @@ impl OpenFile {
         let is_needed = match barrier {
             _ if may_be_mapped && self.is_writable => true,
             Barrier::Release => false,
+            // The guest knows the size after its own write.
+            Barrier::Acquire if matches!(scope, Scope::File(_)) && !self.has_pages => false,
             Barrier::Acquire => may_be_mapped && !self.is_program || self.is_outdated(),
         };
         let target = self.started + u64::from(is_needed);
@@ -314,9 +313,15 @@ impl Directory {
 }
 
 fn is_outdated(node: &Node) -> bool {
-    node.pages.has_pages
-        && node
-            .open
-            .first()
-            .is_some_and(|file| current_stamp(file) != node.pages.expected)
+    let file = node.open.first();
+    file.is_some_and(|file| has_changed(file, node.pages.expected, node.pages.has_pages))
+}
+
+/// Even without pages the guest caches the size, at which `splice` and page faults stop.
+fn has_changed(file: &File, expected: Option<Stamp>, has_pages: bool) -> bool {
+    match (current_stamp(file), expected) {
+        (current, _) if has_pages => current != expected,
+        (Some(((size, _), _)), Some(((known, _), _))) => size > known,
+        _ => false,
+    }
 }
