@@ -7,6 +7,7 @@ use std::thread;
 
 use crossterm::terminal;
 use rustix::event::{PollFd, PollFlags, poll};
+use rustix::fs::{FileType, fstat};
 use rustix::process::getpgrp;
 use rustix::termios::tcgetpgrp;
 
@@ -154,9 +155,16 @@ fn read_blocking(bytes: &mut [u8]) -> io::Result<usize> {
                 let _ = poll(&mut [PollFd::new(&io::stdin(), PollFlags::IN)], None);
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if is_unconnected(&error) => return Ok(0),
             result => return result,
         }
     }
+}
+
+/// A service's standard input may be its listening socket, which has no data to lose.
+fn is_unconnected(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::EINVAL))
+        && fstat(io::stdin()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_socket())
 }
 
 /// Whether this job is in the foreground. True if stdin is not our controlling terminal.

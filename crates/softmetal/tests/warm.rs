@@ -3,6 +3,7 @@
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::process::{Child, Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -143,6 +144,43 @@ fn unreadable_input_fails_the_run() {
     let ended = RunOutput::from(command.output().unwrap());
     assert_eq!(ended.code, Some(1));
     assert!(ended.errors.contains("Is a directory"), "{ended:?}");
+}
+
+#[test]
+#[ignore = "system test"]
+fn listening_socket_is_an_empty_input() {
+    require!(program "apt-get");
+    let socket = OwnedFd::from(TcpListener::bind("127.0.0.1:0").unwrap());
+    let ended = boot(&["--", "cat"]).stdin(socket).output().unwrap();
+    assert!(ended.status.success(), "{ended:?}");
+}
+
+#[test]
+#[ignore = "system test"]
+fn filter_with_a_reused_pid_finishes() {
+    require!(program "apt-get");
+    let script = "echo 1 > /proc/sys/kernel/ns_last_pid
+        exec > >(while [ -e /proc/$$ ]; do :; done; sort | cat); echo last";
+    let ended = boot(&["--", "bash", "-c", script]).output().unwrap();
+    assert_eq!(ended.stdout, b"last\n", "{ended:?}");
+}
+
+#[test]
+#[ignore = "system test"]
+fn named_module_selects_its_kernel() {
+    require!(program "apt-get");
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("old.ko"), "\0vermagic=6.1.0-9-amd64 SMP").unwrap();
+    fs::write(dir.path().join("new.ko"), "\0vermagic=6.12.9-amd64 SMP").unwrap();
+    let release = |setup: &str, module: &str| {
+        let script = format!(": {module}; uname -r");
+        let mut command = boot(&["--setup", setup, "--", "sh", "-c", &script]);
+        let ended = command.current_dir(&dir).output().unwrap();
+        assert!(ended.status.success(), "{ended:?}");
+        String::from_utf8(ended.stdout).unwrap()
+    };
+    assert_eq!(release("full", "old.ko"), release("minimal", ""));
+    assert_eq!(release("full", "new.ko"), release("full", ""));
 }
 
 #[test]

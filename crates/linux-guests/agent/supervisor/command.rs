@@ -4,7 +4,7 @@
 //! command's processes, as Ctrl-C does. The supervisor blocks every signal.
 
 use super::ports::{self, CONSOLE, Ports};
-use super::processes;
+use super::processes::{self, Leader};
 use super::streams::{Input, Output};
 use crate::linux::*;
 
@@ -29,8 +29,7 @@ pub struct Command<'a> {
     /// The command's stdin, stdout and stderr.
     streams: [Fd; 3],
     buffer: &'static mut [u8],
-    /// Zero in that process itself.
-    leader: i64,
+    leader: Leader,
     code: Option<i32>,
     /// The host has sent a signal, and the grace period lasts.
     is_signalled: bool,
@@ -57,7 +56,7 @@ impl<'a> Command<'a> {
             outputs,
             streams,
             buffer: allocate(PIPE_CAPACITY)?,
-            leader: 0,
+            leader: Leader::default(),
             code: None,
             is_signalled: false,
         })
@@ -71,19 +70,19 @@ impl<'a> Command<'a> {
         if is_joined {
             self.streams[2] = self.streams[1];
         }
-        self.leader = syscall!(FORK)?;
-        if self.leader == 0 {
+        self.leader = Leader::fork()?;
+        if self.leader.pid == 0 {
             set_oom_score(b"0");
             for (number, stream) in (0..).zip(self.streams) {
                 syscall!(DUP2, stream, number)?;
             }
             self.ports.report(format_args!("started"));
         }
-        Ok(self.leader)
+        Ok(self.leader.pid)
     }
 
     pub fn wait(&mut self) -> Result<()> {
-        if self.leader == 0 {
+        if self.leader.pid == 0 {
             return Err(CANNOT_EXECUTE);
         }
         while self.code.is_none() {
@@ -130,7 +129,8 @@ impl<'a> Command<'a> {
     fn await_cleanup(&mut self) -> Result<()> {
         let own_group = syscall!(GETPGRP)?;
         processes::for_each(self.leader, |pid, group| {
-            if group > own_group && group != self.leader {
+            let is_new = group > own_group || pid < self.leader.pid;
+            if is_new && group != own_group && group != self.leader.pid {
                 signal_and_continue(pid, SIGTERM);
             }
         });
@@ -233,7 +233,7 @@ impl<'a> Command<'a> {
                 self.is_signalled = true;
                 signal_and_continue(0, signal);
                 // A command such as `timeout` leads a process group of its own.
-                signal_and_continue(-self.leader, signal);
+                signal_and_continue(-self.leader.pid, signal);
             }
             _ => {}
         }
@@ -244,7 +244,7 @@ impl<'a> Command<'a> {
         let mut status = 0_i32;
         while let Ok(pid @ 1..) = syscall!(WAIT4, -1, &mut status, WNOHANG) {
             match status & 0x7f {
-                _ if pid != self.leader => {}
+                _ if pid != self.leader.pid => {}
                 0 => self.code = Some(status >> 8),
                 // Stopped after `PTRACE_TRACEME`.
                 0x7f => {}

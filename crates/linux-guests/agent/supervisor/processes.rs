@@ -7,18 +7,48 @@ use crate::linux::*;
 /// In `/proc`, a process's offset is at least its ID plus this.
 const FIRST_PROCESS_ENTRY: i64 = 256;
 const PF_KTHREAD: i64 = 0x20_0000;
+/// The unit of a process's start time.
+const TICK_MS: i64 = 10;
+
+/// The command's first process.
+#[derive(Clone, Copy, Default)]
+pub struct Leader {
+    /// Zero in that process itself.
+    pub pid: i64,
+    start_tick: i64,
+}
+
+impl Leader {
+    pub fn fork() -> Result<Self> {
+        let start_tick = now_ms() / TICK_MS;
+        syscall!(FORK).map(|pid| Self { pid, start_tick })
+    }
+}
 
 /// Calls `visit` with the ID and group of each live process since `leader`.
-pub fn for_each(leader: i64, mut visit: impl FnMut(i64, i64)) {
-    for_each_number(format_args!("/proc"), FIRST_PROCESS_ENTRY + leader, |pid| {
-        if let Some(group) = (pid >= leader).then(|| group_if_live(pid)).flatten() {
+pub fn for_each(leader: Leader, mut visit: impl FnMut(i64, i64)) {
+    // Lower IDs are reused after a wrap or a write to `ns_last_pid`. Most are kernel threads, which
+    // `getpgid` rules out much faster than `/proc`. `tgkill` rules out a process's other threads.
+    let own = syscall!(GETPID).unwrap_or(0);
+    for pid in (2..leader.pid).filter(|&pid| pid != own) {
+        if let Ok(group @ 1..) = syscall!(GETPGID, pid)
+            && syscall!(TGKILL, pid, pid, 0).is_ok()
+            // The setup may have started a daemon in the leader's tick.
+            && group_if_live(pid, leader.start_tick + i64::from(group != own)).is_some()
+        {
+            visit(pid, group);
+        }
+    }
+    let offset = FIRST_PROCESS_ENTRY + leader.pid;
+    for_each_number(format_args!("/proc"), offset, |pid| {
+        if let Some(group) = (pid >= leader.pid).then(|| group_if_live(pid, 0)).flatten() {
             visit(pid, group);
         }
     });
 }
 
 /// Returns whether there is any such process.
-pub fn signal_all(leader: i64, signal: i64) -> bool {
+pub fn signal_all(leader: Leader, signal: i64) -> bool {
     let mut is_any_left = false;
     for_each(leader, |pid, _| {
         is_any_left |= syscall!(KILL, pid, signal).is_ok();
@@ -26,7 +56,7 @@ pub fn signal_all(leader: i64, signal: i64) -> bool {
     is_any_left
 }
 
-fn group_if_live(pid: i64) -> Option<i64> {
+fn group_if_live(pid: i64, since_tick: i64) -> Option<i64> {
     let stat = read(AT_FDCWD, format_args!("/proc/{pid}/stat")).ok()?;
     let mut parts = stat.as_bytes().rsplitn(2, |&byte| byte == b')');
     let (fields, name) = (str::from_utf8(parts.next()?).ok()?, parts.next()?);
@@ -34,12 +64,13 @@ fn group_if_live(pid: i64) -> Option<i64> {
     let field = |number: usize| fields.split(' ').nth(number - 2)?.parse::<i64>().ok();
     let (group, flags, threads) = (field(5)?, field(9)?, field(20)?);
     let is_dead = fields.starts_with(" Z") && threads <= 1;
-    (!is_dead && flags & PF_KTHREAD == 0 && !name.ends_with(b"(share-agent")).then_some(group)
+    let is_system = flags & PF_KTHREAD != 0 || name.ends_with(b"(share-agent");
+    (!is_dead && !is_system && field(22)? >= since_tick).then_some(group)
 }
 
 /// A filter, as in `exec > >(tee log)`, outlives the command, and has the last of its output. It is
 /// a process whose input is a pipe without writers, other than the command's own `input`.
-pub fn find_filter(leader: i64, input: Fd) -> Option<i64> {
+pub fn find_filter(leader: Leader, input: Fd) -> Option<i64> {
     let mut filter = None;
     for_each(leader, |pid, _| {
         if filter.is_none()
@@ -53,7 +84,7 @@ pub fn find_filter(leader: i64, input: Fd) -> Option<i64> {
     filter
 }
 
-fn has_writer(leader: i64, pipe: FileId) -> bool {
+fn has_writer(leader: Leader, pipe: FileId) -> bool {
     let mut is_found = false;
     for_each(leader, |pid, _| {
         for_each_number(format_args!("/proc/{pid}/fd"), 0, |file| {

@@ -20,6 +20,8 @@ impl Config {
     /// Adds the settings that a host program implies: the host's root, the current directory, and a
     /// script that starts it.
     pub(super) fn with_command(mut self) -> Result<Self> {
+        // Before the script gains the environment.
+        self.payload.has_distribution_module = self.names_distribution_module();
         if self.program.command.is_empty() {
             // A recording must not depend on this host's environment.
             let is_recorded = self.state.is_recorded();

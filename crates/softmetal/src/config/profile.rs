@@ -1,8 +1,14 @@
 //! The two kinds of guest.
 
+use std::path::Path;
+
+use machine::kernel;
 use machine::x86_dbt::{Cpuid, Features, Vendor};
 
 use super::{Config, CpuArg, Mode, ShareProtocol};
+
+const PREFERRED_KERNEL: &str = "6.12";
+const MODULE_SUFFIXES: [&str; 4] = [".ko", ".ko.gz", ".ko.xz", ".ko.zst"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Profile {
@@ -32,9 +38,32 @@ impl Config {
         let keeps_kernel = !self.mirrors_host()
             || self.state.is_recorded()
             || self.state.gdb.is_some()
+            || self.payload.has_distribution_module
             || self.payload.write_initrd.is_some()
             || self.storage.share_protocol == Some(ShareProtocol::P9Mmap);
-        (!keeps_kernel).then_some("6.12")
+        (!keeps_kernel).then_some(PREFERRED_KERNEL)
+    }
+
+    /// Whether the command line names module files, and none is known to be built for the preferred
+    /// kernel. Earlier releases gave such a command the distribution's kernel.
+    pub(super) fn names_distribution_module(&self) -> bool {
+        let command = self.program.command.iter().filter_map(|text| text.to_str());
+        let texts = command.chain(self.program.run.as_deref());
+        let is_separator = |c: char| c.is_whitespace() || "\"'`;&|()<>=,".contains(c);
+        let modules: Vec<_> = texts
+            .flat_map(|text| text.split(is_separator).chain([text]))
+            .filter(|word| MODULE_SUFFIXES.iter().any(|end| word.ends_with(end)))
+            .map(Path::new)
+            .collect();
+        let is_preferred = |module: &Path| {
+            let mut shares = self.shared_dirs().into_iter().flatten();
+            is_for_preferred_kernel(module)
+                || shares.any(|dir| {
+                    let inside = module.strip_prefix(&dir.at).unwrap_or(module);
+                    is_for_preferred_kernel(&dir.path.join(inside))
+                })
+        };
+        !modules.is_empty() && !modules.into_iter().any(is_preferred)
     }
 
     /// Seeds RDRAND if instructions will be executed twice: by a replay, by gdb going back, or by
@@ -66,6 +95,13 @@ impl Config {
         self.program.supervisor = self.program.run.is_some();
         self
     }
+}
+
+fn is_for_preferred_kernel(module: &Path) -> bool {
+    let magic = format!("vermagic={PREFERRED_KERNEL}.").into_bytes();
+    module.is_file()
+        && kernel::read_file(module)
+            .is_ok_and(|bytes| bytes.windows(magic.len()).any(|part| part == magic))
 }
 
 fn host_has_v3() -> bool {
