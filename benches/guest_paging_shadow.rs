@@ -6,7 +6,7 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use benches::Call;
-use guest_paging::nested::{self, Ground, Stage};
+use guest_paging::nested::{self, BackingMemory, Stage};
 use guest_paging::shadow::{
     Block, Config, Guest, MachineMap, Resolution, Shadow, SyncPolicy, WritePolicy,
 };
@@ -195,7 +195,7 @@ fn two_dimensions(rounds: u32) {
     };
     let ept = ept::Context::new(&capabilities, 0x8000 | 3 << 3 | 6);
     let pinned = PinnedMemory::new(&memory).unwrap();
-    let stack = Stage::new(1, &ept, Ground::new(&pinned, 1), ());
+    let stack = Stage::new(1, &ept, BackingMemory::new(&pinned, 1), ());
     let context = context(ROOT);
     let read = Access::new(AccessKind::Read, Privilege::User);
     let chase: Vec<u64> = (0..512).map(|_| black_box(0)).collect();

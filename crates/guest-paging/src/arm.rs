@@ -353,7 +353,7 @@ impl<const GRANULE: u8> Format for Arm<GRANULE> {
         (input.checked_shr(shift).unwrap_or(0) & bits(0, Self::INDEX_BITS - 1)) << 3
     }
 
-    fn passes(context: &Context, _: bool, level: u8, entry: u64) -> bool {
+    fn is_usable(context: &Context, _: bool, level: u8, entry: u64) -> bool {
         Self::is_valid(level, entry)
             && Self::address(entry) & context.too_wide == 0
             && (!Self::maps(level, entry) || entry & ACCESS_FLAG != 0)

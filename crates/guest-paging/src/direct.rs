@@ -210,10 +210,10 @@ impl<F: FnMut()> Direct<F> {
         if self.root == Some(frame) {
             return Ok(());
         }
-        let taken = self.take(memory, frame, FrameType::Table(4));
+        let taken = self.get_reference(memory, frame, FrameType::Table(4));
         self.counted(taken)?;
         if let Some(old) = self.root.replace(frame) {
-            self.drop_reference(memory, old, FrameType::Table(4));
+            self.put_reference(memory, old, FrameType::Table(4));
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The interface between the walker and a paging-structure format.
 
-use crate::{Exchange, Gpa, Place, TableMemory};
+use crate::{Exchange, Gpa, RegionHint, TableMemory};
 
 /// A format of paging structures, for instance 4-level paging.
 ///
@@ -31,7 +31,7 @@ pub(crate) trait Format {
 
     /// Returns whether the walk can use `entry` unchanged: it is present, has no reserved bit set,
     /// and is already marked as accessed if this walk sets flags.
-    fn passes(context: &Self::Context, marking: bool, level: u8, entry: Self::Entry) -> bool;
+    fn is_usable(context: &Self::Context, marking: bool, level: u8, entry: Self::Entry) -> bool;
 
     /// Fast check for an entry that references a table and [passes](Self::passes). `false` is
     /// inconclusive.
@@ -42,13 +42,13 @@ pub(crate) trait Format {
         level: u8,
         entry: Self::Entry,
     ) -> bool {
-        !Self::is_leaf(context, level, entry) && Self::passes(context, marking, level, entry)
+        !Self::is_leaf(context, level, entry) && Self::is_usable(context, marking, level, entry)
     }
 
     /// Fast check for a leaf that passes, except for its accessed flag. `false` is inconclusive.
     #[inline(always)]
     fn is_plain_leaf(context: &Self::Context, level: u8, entry: Self::Entry) -> bool {
-        Self::passes(context, false, level, entry)
+        Self::is_usable(context, false, level, entry)
     }
 
     /// Returns the fault for an absent or malformed `entry`, if it is one.
@@ -106,7 +106,7 @@ pub(crate) trait Format {
 pub(crate) trait Entry: Copy + Eq + Into<u64> {
     fn load<M: TableMemory>(memory: &M, at: Gpa) -> Result<Self, M::Error>;
 
-    fn peek<M: TableMemory>(memory: &M, place: Place, table: Gpa, offset: u64) -> Option<Self>;
+    fn peek<M: TableMemory>(memory: &M, hint: RegionHint, table: Gpa, offset: u64) -> Option<Self>;
 
     fn compare_exchange<M: TableMemory>(
         memory: &M,
@@ -123,8 +123,8 @@ impl Entry for u32 {
     }
 
     #[inline(always)]
-    fn peek<M: TableMemory>(memory: &M, place: Place, table: Gpa, offset: u64) -> Option<Self> {
-        memory.peek_u32(place, table, offset)
+    fn peek<M: TableMemory>(memory: &M, hint: RegionHint, table: Gpa, offset: u64) -> Option<Self> {
+        memory.peek_u32(hint, table, offset)
     }
 
     fn compare_exchange<M: TableMemory>(
@@ -144,8 +144,8 @@ impl Entry for u64 {
     }
 
     #[inline(always)]
-    fn peek<M: TableMemory>(memory: &M, place: Place, table: Gpa, offset: u64) -> Option<Self> {
-        memory.peek_u64(place, table, offset)
+    fn peek<M: TableMemory>(memory: &M, hint: RegionHint, table: Gpa, offset: u64) -> Option<Self> {
+        memory.peek_u64(hint, table, offset)
     }
 
     fn compare_exchange<M: TableMemory>(

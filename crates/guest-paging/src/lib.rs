@@ -4,6 +4,7 @@
 mod address;
 pub mod arm;
 mod bits;
+mod compat;
 pub mod direct;
 pub mod ept;
 mod format;
@@ -21,7 +22,9 @@ mod walk;
 pub mod x86;
 
 pub use address::{Gpa, Gva, Hpa};
-pub use memory::{Exchange, Place, SearchedMemory, TableMemory, Unbacked};
+#[doc(hidden)]
+pub use compat::Place;
+pub use memory::{Exchange, RegionHint, SearchedMemory, TableMemory, Unbacked};
 pub use observer::{Observer, Reference, ReferenceKind};
 pub use paging::{Paging, probe, walk};
 pub use pinned::{PinError, PinnedMemory, PinnedRegion};

@@ -37,16 +37,16 @@ pub trait TableMemory {
     /// Loads the 32-bit entry at byte `offset` of `table` if there is a fast way. `None` is
     /// inconclusive: the walk then calls [`load_u32`](Self::load_u32).
     #[inline(always)]
-    fn peek_u32(&self, place: Place, table: Gpa, offset: u64) -> Option<u32> {
-        let _ = place;
+    fn peek_u32(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u32> {
+        let _ = hint;
         self.load_u32(Gpa(table.0 + offset)).ok()
     }
 
     /// Loads the 64-bit entry at byte `offset` of `table` if there is a fast way. `None` is
     /// inconclusive: the walk then calls [`load_u64`](Self::load_u64).
     #[inline(always)]
-    fn peek_u64(&self, place: Place, table: Gpa, offset: u64) -> Option<u64> {
-        let _ = place;
+    fn peek_u64(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u64> {
+        let _ = hint;
         self.load_u64(Gpa(table.0 + offset)).ok()
     }
 
@@ -68,7 +68,7 @@ pub trait TableMemory {
 /// The memory region that a fast load checks. A walk tries one region for all its entries, then the
 /// other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Place {
+pub enum RegionHint {
     /// The memory region where tables are most likely.
     First,
     /// The next most likely memory region.
@@ -89,13 +89,13 @@ impl<M: TableMemory + ?Sized> TableMemory for &M {
     }
 
     #[inline(always)]
-    fn peek_u32(&self, place: Place, table: Gpa, offset: u64) -> Option<u32> {
-        (**self).peek_u32(place, table, offset)
+    fn peek_u32(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u32> {
+        (**self).peek_u32(hint, table, offset)
     }
 
     #[inline(always)]
-    fn peek_u64(&self, place: Place, table: Gpa, offset: u64) -> Option<u64> {
-        (**self).peek_u64(place, table, offset)
+    fn peek_u64(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u64> {
+        (**self).peek_u64(hint, table, offset)
     }
 
     fn compare_exchange_u32(&self, at: Gpa, current: u32, new: u32) -> Exchange<u32, Self::Error> {

@@ -10,7 +10,7 @@ use crate::x86::{
     self, Access, AccessKind, ErrorCode, PageFault, PagingMode, Privilege, Processor, Registers,
     Translation,
 };
-use crate::{Gpa, Gva, Observer, Paging, Place, TableMemory, WalkError};
+use crate::{Gpa, Gva, Observer, Paging, RegionHint, TableMemory, WalkError};
 pub use crate::{probe, walk};
 
 /// Everything a walk of nested page tables needs besides memory.
@@ -103,7 +103,7 @@ impl Paging for Context {
     ) -> Result<Translation, WalkError<NestedPageFault, M::Error>> {
         let as_user = user_access(access);
         if gpa.0 >> self.width() != 0 {
-            return Err(WalkError::Fault(beyond(gpa, access, as_user)));
+            return Err(WalkError::Fault(address_width_fault(gpa, access, as_user)));
         }
         self.0
             .translate::<M, O, MARKING>(memory, Gva(gpa.0), as_user, observer)
@@ -114,7 +114,7 @@ impl Paging for Context {
     fn glance<M: TableMemory, const MARKING: bool>(
         &self,
         memory: &M,
-        place: Place,
+        hint: RegionHint,
         gpa: Gpa,
         access: StageAccess,
     ) -> Option<Translation> {
@@ -122,7 +122,7 @@ impl Paging for Context {
             return None;
         }
         self.0
-            .glance::<M, MARKING>(memory, place, Gva(gpa.0), user_access(access))
+            .glance::<M, MARKING>(memory, hint, Gva(gpa.0), user_access(access))
     }
 }
 
@@ -134,7 +134,7 @@ fn user_access(access: StageAccess) -> Access {
     Access::new(kind, Privilege::User)
 }
 
-fn beyond(gpa: Gpa, access: StageAccess, as_user: Access) -> NestedPageFault {
+fn address_width_fault(gpa: Gpa, access: StageAccess, as_user: Access) -> NestedPageFault {
     let mut error_code = ErrorCode::USER;
     error_code.set(ErrorCode::WRITE, as_user.kind == AccessKind::Write);
     error_code.set(ErrorCode::FETCH, as_user.kind == AccessKind::Fetch);
@@ -143,12 +143,12 @@ fn beyond(gpa: Gpa, access: StageAccess, as_user: Access) -> NestedPageFault {
 }
 
 fn nested_page_fault(gpa: Gpa, access: StageAccess, fault: PageFault) -> NestedPageFault {
-    let place = match access.purpose {
+    let purpose = match access.purpose {
         Purpose::Table => ExitInfo1::GUEST_TABLE,
         Purpose::Translated | Purpose::Physical => ExitInfo1::FINAL_ADDRESS,
     };
     NestedPageFault {
-        exit_info_1: ExitInfo1::from_bits_truncate(u64::from(fault.error_code.bits())) | place,
+        exit_info_1: ExitInfo1::from_bits_truncate(u64::from(fault.error_code.bits())) | purpose,
         exit_info_2: gpa,
     }
 }

@@ -1,6 +1,6 @@
 //! The two kinds of walks, for every format.
 
-use crate::{Observer, Place, TableMemory, WalkError};
+use crate::{Observer, RegionHint, TableMemory, WalkError};
 
 /// Everything a walk of one format's paging structures needs besides memory: the registers, with
 /// precomputed values.
@@ -30,17 +30,17 @@ pub trait Paging {
         observer: &mut O,
     ) -> Result<Self::Translation, WalkError<Self::Fault, M::Error>>;
 
-    /// Fast translation of `input`, if all entries are in `place`, permit the access and need no
+    /// Fast translation of `input`, if all entries are in `hint`, permit the access and need no
     /// flag update. `None` is inconclusive.
     #[inline(always)]
     fn glance<M: TableMemory, const MARKING: bool>(
         &self,
         memory: &M,
-        place: Place,
+        hint: RegionHint,
         input: Self::Input,
         access: Self::Access,
     ) -> Option<Self::Translation> {
-        let _ = (memory, place, input, access);
+        let _ = (memory, hint, input, access);
         None
     }
 }

@@ -14,7 +14,7 @@ use vm_memory::{
 
 use crate::Gpa;
 use crate::memory::{
-    Exchange, Place, TableMemory, Unbacked, compare_exchange_u32, compare_exchange_u64,
+    Exchange, RegionHint, TableMemory, Unbacked, compare_exchange_u32, compare_exchange_u64,
 };
 
 const _: () = assert!(usize::BITS >= u64::BITS);
@@ -135,10 +135,10 @@ impl<'m, B: BitmapSlice> PinnedMemory<'m, B> {
 
     /// Loads the entry at byte `offset` of `table`, if it is in the selected region.
     #[inline(always)]
-    fn peek<A: AtomicInteger>(&self, place: Place, table: Gpa, offset: u64) -> Option<A::V> {
-        match place {
-            Place::First => load::<A, B>(&self.lowest, table.0, offset),
-            Place::Second => self.near.load::<A>(table, offset),
+    fn peek<A: AtomicInteger>(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<A::V> {
+        match hint {
+            RegionHint::First => load::<A, B>(&self.lowest, table.0, offset),
+            RegionHint::Second => self.near.load::<A>(table, offset),
         }
     }
 
@@ -246,14 +246,14 @@ impl<B: BitmapSlice> TableMemory for PinnedMemory<'_, B> {
     }
 
     #[inline(always)]
-    fn peek_u32(&self, place: Place, table: Gpa, offset: u64) -> Option<u32> {
-        let entry = self.peek::<AtomicU32>(place, table, offset)?;
+    fn peek_u32(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u32> {
+        let entry = self.peek::<AtomicU32>(hint, table, offset)?;
         Some(u32::from_le(entry))
     }
 
     #[inline(always)]
-    fn peek_u64(&self, place: Place, table: Gpa, offset: u64) -> Option<u64> {
-        let entry = self.peek::<AtomicU64>(place, table, offset)?;
+    fn peek_u64(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u64> {
+        let entry = self.peek::<AtomicU64>(hint, table, offset)?;
         Some(u64::from_le(entry))
     }
 

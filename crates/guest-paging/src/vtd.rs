@@ -172,7 +172,7 @@ impl<const FLAGS: bool> Format for SecondStage<FLAGS> {
         nine_bits::offset(input, level)
     }
 
-    fn passes(context: &Context, marking: bool, level: u8, entry: u64) -> bool {
+    fn is_usable(context: &Context, marking: bool, level: u8, entry: u64) -> bool {
         context.is_valid(level, entry) && (!FLAGS || !marking || entry & ACCESSED != 0)
     }
 

@@ -1,7 +1,7 @@
 //! The walk, implemented once for all formats.
 
 use crate::format::{Entry, Format};
-use crate::memory::{Place, TableMemory, Unbacked};
+use crate::memory::{RegionHint, TableMemory, Unbacked};
 use crate::observer::{Observer, Reference, ReferenceKind};
 use crate::{Gpa, x86};
 
@@ -56,7 +56,7 @@ pub(crate) fn walk<F: Format, M: TableMemory, O: Observer, const MARKING: bool>(
     observer: &mut O,
 ) -> Walked<F, M> {
     if !observer.listens() {
-        let first = glance::<F, M, MARKING>(memory, Place::First, context, input, access);
+        let first = glance::<F, M, MARKING>(memory, RegionHint::First, context, input, access);
         if let Some(translation) = first {
             return Ok(translation);
         }
@@ -69,7 +69,7 @@ pub(crate) fn walk<F: Format, M: TableMemory, O: Observer, const MARKING: bool>(
 #[inline(always)]
 pub(crate) fn glance<F: Format, M: TableMemory, const MARKING: bool>(
     memory: &M,
-    place: Place,
+    hint: RegionHint,
     context: &F::Context,
     input: u64,
     access: F::Access,
@@ -84,7 +84,7 @@ pub(crate) fn glance<F: Format, M: TableMemory, const MARKING: bool>(
                 ($table, $denied)
             } else {
                 let offset = F::offset(input, $level);
-                let entry = F::Entry::peek(memory, place, $table, offset)?;
+                let entry = F::Entry::peek(memory, hint, $table, offset)?;
                 let denied = F::deny($denied, $level, entry);
                 if $level == 1 || !F::is_plain_table(context, MARKING, $level, entry) {
                     let done = F::is_leaf(context, $level, entry)
@@ -117,7 +117,7 @@ fn walk_slow<F: Format, M: TableMemory, O: Observer, const MARKING: bool>(
     observer: &mut O,
 ) -> Walked<F, M> {
     if !observer.listens() {
-        let second = glance::<F, M, MARKING>(memory, Place::Second, context, input, access);
+        let second = glance::<F, M, MARKING>(memory, RegionHint::Second, context, input, access);
         if let Some(translation) = second {
             return Ok(translation);
         }
@@ -188,8 +188,8 @@ impl<F: Format, M: TableMemory, O: Observer, const MARKING: bool> Walk<'_, F, M,
         loop {
             let at = Gpa(table.0 + F::offset(self.input, level));
             let mut entry = self.load(level, at)?;
-            if !F::passes(self.context, MARKING, level, entry) {
-                entry = self.settle(level, at, entry)?;
+            if !F::is_usable(self.context, MARKING, level, entry) {
+                entry = self.check_and_mark(level, at, entry)?;
             }
             denied = F::deny(denied, level, entry);
             if F::is_leaf(self.context, level, entry) {
@@ -214,15 +214,15 @@ impl<F: Format, M: TableMemory, O: Observer, const MARKING: bool> Walk<'_, F, M,
     }
 
     fn load(&mut self, level: u8, at: Gpa) -> Descent<F::Entry, F, M> {
-        let entry =
-            F::Entry::load(self.memory, at).map_err(|source| unreached(level, at, source))?;
+        let entry = F::Entry::load(self.memory, at)
+            .map_err(|source| inaccessible_entry(level, at, source))?;
         self.observe(level, at, entry, ReferenceKind::Load);
         Ok(entry)
     }
 
     /// Handles an entry that does not simply pass. A leaf's flags are set only after the access is
     /// known to be permitted.
-    fn settle(&mut self, level: u8, at: Gpa, entry: F::Entry) -> Descent<F::Entry, F, M> {
+    fn check_and_mark(&mut self, level: u8, at: Gpa, entry: F::Entry) -> Descent<F::Entry, F, M> {
         if let Some(fault) =
             F::invalid_entry_fault(self.context, self.input, level, entry, self.access)
         {
@@ -267,7 +267,7 @@ impl<F: Format, M: TableMemory, O: Observer, const MARKING: bool> Walk<'_, F, M,
         marked: F::Entry,
     ) -> Descent<F::Entry, F, M> {
         let exchanged = F::Entry::compare_exchange(self.memory, at, entry, marked);
-        match exchanged.map_err(|source| unreached(level, at, source))? {
+        match exchanged.map_err(|source| inaccessible_entry(level, at, source))? {
             Ok(_) => {
                 self.observe(level, at, entry, ReferenceKind::Update(marked.into()));
                 Ok(marked)
@@ -290,6 +290,6 @@ impl<F: Format, M: TableMemory, O: Observer, const MARKING: bool> Walk<'_, F, M,
     }
 }
 
-fn unreached<F, E>(level: u8, at: Gpa, source: E) -> Stop<F, E> {
+fn inaccessible_entry<F, E>(level: u8, at: Gpa, source: E) -> Stop<F, E> {
     Stop::Failed(WalkError::Table { level, at, source })
 }

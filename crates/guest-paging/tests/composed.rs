@@ -1,8 +1,8 @@
 //! EPT, nested page tables and control blocks of nested guests, and traces on guest physical pages.
 
 use guest_paging::nested::{
-    self, Cause, Composed, ComposedEpt, ComposedNpt, ControlBlock, ControlBlocks, Ground, Layer,
-    Operation, Purpose, Shadowing, Stage, StageAccess, StageFault, Traced,
+    self, BackingMemory, Cause, Composed, ComposedEpt, ComposedNpt, ControlBlock, ControlBlocks,
+    Layer, Operation, Purpose, Shadowing, Stage, StageAccess, StageFault, Traced,
 };
 use guest_paging::shadow::Trace;
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -74,8 +74,8 @@ fn from_scratch(
     gpa: Gpa,
     access: StageAccess,
 ) -> Result<Gpa, nested::Failure> {
-    let ground = Stage::new(2, lower, Ground::new(memory, 2), ());
-    Stage::new(1, upper, ground, ()).descend(gpa, access)
+    let backing = Stage::new(2, lower, BackingMemory::new(memory, 2), ());
+    Stage::new(1, upper, backing, ()).descend(gpa, access)
 }
 
 proptest! {
@@ -213,8 +213,8 @@ fn composed_npt(seed: u64) -> Result<u64, TestCaseError> {
         let outcome = found
             .is_none()
             .then(|| composed.violation(&pinned, &lower, &upper, gpa, access));
-        let ground = Stage::new(2, &lower, Ground::new(&pinned, 2), ());
-        let expected = Stage::new(1, &upper, ground, ()).descend(gpa, access);
+        let backing = Stage::new(2, &lower, BackingMemory::new(&pinned, 2), ());
+        let expected = Stage::new(1, &upper, backing, ()).descend(gpa, access);
         match (outcome, &expected) {
             (None, _) => {}
             (Some(Composed::Filled), _) => found = walk(&composed, gpa, access),
@@ -313,7 +313,7 @@ fn traced_page_traps_selected_accesses() {
     let traced = Traced::new(&ept);
     traced.trace(Gpa(0x5010)..Gpa(0x5020), Trace::Write);
     traced.trace(Gpa(0x6000)..Gpa(0x7000), Trace::ReadWrite);
-    let stage = Stage::new(1, &traced, Ground::new(&pinned, 1), ());
+    let stage = Stage::new(1, &traced, BackingMemory::new(&pinned, 1), ());
     let stops = |gpa, kind| stage.descend(Gpa(gpa), access(kind)).is_err();
     assert!(!stops(0x5000, AccessKind::Read));
     assert!(stops(0x5fff, AccessKind::Write), "the whole page");

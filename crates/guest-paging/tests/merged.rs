@@ -6,8 +6,8 @@ use std::cell::{Cell, RefCell};
 
 use crate::composed::{CAPABILITIES, four_levels};
 use guest_paging::nested::{
-    self, Cause, Composed, ComposedEpt, Failure, Ground, Mapping, Stage, StageAccess, StageFault,
-    Structures,
+    self, BackingMemory, Cause, Composed, ComposedEpt, Failure, Mapping, Stage, StageAccess,
+    StageFault, Structures,
 };
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::{self, Access, AccessKind, Privilege, Vendor};
@@ -125,10 +125,10 @@ fn compare(seed: u64) -> Result<[usize; 4], TestCaseError> {
         let kinds = [AccessKind::Read, AccessKind::Write, AccessKind::Fetch];
         let access = Access::new(kinds[random.next() as usize % 3], Privilege::User);
 
-        let stack = Stage::new(1, &merged, Ground::new(&pinned, 2), ());
+        let stack = Stage::new(1, &merged, BackingMemory::new(&pinned, 2), ());
         let shorter = nested::walk(&stack, &guest, gva, access, &mut ());
-        let ground = Stage::new(2, &lower, Ground::new(&pinned, 2), ());
-        let stack = Stage::new(1, &upper, ground, ());
+        let backing = Stage::new(2, &lower, BackingMemory::new(&pinned, 2), ());
+        let stack = Stage::new(1, &upper, backing, ());
         let all = nested::walk(&stack, &guest, gva, access, &mut ());
 
         let own = merged.own.take();

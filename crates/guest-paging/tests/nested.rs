@@ -2,7 +2,7 @@
 
 use crate::support::tables::{EPT, Pages, Tree, X86};
 use guest_paging::ept::{self, Fault, Qualification};
-use guest_paging::nested::{self, Cause, Failure, Ground, Nested, Stage, StageFault, Trace};
+use guest_paging::nested::{self, BackingMemory, Cause, Failure, Nested, Stage, StageFault, Trace};
 use guest_paging::npt::{self, ExitInfo1};
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::{Access, AccessKind, Context, ErrorCode, Privilege, Processor};
@@ -112,11 +112,11 @@ impl Machine {
     /// A walk over one stage of EPT, with and without an observer: the results must be the same.
     fn over_ept(&self, ept: &ept::Context, access: Access) -> Result<Nested, Failure> {
         let pinned = PinnedMemory::new(&self.memory).unwrap();
-        let ground = Ground::new(&pinned, 1);
+        let backing = BackingMemory::new(&pinned, 1);
         let trace = Trace::default();
-        let stage = Stage::new(1, ept, ground, &trace);
+        let stage = Stage::new(1, ept, backing, &trace);
         let heard = nested::walk(&stage, &self.guest, Gva(GVA), access, &mut &trace);
-        let stage = Stage::new(1, ept, ground, ());
+        let stage = Stage::new(1, ept, backing, ());
         let unheard = nested::walk(&stage, &self.guest, Gva(GVA), access, &mut ());
         assert_eq!(heard, unheard);
         heard
@@ -150,7 +150,7 @@ fn references_of_two_dimensions(guest_levels: u32, ept_levels: u32) -> Vec<Refer
     let ept = machine.ept(0, FLAGS);
     let pinned = PinnedMemory::new(&machine.memory).unwrap();
     let trace = Trace::default();
-    let stage = Stage::new(1, &ept, Ground::new(&pinned, 1), &trace);
+    let stage = Stage::new(1, &ept, BackingMemory::new(&pinned, 1), &trace);
     let nested = nested::walk(&stage, &machine.guest, Gva(GVA), WRITE, &mut &trace).unwrap();
     assert_eq!(nested.address, Gpa(PAGE_GPA + 0x789 + RAM));
     trace.take()
@@ -179,7 +179,7 @@ fn three_dimensions_of_four_levels_make_124_references() {
     let (upper, lower) = (machine.ept(0, FLAGS), machine.ept(1, FLAGS));
     let pinned = PinnedMemory::new(&machine.memory).unwrap();
     let trace = Trace::default();
-    let lower_stage = Stage::new(2, &lower, Ground::new(&pinned, 2), &trace);
+    let lower_stage = Stage::new(2, &lower, BackingMemory::new(&pinned, 2), &trace);
     let stack = Stage::new(1, &upper, &lower_stage, &trace);
     let heard = nested::walk(&stack, &machine.guest, Gva(GVA), READ, &mut &trace).unwrap();
     assert_eq!(heard.address, Gpa(PAGE_GPA + 0x789 + 2 * RAM));
@@ -193,7 +193,7 @@ fn three_dimensions_of_four_levels_make_124_references() {
     };
     assert_eq!([of(0), of(1), of(2)], [4, 20, 100]);
 
-    let lower_stage = Stage::new(2, &lower, Ground::new(&pinned, 2), ());
+    let lower_stage = Stage::new(2, &lower, BackingMemory::new(&pinned, 2), ());
     let stack = Stage::new(1, &upper, &lower_stage, ());
     let unheard = nested::walk(&stack, &machine.guest, Gva(GVA), READ, &mut ());
     assert_eq!(unheard, Ok(heard));
@@ -298,7 +298,7 @@ fn malformed_entries_are_misconfigurations_and_have_no_qualification() {
             purpose: nested::Purpose::Physical,
             user_address: false,
         };
-        let stage = Stage::new(1, &ept, Ground::new(&pinned, 1), ());
+        let stage = Stage::new(1, &ept, BackingMemory::new(&pinned, 1), ());
         let failed = stage.translate(Gpa(gpa), access).unwrap_err();
         assert_eq!(failed, misconfiguration(gpa), "level {level}: {bad:#x}");
     }
@@ -385,7 +385,7 @@ fn probing_stages_write_nothing() {
     machine.change(machine.guest_entry(2), |entry| entry & !0x20);
     let pinned = PinnedMemory::new(&machine.memory).unwrap();
     let trace = Trace::default();
-    let stage = Stage::new(1, &ept, Ground::new(&pinned, 1), &trace).probing();
+    let stage = Stage::new(1, &ept, BackingMemory::new(&pinned, 1), &trace).probing();
     nested::probe(&stage, &machine.guest, Gva(GVA), WRITE, &mut &trace).unwrap();
     let references = trace.take();
     assert!(references.iter().all(|r| r.kind == ReferenceKind::Load));
@@ -417,7 +417,7 @@ fn faults_of_a_lower_stage_carry_its_dimension() {
     let at = pages.entry(&machine.trees[1], 0, 1);
     machine.change(GuestAddress(at), |_| 0);
     let pinned = PinnedMemory::new(&machine.memory).unwrap();
-    let lower_stage = Stage::new(2, &lower, Ground::new(&pinned, 2), ());
+    let lower_stage = Stage::new(2, &lower, BackingMemory::new(&pinned, 2), ());
     let stack = Stage::new(1, &upper, &lower_stage, ());
     let failed = nested::walk(&stack, &machine.guest, Gva(GVA), READ, &mut ()).unwrap_err();
     assert_eq!(failed.dimension, 2);
@@ -440,7 +440,7 @@ fn out_of_range_gpa_is_ept_violation() {
     let expected = Qualification::READ | FINAL;
     assert_eq!(failed, violation((1 << 44) + 0x789, expected));
     let pinned = PinnedMemory::new(&machine.memory).unwrap();
-    let stage = Stage::new(1, &ept, Ground::new(&pinned, 1), ());
+    let stage = Stage::new(1, &ept, BackingMemory::new(&pinned, 1), ());
     let access = nested::StageAccess {
         kind: AccessKind::Read,
         purpose: nested::Purpose::Physical,
@@ -500,7 +500,7 @@ fn npt_failure(
     let entry: u64 = memory.read_obj(at).unwrap();
     memory.write_obj(change(entry), at).unwrap();
     let pinned = PinnedMemory::new(&memory).unwrap();
-    let stage = Stage::new(1, &npt, Ground::new(&pinned, 1), ());
+    let stage = Stage::new(1, &npt, BackingMemory::new(&pinned, 1), ());
     let failed = nested::walk(&stage, &guest, Gva(GVA), access, &mut ()).unwrap_err();
     match failed.cause {
         Cause::Stage(StageFault::Npt(fault)) => fault,
@@ -542,7 +542,7 @@ fn nested_page_tables_of_four_levels_make_24_references() {
     let (memory, guest, npt, _) = npt_machine();
     let pinned = PinnedMemory::new(&memory).unwrap();
     let trace = Trace::default();
-    let stage = Stage::new(1, &npt, Ground::new(&pinned, 1), &trace);
+    let stage = Stage::new(1, &npt, BackingMemory::new(&pinned, 1), &trace);
     let nested = nested::walk(&stage, &guest, Gva(GVA), WRITE, &mut &trace).unwrap();
     assert_eq!(nested.address, Gpa(PAGE_GPA + 0x789 + RAM));
     assert_eq!(trace.take().len(), 24);

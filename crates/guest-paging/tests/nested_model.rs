@@ -3,7 +3,7 @@
 #![expect(clippy::cast_possible_truncation, reason = "offsets in a small memory")]
 
 use guest_paging::ept::{self, Fault};
-use guest_paging::nested::{self, Cause, Failure, Ground, Stage, StageFault, Trace};
+use guest_paging::nested::{self, BackingMemory, Cause, Failure, Stage, StageFault, Trace};
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::{Access, AccessKind, Context, Privilege, Processor, Registers, Vendor};
 use guest_paging::{Gva, PinnedMemory};
@@ -40,10 +40,14 @@ impl Model<'_> {
 
     /// Entries are read and written through the spaces below.
     fn load(&mut self, below: usize, at: u64) -> Result<u64, Outcome> {
-        let ground = self.down(below, at, "load")?;
-        match self.ram.get(ground as usize..).and_then(|ram| ram.get(..8)) {
+        let backing = self.down(below, at, "load")?;
+        match self
+            .ram
+            .get(backing as usize..)
+            .and_then(|ram| ram.get(..8))
+        {
             Some(bytes) => Ok(u64::from_le_bytes(bytes.try_into().unwrap())),
-            None => Err(Outcome::Absent(ground)),
+            None => Err(Outcome::Absent(backing)),
         }
     }
 
@@ -51,8 +55,8 @@ impl Model<'_> {
         if entry | marks == entry {
             return Ok(());
         }
-        let ground = self.down(below, at, "update")? as usize;
-        self.ram[ground..ground + 8].copy_from_slice(&(entry | marks).to_le_bytes());
+        let backing = self.down(below, at, "update")? as usize;
+        self.ram[backing..backing + 8].copy_from_slice(&(entry | marks).to_le_bytes());
         Ok(())
     }
 
@@ -279,24 +283,24 @@ fn walk(
         })
         .collect();
     let pinned = PinnedMemory::new(memory).unwrap();
-    let ground = Ground::new(&pinned, roots.len() as u8);
+    let backing = BackingMemory::new(&pinned, roots.len() as u8);
     let trace = Trace::default();
     let gva = Gva(gva);
     outcome(match (&epts[..], heard) {
         ([one], true) => {
-            let stack = Stage::new(1, one, ground, &trace);
+            let stack = Stage::new(1, one, backing, &trace);
             nested::walk(&stack, &guest, gva, access, &mut &trace)
         }
         ([one], false) => {
-            let stack = Stage::new(1, one, ground, ());
+            let stack = Stage::new(1, one, backing, ());
             nested::walk(&stack, &guest, gva, access, &mut ())
         }
         ([one, two], true) => {
-            let stack = Stage::new(1, one, Stage::new(2, two, ground, &trace), &trace);
+            let stack = Stage::new(1, one, Stage::new(2, two, backing, &trace), &trace);
             nested::walk(&stack, &guest, gva, access, &mut &trace)
         }
         ([one, two], false) => {
-            let stack = Stage::new(1, one, Stage::new(2, two, ground, ()), ());
+            let stack = Stage::new(1, one, Stage::new(2, two, backing, ()), ());
             nested::walk(&stack, &guest, gva, access, &mut ())
         }
         _ => unreachable!("one or two stages"),

@@ -3,13 +3,13 @@
 
 use guest_paging::ept::{self, MemoryType, Rights};
 use guest_paging::nested::{
-    Composed, ComposedEpt, Ground, Layer, Purpose, Stage, StageAccess, Trace,
+    BackingMemory, Composed, ComposedEpt, Layer, Purpose, Stage, StageAccess, Trace,
 };
 use guest_paging::tlb::StageCache;
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::AccessKind::{self, Fetch, Read, Write};
 use guest_paging::x86::{self, Access, PageSize, PagingMode, Privilege, Vendor};
-use guest_paging::{Gpa, Gva, Paging, PinnedMemory, Place, TableMemory, WalkError, npt, vtd};
+use guest_paging::{Gpa, Gva, Paging, PinnedMemory, RegionHint, TableMemory, WalkError, npt, vtd};
 
 use crate::composed::{CAPABILITIES, four_levels};
 use crate::support::tables::{Bits, EPT, X86};
@@ -46,23 +46,23 @@ fn stage_forwards_entries_of_both_sizes() {
     let pinned = PinnedMemory::new(&memory).unwrap();
     for eptp in [FOUR_LEVELS, FOUR_LEVELS | 1 << 6, 4 << 3] {
         let ept = ept::Context::new(&CAPABILITIES, eptp);
-        let ground = Ground::new(&pinned, 1);
-        let stage = Stage::new(1, &ept, ground, ());
-        for stage in [stage, Stage::new(1, &ept, ground, ()).probing()] {
+        let backing = BackingMemory::new(&pinned, 1);
+        let stage = Stage::new(1, &ept, backing, ());
+        for stage in [stage, Stage::new(1, &ept, backing, ()).probing()] {
             store(&memory, 0x9010, 5 << 32 | 6);
             assert_eq!(stage.load_u32(Gpa(0x8014)), Ok(5));
             assert_eq!(stage.compare_exchange_u32(Gpa(0x8014), 5, 7), Ok(Ok(5)));
             assert_eq!(
-                stage.peek_u32_beneath(Place::First, Gpa(0x8000), 0x14),
+                stage.peek_u32_beneath(RegionHint::First, Gpa(0x8000), 0x14),
                 Some(7)
             );
             assert_eq!(
-                stage.peek_u64_beneath(Place::First, Gpa(0x8000), 0x10),
+                stage.peek_u64_beneath(RegionHint::First, Gpa(0x8000), 0x10),
                 Some(7 << 32 | 6)
             );
         }
         assert_eq!(
-            Layer::peek_u32_beneath(&&ground, Place::First, Gpa(0x9000), 0x14),
+            Layer::peek_u32_beneath(&&backing, RegionHint::First, Gpa(0x9000), 0x14),
             Some(7)
         );
     }
@@ -166,7 +166,7 @@ fn x86_tables_serve_fast_path_debugger_and_nested_paging() {
 
     let npt = npt::Context::new(&processor, &registers);
     let found = npt
-        .glance::<_, true>(&pinned, Place::First, Gpa(0x8123), access(Read))
+        .glance::<_, true>(&pinned, RegionHint::First, Gpa(0x8123), access(Read))
         .unwrap();
     assert_eq!(
         (npt.mode(), found.gpa),
@@ -198,7 +198,7 @@ fn stage_cache_keeps_each_kind_of_access_to_a_page() {
     let ept = ept::Context::new(&CAPABILITIES, FOUR_LEVELS);
     for (slots, hits) in [(1024, 9), (1, 0)] {
         let (cache, trace) = (StageCache::new(&ept, slots), Trace::default());
-        let stage = Stage::new(1, &cache, Ground::new(&pinned, 1), &trace);
+        let stage = Stage::new(1, &cache, BackingMemory::new(&pinned, 1), &trace);
         for purpose in [Purpose::Translated, Purpose::Table, Purpose::Physical].repeat(2) {
             for kind in [Read, Write, Fetch] {
                 let access = StageAccess {

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use crate::support::tables::{EPT, Pages, Tree, X86};
-use guest_paging::nested::{self, Ground, Stage, Trace};
+use guest_paging::nested::{self, BackingMemory, Stage, Trace};
 use guest_paging::tlb::{Invept, Invpcid, Invvpid, StageCache, Tag, Tlb, TlbSize};
 use guest_paging::x86::{
     self, Access, AccessKind, Attributes, Context, Privilege, Processor, Registers, Translation,
@@ -491,7 +491,7 @@ fn stage_cache_avoids_most_nested_references() {
     let cache = StageCache::new(&ept, 1024);
     let pinned = PinnedMemory::new(&memory).unwrap();
     let trace = Trace::default();
-    let stack = Stage::new(1, &cache, Ground::new(&pinned, 1), &trace);
+    let stack = Stage::new(1, &cache, BackingMemory::new(&pinned, 1), &trace);
     let context = context(0x1000);
     let count = |gva| {
         let walked = nested::walk(&stack, &context, Gva(gva), READ, &mut &trace).unwrap();

@@ -3,8 +3,8 @@
 
 use guest_paging::arm::{self, Granule, Registers, Stage as ArmStage};
 use guest_paging::nested::{
-    self, Cause, Failure, Ground, GuestPaging, Purpose, Stage, StageAccess, StageFault, Structures,
-    Trace,
+    self, BackingMemory, Cause, Failure, GuestPaging, Purpose, Stage, StageAccess, StageFault,
+    Structures, Trace,
 };
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::{Access, AccessKind, Privilege};
@@ -25,7 +25,7 @@ fn memory() -> GuestMemoryMmap {
 
 /// Memory behind a stage, in which every access is a full walk.
 struct Behind<'m, S> {
-    ground: &'m PinnedMemory<'m>,
+    backing: &'m PinnedMemory<'m>,
     structures: &'m S,
 }
 
@@ -37,7 +37,7 @@ impl<S: Structures> Behind<'_, S> {
             user_address: user,
         };
         let walked = self.structures.walk::<_, _, true>(
-            self.ground,
+            self.backing,
             at,
             access,
             &mut Vec::<Reference>::new(),
@@ -58,7 +58,7 @@ impl<S: Structures> TableMemory for Behind<'_, S> {
     }
 
     fn load_u64(&self, at: Gpa) -> Result<u64, Unbacked> {
-        self.ground.load_u64(self.entry(at, AccessKind::Read)?)
+        self.backing.load_u64(self.entry(at, AccessKind::Read)?)
     }
 
     fn compare_exchange_u32(&self, _: Gpa, _: u32, _: u32) -> Exchange<u32, Unbacked> {
@@ -67,7 +67,7 @@ impl<S: Structures> TableMemory for Behind<'_, S> {
 
     fn compare_exchange_u64(&self, at: Gpa, current: u64, new: u64) -> Exchange<u64, Unbacked> {
         let at = self.entry(at, AccessKind::Write)?;
-        self.ground.compare_exchange_u64(at, current, new)
+        self.backing.compare_exchange_u64(at, current, new)
     }
 }
 
@@ -92,8 +92,8 @@ where
     for memory in &memories {
         memory.write_slice(&bytes, GuestAddress(0)).unwrap();
     }
-    let [ground, other] = memories.each_ref().map(|of| PinnedMemory::new(of).unwrap());
-    let stack = Stage::new(1, lower, Ground::new(&ground, 1), ());
+    let [backing, other] = memories.each_ref().map(|of| PinnedMemory::new(of).unwrap());
+    let stack = Stage::new(1, lower, BackingMemory::new(&backing, 1), ());
     let found = match nested::walk(&stack, upper, input, access, &mut ()) {
         Ok(found) => Outcome::Address(found.address),
         Err(Failure {
@@ -103,7 +103,7 @@ where
         Err(_) => Outcome::Below,
     };
     let behind = Behind {
-        ground: &other,
+        backing: &other,
         structures: lower,
     };
     let expected = match guest_paging::walk(&behind, upper, input, access, &mut Vec::new()) {
@@ -301,7 +301,7 @@ where
 {
     let pinned = PinnedMemory::new(memory).unwrap();
     let trace = Trace::default();
-    let stack = Stage::new(1, lower, Ground::new(&pinned, 1), &trace);
+    let stack = Stage::new(1, lower, BackingMemory::new(&pinned, 1), &trace);
     let walked = nested::walk(&stack, upper, input, access, &mut &trace).unwrap();
     assert_eq!(walked.address, Gpa(0x5678));
     let references = trace.take();
@@ -361,7 +361,7 @@ fn stage2_fault_identifies_its_origin() {
     let upper = arm::Context::new(&arm_registers(one, 0, 0));
     let lower = arm::Context::new(&arm_registers(ArmStage::Two, LOWER << 12, 0));
     let pinned = PinnedMemory::new(&memory).unwrap();
-    let stack = Stage::new(1, &lower, Ground::new(&pinned, 1), ());
+    let stack = Stage::new(1, &lower, BackingMemory::new(&pinned, 1), ());
     let access = arm::Access {
         kind: AccessKind::Read,
         el0: true,

@@ -1,6 +1,6 @@
 //! VT-d's second stage compared with a slow model.
 
-use guest_paging::nested::{Ground, Layer, Purpose, Stage, StageAccess, StageFault};
+use guest_paging::nested::{BackingMemory, Layer, Purpose, Stage, StageAccess, StageFault};
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::vtd::{self, Capabilities, Context, Fault};
 use guest_paging::x86::AccessKind;
@@ -163,7 +163,7 @@ fn second_stage_works_as_generic_stage() {
         flags: false,
     };
     let context = Context::new(&capabilities, Gpa(0x1000), 3);
-    let stage = Stage::new(1, &context, Ground::new(&pinned, 1), ());
+    let stage = Stage::new(1, &context, BackingMemory::new(&pinned, 1), ());
     let read = stage.descend(Gpa(0x123), access(AccessKind::Read));
     assert_eq!(read, Ok(Gpa(0x7123)));
     let write = stage

@@ -1,6 +1,6 @@
 //! Page walks of the first stage, the second stage or both, and the reasons of their faults.
 
-use guest_paging::nested::{Cause, Ground, Purpose, Stage, StageAccess};
+use guest_paging::nested::{BackingMemory, Cause, Purpose, Stage, StageAccess};
 use guest_paging::x86::{Access, AccessKind as PagingKind, Attributes, Privilege};
 use guest_paging::{Gpa, Gva, Reference, SearchedMemory, Unbacked, WalkError, vtd, walk};
 use vm_memory::GuestMemory;
@@ -205,7 +205,7 @@ fn walk_nested<M: GuestMemory + ?Sized>(
     second: &SecondStage,
     request: &Request,
 ) -> WalkResult {
-    let stage = Stage::new(1, &second.context, Ground::new(memory, 1), ());
+    let stage = Stage::new(1, &second.context, BackingMemory::new(memory, 1), ());
     let mut found = None;
     for kind in paging_kinds(request.kind) {
         let access = first_access(request, kind);

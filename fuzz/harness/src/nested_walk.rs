@@ -3,7 +3,8 @@
 
 use arbitrary::{Result, Unstructured};
 use guest_paging::nested::{
-    self, Composed, ComposedEpt, Failure, Ground, Layer, Nested, Purpose, Stage, StageAccess, Trace,
+    self, BackingMemory, Composed, ComposedEpt, Failure, Layer, Nested, Purpose, Stage,
+    StageAccess, Trace,
 };
 use guest_paging::vm_memory::GuestMemoryMmap;
 use guest_paging::x86::{Access, AccessKind, Context, Processor, Registers, Vendor};
@@ -58,11 +59,11 @@ fn compare(
     reached: &mut Reached,
 ) {
     let pinned = PinnedMemory::new(memory).expect("one aligned region");
-    let silent = Stage::new(2, lower, Ground::new(&pinned, 2), ()).probing();
+    let silent = Stage::new(2, lower, BackingMemory::new(&pinned, 2), ()).probing();
     let silent = Stage::new(1, upper, silent, ()).probing();
     let expected = nested::probe(&silent, guest, gva, access, &mut ());
     let trace = Trace::default();
-    let traced = Stage::new(2, lower, Ground::new(&pinned, 2), &trace).probing();
+    let traced = Stage::new(2, lower, BackingMemory::new(&pinned, 2), &trace).probing();
     let traced = Stage::new(1, upper, traced, &trace).probing();
     let found: std::result::Result<Nested, Failure> =
         nested::probe(&traced, guest, gva, access, &mut &trace);
@@ -71,7 +72,7 @@ fn compare(
     reached.add("walk failed", found.is_err());
     let references = trace.take().len();
     assert!(references < 5 * 5 * 5, "{references} references");
-    let marking = Stage::new(2, lower, Ground::new(&pinned, 2), ());
+    let marking = Stage::new(2, lower, BackingMemory::new(&pinned, 2), ());
     let marking = Stage::new(1, upper, marking, ());
     if let (Ok(marked), Ok(probed)) = (
         nested::walk(&marking, guest, gva, access, &mut ()),
@@ -110,7 +111,7 @@ fn compose(
     );
     match outcome {
         Composed::Filled => {
-            let probing = Stage::new(2, lower, Ground::new(&pinned, 2), ()).probing();
+            let probing = Stage::new(2, lower, BackingMemory::new(&pinned, 2), ()).probing();
             let below = Stage::new(1, upper, probing, ()).probing();
             let expected: std::result::Result<Gpa, Failure> = below.descend(gpa, access);
             if let (Ok(found), Ok(expected)) = (found, expected) {

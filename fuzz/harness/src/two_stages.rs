@@ -6,7 +6,7 @@ use std::fmt::Debug;
 
 use arbitrary::{Result, Unstructured};
 use guest_paging::arm::{self, Granule, Registers, Stage as ArmStage};
-use guest_paging::nested::{self, Cause, Ground, GuestPaging, Stage, Structures, Trace};
+use guest_paging::nested::{self, BackingMemory, Cause, GuestPaging, Stage, Structures, Trace};
 use guest_paging::tlb::StageCache;
 use guest_paging::vm_memory::GuestMemoryMmap;
 use guest_paging::x86::{self, Access, AccessKind, Processor, Vendor};
@@ -78,14 +78,14 @@ where
     S: Structures,
 {
     let pinned = PinnedMemory::new(memory).expect("one aligned region");
-    let silent = Stage::new(1, lower, Ground::new(&pinned, 1), ()).probing();
+    let silent = Stage::new(1, lower, BackingMemory::new(&pinned, 1), ()).probing();
     let expected = nested::probe(&silent, upper, input, access, &mut ());
     let trace = Trace::default();
-    let traced = Stage::new(1, lower, Ground::new(&pinned, 1), &trace).probing();
+    let traced = Stage::new(1, lower, BackingMemory::new(&pinned, 1), &trace).probing();
     let found = nested::probe(&traced, upper, input, access, &mut &trace);
     assert_eq!(found, expected, "with an observer");
     let cache = StageCache::new(lower, 4);
-    let cached = Stage::new(1, &cache, Ground::new(&pinned, 1), ()).probing();
+    let cached = Stage::new(1, &cache, BackingMemory::new(&pinned, 1), ()).probing();
     assert_eq!(
         nested::probe(&cached, upper, input, access, &mut ()),
         expected,
@@ -94,7 +94,7 @@ where
     let references = trace.take().len();
     assert!(references < 6 * 6, "{references} references");
     // Setting A/D bits may alter entries that another table aliases, so only check termination.
-    let marking = Stage::new(1, lower, Ground::new(&pinned, 1), ());
+    let marking = Stage::new(1, lower, BackingMemory::new(&pinned, 1), ());
     let _end = nested::walk(&marking, upper, input, access, &mut ());
     found.is_ok()
 }

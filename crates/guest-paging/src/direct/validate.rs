@@ -24,15 +24,15 @@ impl<F: FnMut()> Direct<F> {
         };
         self.allow(level, at.0 >> 3 & 511, entry)?;
         // Takes the new reference first, as it may be to the same frame.
-        self.take_entry(memory, level, entry)?;
+        self.get_entry_reference(memory, level, entry)?;
         match exchange(memory, at, entry) {
             Ok(old) => {
-                self.drop_entry(memory, level, old);
+                self.put_entry_reference(memory, level, old);
                 self.counters.updates += 1;
                 Ok(())
             }
             Err(refusal) => {
-                self.drop_entry(memory, level, entry);
+                self.put_entry_reference(memory, level, entry);
                 Err(refusal)
             }
         }
@@ -54,7 +54,7 @@ impl<F: FnMut()> Direct<F> {
                 wanted,
             });
         }
-        self.take(memory, frame, FrameType::Table(level))?;
+        self.get_reference(memory, frame, FrameType::Table(level))?;
         self.frames[index].pinned = true;
         Ok(())
     }
@@ -69,12 +69,12 @@ impl<F: FnMut()> Direct<F> {
             return Err(Refusal::NotPinned(frame));
         }
         let held = self.frames[index].frame_type();
-        self.drop_reference(memory, frame, held);
+        self.put_reference(memory, frame, held);
         Ok(())
     }
 
     /// Takes a reference to a frame as `wanted`, and validates the frame if it becomes a table.
-    pub(super) fn take<M: TableMemory>(
+    pub(super) fn get_reference<M: TableMemory>(
         &mut self,
         memory: &M,
         frame: u64,
@@ -120,7 +120,7 @@ impl<F: FnMut()> Direct<F> {
     }
 
     /// Drops a reference. The last one also drops the references in the table's entries.
-    pub(super) fn drop_reference<M: TableMemory>(
+    pub(super) fn put_reference<M: TableMemory>(
         &mut self,
         memory: &M,
         frame: u64,
@@ -173,33 +173,33 @@ impl<F: FnMut()> Direct<F> {
         self.counters.validated_entries += 1;
         let entry = load(memory, Hpa((frame << 12) + 8 * slot))?;
         self.allow(level, slot, entry)?;
-        self.take_entry(memory, level, entry)
+        self.get_entry_reference(memory, level, entry)
     }
 
     fn drop_entries<M: TableMemory>(&mut self, memory: &M, frame: u64, level: u8, end: u64) {
         for slot in 0..end {
             self.counters.validated_entries += 1;
             if let Ok(entry) = load(memory, Hpa((frame << 12) + 8 * slot)) {
-                self.drop_entry(memory, level, entry);
+                self.put_entry_reference(memory, level, entry);
             }
         }
     }
 
-    fn take_entry<M: TableMemory>(
+    fn get_entry_reference<M: TableMemory>(
         &mut self,
         memory: &M,
         level: u8,
         entry: u64,
     ) -> Result<(), Refusal> {
         match referenced(level, entry) {
-            Some((frame, wanted)) => self.take(memory, frame, wanted),
+            Some((frame, wanted)) => self.get_reference(memory, frame, wanted),
             None => Ok(()),
         }
     }
 
-    fn drop_entry<M: TableMemory>(&mut self, memory: &M, level: u8, entry: u64) {
+    fn put_entry_reference<M: TableMemory>(&mut self, memory: &M, level: u8, entry: u64) {
         if let Some((frame, held)) = referenced(level, entry) {
-            self.drop_reference(memory, frame, held);
+            self.put_reference(memory, frame, held);
         }
     }
 

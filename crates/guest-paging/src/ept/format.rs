@@ -143,7 +143,7 @@ impl<const LEVELS: u8> Format for Ept<LEVELS> {
     }
 
     #[inline(always)]
-    fn passes(context: &Context, marking: bool, level: u8, entry: u64) -> bool {
+    fn is_usable(context: &Context, marking: bool, level: u8, entry: u64) -> bool {
         context.is_present(entry)
             && !context.is_misconfigured(level, entry)
             && (!context.flags() || !marking || entry & ACCESSED != 0)

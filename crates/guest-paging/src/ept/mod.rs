@@ -10,7 +10,7 @@ pub use format::{MemoryType, Rights, Translation};
 
 use crate::nested::{Mapping, StageAccess};
 use crate::walk as generic;
-use crate::{Gpa, Observer, Paging, Place, TableMemory, WalkError};
+use crate::{Gpa, Observer, Paging, RegionHint, TableMemory, WalkError};
 pub use crate::{probe, walk};
 use format::{Ept, Request};
 
@@ -41,15 +41,15 @@ impl Paging for Context {
     fn glance<M: TableMemory, const MARKING: bool>(
         &self,
         memory: &M,
-        place: Place,
+        hint: RegionHint,
         gpa: Gpa,
         access: StageAccess,
     ) -> Option<Translation> {
         let request = Request::new(self, access);
         if self.levels() == 4 {
-            generic::glance::<Ept<4>, M, MARKING>(memory, place, self, gpa.0, request)
+            generic::glance::<Ept<4>, M, MARKING>(memory, hint, self, gpa.0, request)
         } else {
-            glance_5_levels::<M, MARKING>(memory, place, self, gpa, request)
+            glance_5_levels::<M, MARKING>(memory, hint, self, gpa, request)
         }
     }
 }
@@ -58,12 +58,12 @@ impl Paging for Context {
 #[inline(never)]
 fn glance_5_levels<M: TableMemory, const MARKING: bool>(
     memory: &M,
-    place: Place,
+    hint: RegionHint,
     context: &Context,
     gpa: Gpa,
     request: Request,
 ) -> Option<Translation> {
-    generic::glance::<Ept<5>, M, MARKING>(memory, place, context, gpa.0, request)
+    generic::glance::<Ept<5>, M, MARKING>(memory, hint, context, gpa.0, request)
 }
 
 impl From<Translation> for Mapping {

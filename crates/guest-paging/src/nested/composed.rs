@@ -8,7 +8,7 @@
 
 use std::marker::PhantomData;
 
-use super::{Failure, Ground, Purpose, Stage, StageAccess, StageFault, Structures};
+use super::{BackingMemory, Failure, Purpose, Stage, StageAccess, StageFault, Structures};
 use crate::ept::{self, MemoryType, Rights};
 use crate::memory::Exchange;
 use crate::nine_bits::PAGE;
@@ -195,8 +195,8 @@ where
         gpa: Gpa,
         access: StageAccess,
     ) -> Composed<M::Error, C::Fault> {
-        let ground = Ground::new(memory, 2);
-        let level_1 = Stage::new(2, level_0_1, &ground, ());
+        let backing = BackingMemory::new(memory, 2);
+        let level_1 = Stage::new(2, level_0_1, &backing, ());
         let upper = match walk(&level_1, level_1_2, gpa, access, &mut ()) {
             Ok(upper) => level_1_2.part(&upper),
             Err(WalkError::Fault(fault)) => return Composed::Reflect(fault),
@@ -204,7 +204,7 @@ where
         };
         assert!(gpa.0 >> 48 == 0, "composed structures have 4 levels");
         let lower = match walk(
-            &ground,
+            &backing,
             level_0_1,
             upper.address,
             level_1_2.below(access),

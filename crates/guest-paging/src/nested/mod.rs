@@ -1,6 +1,6 @@
 //! Nested walks: paging structures in memory that is itself translated.
 //!
-//! A stack is built from the ground up. [`Ground`] is real memory; each [`Stage`] above it
+//! The lowest layer of a stack is the [`BackingMemory`]. Each [`Stage`] above it
 //! translates the addresses of all layers above, and is a [`TableMemory`] whose entries are
 //! accessed through it. So guest tables over EPT make a two-dimensional walk, and over EPT over EPT
 //! a three-dimensional one. A stack with n, m, ... levels needs (n + 1)(m + 1)... - 1 references:
@@ -14,6 +14,8 @@ mod stage;
 mod trace;
 mod traced;
 
+#[doc(hidden)]
+pub use crate::compat::Ground;
 pub use composed::{
     Composable, Composed, ComposedCounters, ComposedEpt, ComposedNpt, ComposedTables, Part,
 };
@@ -22,7 +24,7 @@ pub use control::{
 };
 pub use el2::{El2Access, El2Register, NestedSupport};
 pub use failure::{Cause, Failure, StageFault};
-pub use stage::{Ground, Layer, Mapping, Purpose, Stage, StageAccess, Structures};
+pub use stage::{BackingMemory, Layer, Mapping, Purpose, Stage, StageAccess, Structures};
 pub use trace::Trace;
 pub use traced::Traced;
 

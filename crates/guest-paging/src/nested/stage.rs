@@ -1,8 +1,8 @@
-//! Translation stages, and the memory below the last stage (the ground).
+//! Translation stages, and the memory below the last stage.
 
 use super::failure::{Cause, Failure, StageFault};
 use super::trace::InDimension;
-use crate::memory::{Exchange, Place, TableMemory};
+use crate::memory::{Exchange, RegionHint, TableMemory};
 use crate::x86::AccessKind;
 use crate::{Gpa, Observer, Paging, WalkError};
 
@@ -74,7 +74,7 @@ pub trait Structures {
     fn glance<M: TableMemory, const MARKING: bool>(
         &self,
         _memory: &M,
-        _place: Place,
+        _place: RegionHint,
         _input: Gpa,
         _access: StageAccess,
     ) -> Option<Gpa> {
@@ -105,16 +105,16 @@ where
     fn glance<M: TableMemory, const MARKING: bool>(
         &self,
         memory: &M,
-        place: Place,
+        hint: RegionHint,
         input: Gpa,
         access: StageAccess,
     ) -> Option<Gpa> {
-        Paging::glance::<M, MARKING>(self, memory, place, input, access)
+        Paging::glance::<M, MARKING>(self, memory, hint, input, access)
             .map(|translation| Mapping::from(translation).address)
     }
 }
 
-/// A layer that can be walked over: a [`Stage`], or the [`Ground`].
+/// A layer that can be walked over: a [`Stage`], or the [`BackingMemory`].
 pub trait Layer: TableMemory<Error = Failure<Self::Bottom>> {
     /// Why the backing memory is inaccessible.
     type Bottom;
@@ -127,11 +127,11 @@ pub trait Layer: TableMemory<Error = Failure<Self::Bottom>> {
     fn descend(&self, input: Gpa, access: StageAccess) -> Result<Gpa, Failure<Self::Bottom>>;
 
     /// [`TableMemory::peek_u32`] for the stage above.
-    fn peek_u32_beneath(&self, place: Place, table: Gpa, offset: u64) -> Option<u32>;
+    fn peek_u32_beneath(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u32>;
 
     /// [`TableMemory::peek_u64`] for the stage above. Stages do not inline it, since the code size
     /// of a stack would otherwise grow with each dimension like the number of references.
-    fn peek_u64_beneath(&self, place: Place, table: Gpa, offset: u64) -> Option<u64>;
+    fn peek_u64_beneath(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u64>;
 }
 
 /// A layer as a [`TableMemory`] for fast loads by the stage above.
@@ -149,13 +149,13 @@ impl<L: Layer> TableMemory for LowerLayer<'_, L> {
     }
 
     #[inline(always)]
-    fn peek_u32(&self, place: Place, table: Gpa, offset: u64) -> Option<u32> {
-        self.0.peek_u32_beneath(place, table, offset)
+    fn peek_u32(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u32> {
+        self.0.peek_u32_beneath(hint, table, offset)
     }
 
     #[inline(always)]
-    fn peek_u64(&self, place: Place, table: Gpa, offset: u64) -> Option<u64> {
-        self.0.peek_u64_beneath(place, table, offset)
+    fn peek_u64(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u64> {
+        self.0.peek_u64_beneath(hint, table, offset)
     }
 
     fn compare_exchange_u32(&self, at: Gpa, current: u32, new: u32) -> Exchange<u32, Self::Error> {
@@ -169,12 +169,12 @@ impl<L: Layer> TableMemory for LowerLayer<'_, L> {
 
 /// Memory that is not translated further.
 #[derive(Clone, Copy, Debug)]
-pub struct Ground<M> {
+pub struct BackingMemory<M> {
     memory: M,
     dimension: u8,
 }
 
-impl<M> Ground<M> {
+impl<M> BackingMemory<M> {
     /// Creates the backing memory layer below `stages` stages: 1 for two-dimensional walks.
     pub fn new(memory: M, stages: u8) -> Self {
         Self {
@@ -184,7 +184,7 @@ impl<M> Ground<M> {
     }
 }
 
-impl<M: TableMemory> Ground<M> {
+impl<M: TableMemory> BackingMemory<M> {
     fn answer<T>(&self, at: Gpa, answer: Result<T, M::Error>) -> Result<T, Failure<M::Error>> {
         answer.map_err(|source| Failure {
             dimension: self.dimension,
@@ -193,7 +193,7 @@ impl<M: TableMemory> Ground<M> {
     }
 }
 
-impl<M: TableMemory> Layer for Ground<M> {
+impl<M: TableMemory> Layer for BackingMemory<M> {
     type Bottom = M::Error;
 
     #[inline(always)]
@@ -202,17 +202,17 @@ impl<M: TableMemory> Layer for Ground<M> {
     }
 
     #[inline(always)]
-    fn peek_u32_beneath(&self, place: Place, table: Gpa, offset: u64) -> Option<u32> {
-        self.memory.peek_u32(place, table, offset)
+    fn peek_u32_beneath(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u32> {
+        self.memory.peek_u32(hint, table, offset)
     }
 
     #[inline(always)]
-    fn peek_u64_beneath(&self, place: Place, table: Gpa, offset: u64) -> Option<u64> {
-        self.memory.peek_u64(place, table, offset)
+    fn peek_u64_beneath(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u64> {
+        self.memory.peek_u64(hint, table, offset)
     }
 }
 
-impl<M: TableMemory> TableMemory for Ground<M> {
+impl<M: TableMemory> TableMemory for BackingMemory<M> {
     type Error = Failure<M::Error>;
 
     #[inline]
@@ -226,13 +226,13 @@ impl<M: TableMemory> TableMemory for Ground<M> {
     }
 
     #[inline(always)]
-    fn peek_u32(&self, place: Place, table: Gpa, offset: u64) -> Option<u32> {
-        self.memory.peek_u32(place, table, offset)
+    fn peek_u32(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u32> {
+        self.memory.peek_u32(hint, table, offset)
     }
 
     #[inline(always)]
-    fn peek_u64(&self, place: Place, table: Gpa, offset: u64) -> Option<u64> {
-        self.memory.peek_u64(place, table, offset)
+    fn peek_u64(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u64> {
+        self.memory.peek_u64(hint, table, offset)
     }
 
     fn compare_exchange_u32(&self, at: Gpa, current: u32, new: u32) -> Exchange<u32, Self::Error> {
@@ -253,13 +253,13 @@ impl<L: Layer + ?Sized> Layer for &L {
     }
 
     #[inline(always)]
-    fn peek_u32_beneath(&self, place: Place, table: Gpa, offset: u64) -> Option<u32> {
-        (**self).peek_u32_beneath(place, table, offset)
+    fn peek_u32_beneath(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u32> {
+        (**self).peek_u32_beneath(hint, table, offset)
     }
 
     #[inline(always)]
-    fn peek_u64_beneath(&self, place: Place, table: Gpa, offset: u64) -> Option<u64> {
-        (**self).peek_u64_beneath(place, table, offset)
+    fn peek_u64_beneath(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u64> {
+        (**self).peek_u64_beneath(hint, table, offset)
     }
 }
 
@@ -326,34 +326,34 @@ impl<'s, S: Structures, L: Layer, O: Observer + Copy> Stage<'s, S, L, O> {
     }
 
     #[inline(always)]
-    fn glance(&self, place: Place, input: Gpa, access: StageAccess) -> Option<Gpa> {
+    fn glance(&self, hint: RegionHint, input: Gpa, access: StageAccess) -> Option<Gpa> {
         if self.observer.listens() {
             None
-        } else if place == Place::First && self.marking {
+        } else if hint == RegionHint::First && self.marking {
             self.structures
-                .glance::<_, true>(&LowerLayer(&self.below), place, input, access)
+                .glance::<_, true>(&LowerLayer(&self.below), hint, input, access)
         } else {
-            self.glance_apart(place, input, access)
+            self.glance_cold(hint, input, access)
         }
     }
 
     /// The less common cases, not inlined.
     #[inline(never)]
-    fn glance_apart(&self, place: Place, input: Gpa, access: StageAccess) -> Option<Gpa> {
+    fn glance_cold(&self, hint: RegionHint, input: Gpa, access: StageAccess) -> Option<Gpa> {
         let below = LowerLayer(&self.below);
         if self.marking {
             self.structures
-                .glance::<_, true>(&below, place, input, access)
+                .glance::<_, true>(&below, hint, input, access)
         } else {
             self.structures
-                .glance::<_, false>(&below, place, input, access)
+                .glance::<_, false>(&below, hint, input, access)
         }
     }
 
     /// Returns the page below that contains the entry, if the fast path finds it.
     #[inline(always)]
-    fn page_of_entry(&self, place: Place, at: Gpa) -> Option<Gpa> {
-        let below = self.glance(place, at, StageAccess::LOAD)?;
+    fn page_of_entry(&self, hint: RegionHint, at: Gpa) -> Option<Gpa> {
+        let below = self.glance(hint, at, StageAccess::LOAD)?;
         Some(Gpa(below.0 & !OFFSET))
     }
 }
@@ -363,7 +363,7 @@ impl<S: Structures, L: Layer, O: Observer + Copy> Layer for Stage<'_, S, L, O> {
 
     #[inline]
     fn descend(&self, input: Gpa, access: StageAccess) -> Result<Gpa, Failure<L::Bottom>> {
-        if let Some(address) = self.glance(Place::First, input, access) {
+        if let Some(address) = self.glance(RegionHint::First, input, access) {
             return self.below.descend(address, access);
         }
         let mapping = self.translate(input, access)?;
@@ -371,13 +371,13 @@ impl<S: Structures, L: Layer, O: Observer + Copy> Layer for Stage<'_, S, L, O> {
     }
 
     #[inline(never)]
-    fn peek_u32_beneath(&self, place: Place, table: Gpa, offset: u64) -> Option<u32> {
-        self.peek_u32(place, table, offset)
+    fn peek_u32_beneath(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u32> {
+        self.peek_u32(hint, table, offset)
     }
 
     #[inline(never)]
-    fn peek_u64_beneath(&self, place: Place, table: Gpa, offset: u64) -> Option<u64> {
-        self.peek_u64(place, table, offset)
+    fn peek_u64_beneath(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u64> {
+        self.peek_u64(hint, table, offset)
     }
 }
 
@@ -393,17 +393,17 @@ impl<S: Structures, L: Layer, O: Observer + Copy> TableMemory for Stage<'_, S, L
     }
 
     #[inline(always)]
-    fn peek_u32(&self, place: Place, table: Gpa, offset: u64) -> Option<u32> {
+    fn peek_u32(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u32> {
         let at = table.0 + offset;
-        let page = self.page_of_entry(place, Gpa(at))?;
-        self.below.peek_u32(place, page, at & OFFSET)
+        let page = self.page_of_entry(hint, Gpa(at))?;
+        self.below.peek_u32(hint, page, at & OFFSET)
     }
 
     #[inline(always)]
-    fn peek_u64(&self, place: Place, table: Gpa, offset: u64) -> Option<u64> {
+    fn peek_u64(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<u64> {
         let at = table.0 + offset;
-        let page = self.page_of_entry(place, Gpa(at))?;
-        self.below.peek_u64(place, page, at & OFFSET)
+        let page = self.page_of_entry(hint, Gpa(at))?;
+        self.below.peek_u64(hint, page, at & OFFSET)
     }
 
     fn compare_exchange_u32(&self, at: Gpa, current: u32, new: u32) -> Exchange<u32, Self::Error> {

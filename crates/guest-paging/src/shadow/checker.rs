@@ -334,7 +334,7 @@ impl<S: super::ShadowSink> Shadow<S> {
         let entry = self.store.entry(id);
         let in_force = self.current.and_then(|slot| self.roots[slot]);
         let named = in_force.is_none_or(|root| root.table != id.table())
-            || self.leads_to(entry, Shape::of(guest.context).top_target(role, id.index()));
+            || self.references_table(entry, Shape::of(guest.context).top_target(role, id.index()));
         let child = self.store.table(entry.child()).role;
         !entry.is_page(role.level) && child.is_guest() && child.level == role.level - 1 && named
     }
@@ -364,7 +364,7 @@ impl<S: super::ShadowSink> Shadow<S> {
             Target::Table { .. } => {
                 !ours.is_page(role.level)
                     && self.store.table(ours.child()).role.level == role.level - 1
-                    && self.leads_to(ours, Some(target))
+                    && self.references_table(ours, Some(target))
             }
             Target::Page { gfn } => {
                 let key = guest.context.key_of(theirs);

@@ -256,7 +256,7 @@ impl<S: ShadowSink> Shadow<S> {
             self.reset();
         }
         self.format = Some(format);
-        if self.keeps(Step::ResyncOnSwitch) {
+        if self.is_step_enabled(Step::ResyncOnSwitch) {
             self.resync_all(guest);
         }
         let switch = match self.gfn(guest.context.root()) {
@@ -352,7 +352,7 @@ impl<S: ShadowSink> Shadow<S> {
     fn resync_page<M: TableMemory, P: MachineMap>(&mut self, guest: Guest<'_, M, P>, gva: Gva) {
         if let Some((entry, _)) = self.leaf_of(gva)
             && self.store.table(entry.table()).unsync
-            && self.keeps(Step::ResyncOnInvlpg)
+            && self.is_step_enabled(Step::ResyncOnInvlpg)
         {
             self.refresh(guest, entry, false);
         }
@@ -423,20 +423,20 @@ impl<S: ShadowSink> Shadow<S> {
     /// Clears the entries of a root for PDPTEs that have changed since they were last loaded.
     fn drop_stale_pdptes(&mut self, root: TableId, shape: Shape) {
         let role = self.store.table(root).role;
-        if role.is_guest() || !self.keeps(Step::ReloadPdptes) {
+        if role.is_guest() || !self.is_step_enabled(Step::ReloadPdptes) {
             return;
         }
         for index in 0..4 {
             let id = EntryId::new(root, index);
             let entry = self.store.entry(id);
-            if entry.is_present() && !self.leads_to(entry, shape.top_target(role, index)) {
+            if entry.is_present() && !self.references_table(entry, shape.top_target(role, index)) {
                 self.clear(id);
             }
         }
     }
 
     /// Returns whether an entry references the table that `target` specifies.
-    pub(super) fn leads_to(&self, entry: ShadowEntry, target: Option<Target>) -> bool {
+    pub(super) fn references_table(&self, entry: ShadowEntry, target: Option<Target>) -> bool {
         let Role { gfn, kind, .. } = self.store.table(entry.child()).role;
         match target {
             Some(Target::Table { gfn: of, quadrant }) => {
@@ -576,43 +576,43 @@ impl<S: ShadowSink> Shadow<S> {
 
     /// Records that all translations through `id` must be flushed.
     pub(super) fn queue_entry_flush(&mut self, id: EntryId) {
-        match self.reach(id) {
-            Reach::Nowhere => {}
-            Reach::Range(base) => {
+        match self.covered_addresses(id) {
+            CoveredAddresses::Nowhere => {}
+            CoveredAddresses::Range(base) => {
                 let size = 1 << shift(self.store.table(id.table()).role.level);
                 self.queue_flush(Flush::Range { base, size });
             }
-            Reach::Many => self.queue_flush(Flush::All),
+            CoveredAddresses::Many => self.queue_flush(Flush::All),
         }
     }
 
     /// Finds the addresses that an entry covers. Roots may share the tables below them; any other
     /// shared table counts as many places.
-    fn reach(&self, id: EntryId) -> Reach {
+    fn covered_addresses(&self, id: EntryId) -> CoveredAddresses {
         let mut base = 0;
         let mut entry = id;
         loop {
             let table = self.store.table(entry.table());
             base |= u64::from(entry.index()) << shift(table.role.level);
             if table.roots != 0 && table.parents != NONE {
-                return Reach::Many;
+                return CoveredAddresses::Many;
             }
             if table.roots != 0 {
                 let unused = 64 - shift(table.role.level + 1);
-                return Reach::Range(Gva(
+                return CoveredAddresses::Range(Gva(
                     ((base << unused).cast_signed() >> unused).cast_unsigned()
                 ));
             }
             let mut parents = self.store.list(table.parents);
             let Some(parent) = parents.next() else {
-                return Reach::Nowhere;
+                return CoveredAddresses::Nowhere;
             };
             let at_root = |id: EntryId| self.store.table(id.table()).roots != 0;
             let alike = |other: EntryId| {
                 at_root(parent) && at_root(other) && other.index() == parent.index()
             };
             if !parents.all(alike) {
-                return Reach::Many;
+                return CoveredAddresses::Many;
             }
             entry = parent;
         }
@@ -631,7 +631,7 @@ impl<S: ShadowSink> Shadow<S> {
         expect(clippy::unused_self, reason = "tests look at a field of it")
     )]
     #[inline(always)]
-    pub(super) fn keeps(&self, step: Step) -> bool {
+    pub(super) fn is_step_enabled(&self, step: Step) -> bool {
         #[cfg(feature = "mutation")]
         if self.omitted == Some(step) {
             return false;
@@ -642,7 +642,7 @@ impl<S: ShadowSink> Shadow<S> {
 }
 
 /// The addresses that are translated through an entry.
-enum Reach {
+enum CoveredAddresses {
     Nowhere,
     Range(Gva),
     Many,

@@ -40,7 +40,7 @@ impl<S: ShadowSink> Shadow<S> {
         let block = guest.map.block(translation.gpa).ok_or(Cause::Device)?;
         self.reclaim_tables();
         let table = self.descend(guest, gva, root, path, shape);
-        if self.store.frame(gfn).access_traces != 0 && self.keeps(Step::HideTraced) {
+        if self.store.frame(gfn).access_traces != 0 && self.is_step_enabled(Step::HideTraced) {
             return Err(Cause::Trace);
         }
         if access.kind == AccessKind::Write {
@@ -76,7 +76,7 @@ impl<S: ShadowSink> Shadow<S> {
     /// Removes W if the guest's leaf is not dirty yet, as its dirty flag would not be set on a
     /// write.
     pub(super) fn writable_if_dirty(&self, leaf: u64) -> u64 {
-        if leaf & DIRTY != 0 || !self.keeps(Step::DirtyBeforeWritable) {
+        if leaf & DIRTY != 0 || !self.is_step_enabled(Step::DirtyBeforeWritable) {
             leaf
         } else {
             leaf & !WRITE
@@ -105,7 +105,7 @@ impl<S: ShadowSink> Shadow<S> {
                     quadrant: shape.quadrant(gva, level - 1),
                 },
             };
-            let rights = if level <= shape.top() && self.keeps(Step::RightsOfTables) {
+            let rights = if level <= shape.top() && self.is_step_enabled(Step::RightsOfTables) {
                 path.entry(level)
             } else {
                 ALL_RIGHTS
@@ -162,11 +162,11 @@ impl<S: ShadowSink> Shadow<S> {
         page: Page,
     ) -> Option<ShadowEntry> {
         let frame = self.store.frame(page.gfn);
-        if frame.access_traces != 0 && self.keeps(Step::HideTraced) {
+        if frame.access_traces != 0 && self.is_step_enabled(Step::HideTraced) {
             return None;
         }
         let block = guest.map.block(Gpa(u64::from(page.gfn) << 12))?;
-        let protected = frame.is_write_protected() && self.keeps(Step::ProtectFill);
+        let protected = frame.is_write_protected() && self.is_step_enabled(Step::ProtectFill);
         let rights = if block.writable && !protected {
             page.rights
         } else {
@@ -184,8 +184,8 @@ impl<S: ShadowSink> Shadow<S> {
     ) -> Option<ShadowEntry> {
         let first = page.gfn & !(ENTRIES - 1);
         let whole = first + ENTRIES <= self.store.frame_count();
-        let protected =
-            self.store.region(page.gfn).protected != 0 && self.keeps(Step::SplinterProtected);
+        let protected = self.store.region(page.gfn).protected != 0
+            && self.is_step_enabled(Step::SplinterProtected);
         if level != 2 || !self.config.large_pages || !whole || protected {
             return None;
         }
@@ -280,7 +280,7 @@ impl<S: ShadowSink> Shadow<S> {
         role: Role,
     ) -> TableId {
         let found = self.store.find(role);
-        if role.is_guest() && self.keeps(Step::ResyncOnLink) {
+        if role.is_guest() && self.is_step_enabled(Step::ResyncOnLink) {
             if found.is_some() && role.level > 1 {
                 // The new path also leads to the tables below. Searching for those could take one
                 // step for each path to them, of which a guest can create millions.
@@ -304,7 +304,7 @@ impl<S: ShadowSink> Shadow<S> {
     /// references. The recursion is at most as deep as the number of levels.
     pub(super) fn free_orphan(&mut self, id: TableId) {
         let table = *self.store.table(id);
-        if table.parents != NONE || table.roots != 0 || !self.keeps(Step::FreeOrphan) {
+        if table.parents != NONE || table.roots != 0 || !self.is_step_enabled(Step::FreeOrphan) {
             return;
         }
         self.empty(id);

@@ -82,7 +82,7 @@ impl<S: ShadowSink> Shadow<S> {
             .end
             .min(Gpa(u64::from(self.store.frame_count()) << 12));
         if let Ok(pages) = self.pages(&(range.start..end))
-            && self.keeps(Step::ForgetMoved)
+            && self.is_step_enabled(Step::ForgetMoved)
         {
             for gfn in pages {
                 self.unmap(gfn);
@@ -114,7 +114,7 @@ impl<S: ShadowSink> Shadow<S> {
     /// may get out of sync: all shadows of that table do so then.
     pub(super) fn permit_write(&mut self, gfn: u32) -> Result<(), Cause> {
         let frame = self.store.frame(gfn);
-        if !self.keeps(Step::ProtectFill) {
+        if !self.is_step_enabled(Step::ProtectFill) {
             return Ok(());
         }
         if frame.write_traces != 0 || frame.access_traces != 0 {
@@ -156,7 +156,7 @@ impl<S: ShadowSink> Shadow<S> {
             (false, true) => {
                 self.store.region_mut(gfn).protected += 1;
                 self.splinter(gfn);
-                if self.keeps(Step::ProtectNewTable) {
+                if self.is_step_enabled(Step::ProtectNewTable) {
                     self.protect(gfn);
                 }
             }
@@ -190,7 +190,7 @@ impl<S: ShadowSink> Shadow<S> {
     /// Clears every large page that contains the frame. It is mapped in parts later if the frame is
     /// protected.
     fn splinter(&mut self, gfn: u32) {
-        while self.store.region(gfn).maps != NONE && self.keeps(Step::SplinterProtected) {
+        while self.store.region(gfn).maps != NONE && self.is_step_enabled(Step::SplinterProtected) {
             self.clear(EntryId(self.store.region(gfn).maps));
             self.counters.protections += 1;
         }

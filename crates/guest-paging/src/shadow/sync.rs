@@ -62,7 +62,7 @@ impl<S: ShadowSink> Shadow<S> {
             let shape = Shape::of(guest.context);
             let followed = self.counters.updates;
             let mut entries = shape.entries(role, offset, offset + size - 1);
-            if !self.keeps(Step::FollowBothHalves) {
+            if !self.is_step_enabled(Step::FollowBothHalves) {
                 entries.end = entries.end.min(entries.start + 1);
             }
             if entries.is_empty() {
@@ -70,7 +70,7 @@ impl<S: ShadowSink> Shadow<S> {
             }
             for index in entries {
                 let now = self.store.table(table);
-                if now.live && now.role == role && self.keeps(Step::RefreshWritten) {
+                if now.live && now.role == role && self.is_step_enabled(Step::RefreshWritten) {
                     let follow = self.config.writes == WritePolicy::Update;
                     self.refresh(guest, EntryId::new(table, index), follow);
                 }
@@ -94,10 +94,10 @@ impl<S: ShadowSink> Shadow<S> {
             return;
         }
         self.counters.floods += 1;
-        self.give_up(id);
+        self.zap_table(id);
     }
 
-    fn give_up(&mut self, id: TableId) {
+    fn zap_table(&mut self, id: TableId) {
         let in_force = self.current.and_then(|slot| self.roots[slot]);
         if in_force.is_some_and(|root| root.table == id) {
             return;
@@ -163,7 +163,7 @@ impl<S: ShadowSink> Shadow<S> {
         entry: u64,
         gfn: u64,
     ) -> Option<(ShadowEntry, u32)> {
-        let fit = if self.keeps(Step::AccessedBeforePresent) {
+        let fit = if self.is_step_enabled(Step::AccessedBeforePresent) {
             entry
         } else {
             entry | ACCESSED

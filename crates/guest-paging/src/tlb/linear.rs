@@ -138,7 +138,7 @@ impl Tlb {
                 .iter()
                 .flatten()
                 .find(|entry| {
-                    entry.gva == page && entry.translation.size == size && entry.serves(tag)
+                    entry.gva == page && entry.translation.size == size && entry.matches_tag(tag)
                 })?;
             let inside = gva.0 & size.offset_mask();
             let first = entry.translation.gpa.0 & !size.offset_mask();
@@ -230,7 +230,7 @@ impl Tlb {
 
     /// Drops what a page fault invalidates (SDM 4.10.4.1).
     fn evict_address(&mut self, tag: Tag, gva: Gva) {
-        self.evict_if(|entry| entry.serves(tag) && entry.covers(gva));
+        self.evict_if(|entry| entry.matches_tag(tag) && entry.covers(gva));
         self.structures
             .evict_if(|cached| cached.tag == tag && cached.covers(gva));
     }
@@ -271,7 +271,7 @@ impl Tlb {
         let page = gva.0 & !translation.size.offset_mask();
         // Removes an older translation of the address, which must not take precedence over this
         // one.
-        self.evict_if(|entry| entry.serves(tag) && entry.covers(gva));
+        self.evict_if(|entry| entry.matches_tag(tag) && entry.covers(gva));
         let set = self.set(page, translation.size);
         self.next_way = (self.next_way + 1) % self.size.ways;
         let ways = &mut self.slots[set];
@@ -303,7 +303,7 @@ impl Entry {
     }
 
     /// Returns whether an access with `tag` may use this TLB entry: globals are valid in all PCIDs.
-    fn serves(&self, tag: Tag) -> bool {
+    fn matches_tag(&self, tag: Tag) -> bool {
         let whose = Tag {
             pcid: if self.is_global() {
                 self.tag.pcid

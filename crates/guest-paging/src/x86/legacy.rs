@@ -33,8 +33,8 @@ impl Format for Legacy {
         input >> (10 * level) & (1023 << 2)
     }
 
-    fn passes(context: &Context, marking: bool, level: u8, entry: u32) -> bool {
-        super::long_mode::passes(context, marking, level, entry.into())
+    fn is_usable(context: &Context, marking: bool, level: u8, entry: u32) -> bool {
+        super::long_mode::is_usable(context, marking, level, entry.into())
     }
 
     fn invalid_entry_fault(

@@ -35,8 +35,8 @@ impl<const LEVELS: u8> Format for LongMode<LEVELS> {
     }
 
     #[inline(always)]
-    fn passes(context: &Context, marking: bool, level: u8, entry: u64) -> bool {
-        passes(context, marking, level, entry)
+    fn is_usable(context: &Context, marking: bool, level: u8, entry: u64) -> bool {
+        is_usable(context, marking, level, entry)
     }
 
     fn invalid_entry_fault(
@@ -104,7 +104,7 @@ impl<const LEVELS: u8> Format for LongMode<LEVELS> {
 // Shared with PAE paging, whose entries are the same except for the PDPTE.
 
 #[inline(always)]
-pub(super) fn passes(context: &Context, marking: bool, level: u8, entry: u64) -> bool {
+pub(super) fn is_usable(context: &Context, marking: bool, level: u8, entry: u64) -> bool {
     if marking {
         context.is_valid_and_accessed(level, entry)
     } else {

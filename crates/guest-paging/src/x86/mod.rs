@@ -23,7 +23,7 @@ pub use translate::translate;
 pub use translation::{Attributes, PageSize, Translation};
 
 use crate::walk as generic;
-use crate::{Gva, Observer, Paging, Place, TableMemory, WalkError};
+use crate::{Gva, Observer, Paging, RegionHint, TableMemory, WalkError};
 pub use crate::{probe, walk};
 use legacy::Legacy;
 use long_mode::LongMode;
@@ -65,12 +65,12 @@ impl Paging for Context {
     fn glance<M: TableMemory, const MARKING: bool>(
         &self,
         memory: &M,
-        place: Place,
+        hint: RegionHint,
         gva: Gva,
         access: Access,
     ) -> Option<Translation> {
         if self.mode() == PagingMode::FourLevel {
-            generic::glance::<LongMode<4>, M, MARKING>(memory, place, self, gva.0, access)
+            generic::glance::<LongMode<4>, M, MARKING>(memory, hint, self, gva.0, access)
         } else {
             None
         }

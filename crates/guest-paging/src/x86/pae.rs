@@ -3,7 +3,9 @@
 use super::access::Access;
 use super::context::{Context, Pdptes, Processor, pdpte_reserved};
 use super::fault::PageFault;
-use super::long_mode::{attribute_bits, deny, invalid_entry_fault, mark_leaf, passes, translation};
+use super::long_mode::{
+    attribute_bits, deny, invalid_entry_fault, is_usable, mark_leaf, translation,
+};
 use super::spec::{ACCESSED, PRESENT};
 use super::translation::Translation;
 use crate::format::Format;
@@ -85,11 +87,11 @@ impl Format for Pae {
         nine_bits::offset(input & 0xffff_ffff, level)
     }
 
-    fn passes(context: &Context, marking: bool, level: u8, entry: u64) -> bool {
+    fn is_usable(context: &Context, marking: bool, level: u8, entry: u64) -> bool {
         if level == PDPTE {
             context.is_valid_pdpte(entry)
         } else {
-            passes(context, marking, level, entry)
+            is_usable(context, marking, level, entry)
         }
     }
 

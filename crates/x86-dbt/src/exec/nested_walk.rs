@@ -2,7 +2,7 @@
 //! physical addresses through the hypervisor's.
 
 use guest_paging::nested::{
-    Cause, Failure, Ground, Mapping, Purpose, Stage, StageAccess, StageFault,
+    BackingMemory, Cause, Failure, Mapping, Purpose, Stage, StageAccess, StageFault,
 };
 use guest_paging::npt::NestedPageFault;
 use guest_paging::x86::{Access, AccessKind, Attributes, Context, PageFault, Translation};
@@ -86,7 +86,7 @@ where
 {
     let machine = AllOnes(ram);
     let linear = Gva(linear);
-    let stage = || Stage::new(1, host, Ground::new(machine, 1), ());
+    let stage = || Stage::new(1, host, BackingMemory::new(machine, 1), ());
     let found = probe(&stage().probing(), guest, linear, access, &mut ()).map_err(of_guest)?;
     let last = last(access.kind, &found);
     probe(&machine, host, found.gpa, last, &mut ()).map_err(of_host)?;
@@ -106,7 +106,7 @@ pub(super) fn mark_nested_tables<C>(
     Mapping: From<C::Translation>,
     StageFault: From<C::Fault>,
 {
-    let stage = Stage::new(1, host, Ground::new(AllOnes(ram), 1), ());
+    let stage = Stage::new(1, host, BackingMemory::new(AllOnes(ram), 1), ());
     // The failure is already known.
     let _ = walk(&stage, guest, Gva(linear), access, &mut ());
 }
@@ -124,7 +124,7 @@ where
     StageFault: From<C::Fault>,
 {
     let machine = AllOnes(ram);
-    let stage = Stage::new(1, host, Ground::new(machine, 1), ()).probing();
+    let stage = Stage::new(1, host, BackingMemory::new(machine, 1), ()).probing();
     let found = probe(&stage, guest, Gva(linear), access, &mut ()).ok()?;
     let end = probe(
         &machine,

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
-use guest_paging::nested::{self, Failure, Ground, Layer, Stage, Trace};
+use guest_paging::nested::{self, BackingMemory, Failure, Layer, Stage, Trace};
 use guest_paging::x86::{Access, Privilege};
 use guest_paging::{Gpa, Gva, PinnedMemory, Reference, ReferenceKind, Unbacked, arm};
 use tables::{Guest, Tables};
@@ -186,7 +186,7 @@ fn through<T>(tables: &Tables, trace: &Trace, act: impl Fn(NestedStages<'_>) -> 
     Ok(over(
         tables,
         depth,
-        &Ground::new(&pinned, depth),
+        &BackingMemory::new(&pinned, depth),
         trace,
         &act,
     ))

@@ -3,7 +3,7 @@
 
 use anyhow::{Result, bail};
 use guest_paging::ept;
-use guest_paging::nested::{Ground, Stage, Trace};
+use guest_paging::nested::{BackingMemory, Stage, Trace};
 use guest_paging::nested::{Layer, Purpose, StageAccess};
 use guest_paging::tlb::{Invpcid, Tag, Tlb};
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -52,7 +52,7 @@ impl<'m> NestedPaging<'m> {
 
     fn translate(&mut self, gva: Gva, access: Access) -> Result<Option<u64>> {
         let trace = Trace::default();
-        let stack = Stage::new(1, &self.ept, Ground::new(&self.pinned, 1), &trace);
+        let stack = Stage::new(1, &self.ept, BackingMemory::new(&self.pinned, 1), &trace);
         let misses = self.tlb.counters().full_walks;
         let mut listener = &trace;
         let walked = self

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use anyhow::{Context as _, Result, bail};
 use guest_paging::ept;
-use guest_paging::nested::{Ground, Layer, Purpose, Stage, StageAccess, Trace};
+use guest_paging::nested::{BackingMemory, Layer, Purpose, Stage, StageAccess, Trace};
 use guest_paging::tlb::{Invpcid, Tag, Tlb};
 use guest_paging::vm_memory::{GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::{self, Access, AccessKind, Context, PagingMode, Privilege};
@@ -250,7 +250,7 @@ impl Nested {
 
     fn missed(&mut self, context: &Context, gva: Gva, access: Access) {
         let trace = Trace::default();
-        let stack = Stage::new(1, &self.ept, Ground::new(&self.memory, 1), &trace);
+        let stack = Stage::new(1, &self.ept, BackingMemory::new(&self.memory, 1), &trace);
         let walks = self.tlb.counters().full_walks;
         let mut listener = &trace;
         let walked = self

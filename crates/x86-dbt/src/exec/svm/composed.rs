@@ -15,11 +15,11 @@
 use std::cell::{Cell, RefCell};
 
 use guest_paging::nested::{
-    Composed, ComposedNpt, Ground, Mapping, Stage, StageAccess, StageFault, Structures,
+    BackingMemory, Composed, ComposedNpt, Mapping, Stage, StageAccess, StageFault, Structures,
 };
 use guest_paging::npt::{self, NestedPageFault};
 use guest_paging::x86::{self, Access, Processor, Registers, Translation, Vendor};
-use guest_paging::{Exchange, Gpa, Gva, Observer, Place, TableMemory, Unbacked, WalkError};
+use guest_paging::{Exchange, Gpa, Gva, Observer, RegionHint, TableMemory, Unbacked, WalkError};
 
 use super::paging::Nesting;
 use crate::cpu::control::{CR0_PG, CR0_WP, CR4_PAE, EFER_LMA, EFER_NXE};
@@ -180,8 +180,8 @@ impl Cpu {
         (linear, access): (u64, Access),
     ) {
         let below = tables_below();
-        let ground = Ground::new(Counted::new(&self.ram, &counts.walked, &counts.below), 2);
-        let host = Stage::new(2, &below, ground, ()).probing();
+        let backing = BackingMemory::new(Counted::new(&self.ram, &counts.walked, &counts.below), 2);
+        let host = Stage::new(2, &below, backing, ()).probing();
         let guest = Stage::new(1, &nesting.context, host, ()).probing();
         // The result is already known.
         let _ =
@@ -204,7 +204,7 @@ impl Cpu {
             counts,
         };
         let own = Counted::new(&self.ram, &counts.walked, &counts.walked);
-        let stage = || Stage::new(1, &composing, Ground::new(own, 1), ());
+        let stage = || Stage::new(1, &composing, BackingMemory::new(own, 1), ());
         // A walk that fails in either dimension marks nothing in the guest's tables.
         let found = x86::probe(
             &stage().probing(),
@@ -299,7 +299,7 @@ impl TableMemory for CountedTables<'_> {
         self.0.load_u64(at)
     }
 
-    fn peek_u64(&self, _: Place, _: Gpa, _: u64) -> Option<u64> {
+    fn peek_u64(&self, _: RegionHint, _: Gpa, _: u64) -> Option<u64> {
         None
     }
 
@@ -387,11 +387,11 @@ impl TableMemory for Counted<'_> {
         }
     }
 
-    fn peek_u32(&self, _: Place, _: Gpa, _: u64) -> Option<u32> {
+    fn peek_u32(&self, _: RegionHint, _: Gpa, _: u64) -> Option<u32> {
         None
     }
 
-    fn peek_u64(&self, _: Place, _: Gpa, _: u64) -> Option<u64> {
+    fn peek_u64(&self, _: RegionHint, _: Gpa, _: u64) -> Option<u64> {
         None
     }
 
