@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
-use raft_log::{Action, Boot, Membership, Options, Raft, Standing};
+use raft_log::{Action, Membership, Options, PersistentState, Raft, StateRole};
 
 /// The number of entries after which a log is compacted.
 const LOG_ENTRIES: u16 = 4096;
@@ -61,7 +61,7 @@ struct Cluster {
 impl Cluster {
     /// A cluster whose first server leads.
     fn new() -> Self {
-        let boot = Boot::first(Membership::of([1, 2, 3]));
+        let boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
         let mut cluster = Self {
             servers: [1, 2, 3].map(|id| Raft::new(Options::new(id, id), &boot, 0).unwrap()),
             applied: [0; 3],
@@ -69,7 +69,7 @@ impl Cluster {
         };
         cluster.servers[0].campaign(0);
         cluster.settle();
-        assert_eq!(cluster.servers[0].standing(), Standing::Leader);
+        assert_eq!(cluster.servers[0].role(), StateRole::Leader);
         cluster
     }
 

@@ -3,7 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use raft_log::{Action, Boot, Entries, Entry, Membership, NodeId, Options, Payload, Raft, Standing, Write};
+use raft_log::{
+    Action, Entries, Entry, Membership, NodeId, Options, Payload, PersistentState, Raft, StateRole,
+    Write,
+};
 
 use crate::COMPACTED_AFTER;
 
@@ -23,13 +26,22 @@ struct Server {
 impl crate::Cluster for Cluster {
     fn new() -> Self {
         let server = |id| Server {
-            raft: Raft::new(Options::new(id, id), &Boot::first(Membership::of([1, 2, 3])), 0).expect("a server"),
+            raft: Raft::new(
+                Options::new(id, id),
+                &PersistentState::bootstrap(Membership::of([1, 2, 3])),
+                0,
+            )
+            .expect("a server"),
             disk: VecDeque::new(),
             applied: 0,
         };
-        let mut cluster = Self { servers: [1, 2, 3].map(server).into(), to_do: Vec::new(), messages: 0 };
+        let mut cluster = Self {
+            servers: [1, 2, 3].map(server).into(),
+            to_do: Vec::new(),
+            messages: 0,
+        };
         cluster.servers[0].raft.campaign(0);
-        while cluster.servers[0].raft.standing() != Standing::Leader {
+        while cluster.servers[0].raft.role() != StateRole::Leader {
             cluster.turn();
         }
         for _ in 0..8 {
@@ -41,7 +53,10 @@ impl crate::Cluster for Cluster {
     fn propose(&mut self, count: u64, bytes: usize) {
         let command = [7; 1024];
         let commands = (0..count).map(|_| Arc::from(&command[..bytes]));
-        self.servers[0].raft.propose(0, commands).expect("a leader takes commands");
+        self.servers[0]
+            .raft
+            .propose(0, commands)
+            .expect("a leader takes commands");
     }
 
     fn turn(&mut self) {
@@ -51,7 +66,9 @@ impl crate::Cluster for Cluster {
                 match action {
                     Action::Send { to, message } => {
                         let hears = &mut self.servers[to as usize - 1].raft;
-                        hears.receive(0, place as NodeId + 1, message).expect("a correct message");
+                        hears
+                            .receive(0, place as NodeId + 1, message)
+                            .expect("a correct message");
                         self.messages += 1;
                     }
                     Action::Write(write) => self.servers[place].write(write),
@@ -75,7 +92,8 @@ impl Server {
     fn write(&mut self, write: Write) {
         if let Some(snapshot) = write.snapshot {
             let kept = snapshot.last().index - COMPACTED_AFTER / 2;
-            let is_old = |entries: &Entries| entries.last().is_some_and(|entry| entry.at.index <= kept);
+            let is_old =
+                |entries: &Entries| entries.last().is_some_and(|entry| entry.at.index <= kept);
             while self.disk.front().is_some_and(is_old) {
                 self.disk.pop_front();
             }
@@ -87,12 +105,15 @@ impl Server {
     }
 
     fn apply(&mut self, entries: &[Entry]) {
-        let commands = entries.iter().filter(|entry| matches!(entry.payload, Payload::Command(_)));
+        let commands = entries
+            .iter()
+            .filter(|entry| matches!(entry.payload, Payload::Command(_)));
         self.applied += commands.count() as u64;
         let last = entries.last().expect("an entry").at;
         self.raft.applied(0, last.index);
         if last.index >= self.raft.log().base().index + COMPACTED_AFTER {
-            self.raft.compact(0, last, Arc::from([]), COMPACTED_AFTER / 2);
+            self.raft
+                .compact(0, last, Arc::from([]), COMPACTED_AFTER / 2);
         }
     }
 }

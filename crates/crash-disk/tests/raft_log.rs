@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crash_disk::CrashDisk;
 use crash_disk::disk_image::{Disk, SECTOR};
 use raft_log::wal::{Storage, StorageError, Wal};
-use raft_log::{Boot, Entry, HardState, Membership, Payload, Position, Write};
+use raft_log::{Entry, HardState, Membership, Payload, PersistentState, Position, Write};
 
 use crate::random;
 
@@ -146,7 +146,7 @@ fn entry(index: u64) -> Entry {
 fn raft_log_keeps_acknowledged_entries() {
     let states = std::env::var("CRASH_STATES").ok();
     let states: usize = states.map_or(400, |states| states.parse().unwrap());
-    let first = Boot::first(Membership::of([1, 2, 3]));
+    let first = PersistentState::bootstrap(Membership::of([1, 2, 3]));
     let mut wal = Wal::create(Files::default(), SEGMENT, &first).unwrap();
     let begins = wal.storage().steps.len();
     let entries: Vec<_> = (1..=60).map(entry).collect();

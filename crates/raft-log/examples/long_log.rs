@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use raft_log::wal::{Files, Storage, StorageError, Wal};
-use raft_log::{Action, Body, Boot, Membership, Message, Options, Raft};
+use raft_log::{Action, Body, Membership, Message, Options, PersistentState, Raft};
 
 type Failure = Box<dyn std::error::Error>;
 
@@ -71,7 +71,7 @@ fn run(folder: &Path, entries: u64) -> Result<(), Failure> {
 
 /// Writes the log of a cluster of one, whose entries are committed immediately.
 fn write(folder: &Path, entries: u64) -> Result<(), Failure> {
-    let boot = Boot::first(Membership::of([1]));
+    let boot = PersistentState::bootstrap(Membership::of([1]));
     let mut wal = Wal::create(
         Sparse(folder.to_owned()),
         Wal::<Files>::SEGMENT_BYTES,
@@ -123,7 +123,7 @@ fn drive(raft: &mut Raft, wal: &mut Wal<Sparse>) -> Result<Vec<Message>, Failure
 
 /// Leads the log's cluster, and adds a follower that stores only the end of its log. Returns the
 /// number of entries that it received.
-fn feed(wal: &mut Wal<Sparse>, boot: &Boot) -> Result<u64, Failure> {
+fn feed(wal: &mut Wal<Sparse>, boot: &PersistentState) -> Result<u64, Failure> {
     let mut raft = Raft::new(Options::new(1, 2), boot, 0)?;
     raft.set_archive(wal.first_index());
     raft.campaign(0);
@@ -136,9 +136,9 @@ fn feed(wal: &mut Wal<Sparse>, boot: &Boot) -> Result<u64, Failure> {
     let (mut last, mut had) = (0, 0);
     let mut messages = drive(&mut raft, wal)?;
     while last < raft.log().last().index {
-        if let Some(wanted) = raft.wanted() {
+        if let Some(wanted) = raft.entry_request() {
             let entries = wal.entries(wanted.first, wanted.bytes);
-            raft.supply(0, wanted.to, entries);
+            raft.supply_entries(0, wanted.to, entries);
             messages.extend(drive(&mut raft, wal)?);
         }
         for Message { term, body } in std::mem::take(&mut messages) {

@@ -7,7 +7,7 @@ use crate::{Entries, Entry, Index, NodeId, Position, Time};
 /// Entries of its own log that a leader needs for a follower, and no longer has in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub struct Wanted {
+pub struct EntryRequest {
     /// The follower that needs the entries.
     pub to: NodeId,
     /// Index of the first requested entry.
@@ -19,7 +19,8 @@ pub struct Wanted {
 impl Raft {
     /// Declares that entries from `first` on can be read from this server's disk, including those
     /// that [`compact`](Self::compact) removes from memory. From now on a leader requests the
-    /// entries that a follower lacks ([`wanted`](Self::wanted)), instead of sending its snapshot.
+    /// entries that a follower lacks ([`entry_request`](Self::entry_request)), instead of sending
+    /// its snapshot.
     ///
     /// Call this again when older entries are removed, and after
     /// [`Action::Restore`](crate::Action::Restore). `first` should not be so low that the log from
@@ -28,13 +29,13 @@ impl Raft {
         self.archive = first.max(1);
     }
 
-    /// The entries to read from the disk, until they are [supplied](Self::supply).
-    pub fn wanted(&self) -> Option<Wanted> {
+    /// The entries to read from the disk, until they are [supplied](Self::supply_entries).
+    pub fn entry_request(&self) -> Option<EntryRequest> {
         let Role::Leader(leader) = &self.role else {
             return None;
         };
-        let wanted = |(to, progress): (NodeId, &crate::Progress)| {
-            progress.reading.map(|prev| Wanted {
+        let request = |(to, progress): (NodeId, &crate::Progress)| {
+            progress.reading.map(|prev| EntryRequest {
                 to,
                 first: prev.max(1),
                 // A follower to which nothing may be sent now is asked where its log ends, which
@@ -45,12 +46,12 @@ impl Raft {
                 },
             })
         };
-        leader.followers.iter().find_map(wanted)
+        leader.followers.iter().find_map(request)
     }
 
-    /// Passes entries that were [wanted](Self::wanted) for a follower, in order; none if they
+    /// Passes the entries [requested](Self::entry_request) for a follower, in order; none if they
     /// cannot be read: the follower then gets a snapshot.
-    pub fn supply(&mut self, now: Time, to: NodeId, entries: Entries) {
+    pub fn supply_entries(&mut self, now: Time, to: NodeId, entries: Entries) {
         self.advance(now);
         let base = self.log.base();
         let Role::Leader(leader) = &mut self.role else {
@@ -65,7 +66,7 @@ impl Raft {
         // The follower may have sent another answer meanwhile.
         if progress.next == prev + 1 {
             let paused = progress.is_paused(&self.options);
-            match follow(prev, entries, base) {
+            match validate_supplied(prev, entries, base) {
                 Some((prev, entries)) => {
                     let entries = if paused { Entries::new() } else { entries };
                     self.send_entries(to, prev, entries);
@@ -78,7 +79,7 @@ impl Raft {
     }
 
     /// Requests the entries after `prev` from the disk; returns whether they will be supplied.
-    pub(crate) fn read_for(&mut self, to: NodeId, prev: Index) -> bool {
+    pub(crate) fn request_entries(&mut self, to: NodeId, prev: Index) -> bool {
         let is_there = self.archive <= prev.max(1);
         let Role::Leader(leader) = &mut self.role else {
             return false;
@@ -96,7 +97,11 @@ impl Raft {
 
 /// The position of `prev` and the entries after it up to `base`, where memory begins; `None` unless
 /// they belong to this log.
-fn follow(prev: Index, mut entries: Entries, base: Position) -> Option<(Position, Entries)> {
+fn validate_supplied(
+    prev: Index,
+    mut entries: Entries,
+    base: Position,
+) -> Option<(Position, Entries)> {
     let mut at = Position::default();
     if prev > 0 {
         at = entries.first()?.at;

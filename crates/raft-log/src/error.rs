@@ -72,7 +72,7 @@ pub enum ReadError {
 
 /// Why a server cannot start from its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BootError {
+pub enum StartError {
     /// The options contradict each other.
     #[error(transparent)]
     Options(#[from] OptionsError),

@@ -11,8 +11,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::{
-    Action, Body, Boot, Entry, HardState, Membership, NodeId, Options, Payload, Position, Raft,
-    Term,
+    Action, Body, Entry, HardState, Membership, NodeId, Options, Payload, PersistentState,
+    Position, Raft, Term,
 };
 
 impl Question {
@@ -65,13 +65,13 @@ impl Question {
             at: Position { term: *term, index },
             payload: Payload::Command(Arc::from([])),
         };
-        let boot = Boot {
+        let boot = PersistentState {
             hard_state: HardState {
                 term,
                 ..HardState::default()
             },
             entries: (1..).zip(&servers[place].log).map(entry).collect(),
-            ..Boot::first(Membership::of((0..servers.len()).map(id)))
+            ..PersistentState::bootstrap(Membership::of((0..servers.len()).map(id)))
         };
         let options = Options {
             pre_vote: false,

@@ -73,7 +73,7 @@ impl Raft {
             || broken!(self.options, NoPreviousCheck) && prev.index <= self.log.last().index
         {
             let last = entries.last().map_or(prev.index, |entry| entry.at.index);
-            let regained = self.take_entries(entries)?;
+            let regained = self.append_entries(entries)?;
             let known = if broken!(self.options, CommitUnmatched) {
                 self.log.last().index
             } else {
@@ -151,7 +151,7 @@ impl Raft {
 
     /// Keeps equal entries, replaces conflicting ones, and appends new ones; returns whether more
     /// of the log was restored with them.
-    fn take_entries(&mut self, mut entries: Entries) -> Result<bool, StepError> {
+    fn append_entries(&mut self, mut entries: Entries) -> Result<bool, StepError> {
         let is_known = |entry: &Entry| match self.log.term(entry.at.index) {
             Some(term) => term == entry.at.term || broken!(self.options, CompareIndexOnly),
             None => false,
@@ -234,7 +234,7 @@ impl Raft {
             self.commit_to(id.last.index);
             id.last.index
         } else {
-            let arrived = self.take_chunk(offset, piece);
+            let arrived = self.append_chunk(offset, piece);
             // Sent immediately, even for the last chunk: the leader need not send it again while
             // the snapshot is being written.
             let of = id;
@@ -256,7 +256,7 @@ impl Raft {
 
     /// Adds a chunk, and restores the snapshot if that was the last one. Returns the number of
     /// bytes received.
-    fn take_chunk(&mut self, offset: u64, piece: Incoming) -> u64 {
+    fn append_chunk(&mut self, offset: u64, piece: Incoming) -> u64 {
         let of = piece.id;
         let mixes = broken!(self.options, MixChunks);
         let mut incoming = match self.incoming.take() {

@@ -8,7 +8,7 @@ extern crate std;
 
 mod adaptive_timeout;
 mod archive;
-mod boot;
+mod compat;
 mod election;
 mod entry;
 mod error;
@@ -24,6 +24,7 @@ mod message;
 pub mod model;
 mod mutation;
 mod options;
+mod persistent_state;
 mod progress;
 mod propose;
 mod raft;
@@ -43,18 +44,20 @@ mod transfer;
 #[cfg(feature = "wal")]
 pub mod wal;
 
-pub use archive::Wanted;
-pub use boot::{Beyond, Boot};
+pub use archive::EntryRequest;
+#[doc(hidden)]
+pub use compat::{Beyond, Boot, BootError, Standing, Wanted};
 pub use entry::{Entries, Entry, HardState, Index, NodeId, Payload, Position, Term, Time};
-pub use error::{BootError, ProposeError, ReadError, SnapshotTooLarge, StepError};
+pub use error::{ProposeError, ReadError, SnapshotTooLarge, StartError, StepError};
 pub use log::Log;
 pub use membership::{Membership, MembershipError, Tally};
 pub use message::{Action, Body, Message, SnapshotId, Ticket, Write};
 #[cfg(feature = "mutation")]
 pub use mutation::Mutation;
 pub use options::{Options, OptionsError};
+pub use persistent_state::{EntriesAfterGap, PersistentState};
 pub use progress::{Mode, Progress};
 pub use raft::Raft;
 pub use read::ReadMode;
-pub use role::Standing;
+pub use role::StateRole;
 pub use snapshot::Snapshot;

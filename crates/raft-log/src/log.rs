@@ -197,7 +197,7 @@ impl Log {
     }
 
     /// Marks all entries as durable, as they were read from the disk.
-    pub(crate) fn loaded(&mut self) {
+    pub(crate) fn mark_durable(&mut self) {
         self.durable = self.last().index;
     }
 

@@ -13,8 +13,9 @@ use crate::rng::Rng;
 use crate::role::Role;
 use crate::snapshot::Incoming;
 use crate::{
-    Action, Beyond, Body, Boot, BootError, Entry, HardState, Index, Message, NodeId, Options,
-    Position, Progress, Snapshot, SnapshotTooLarge, Standing, StepError, Term, Ticket, Time, Write,
+    Action, Body, EntriesAfterGap, Entry, HardState, Index, Message, NodeId, Options,
+    PersistentState, Position, Progress, Snapshot, SnapshotTooLarge, StartError, StateRole,
+    StepError, Term, Ticket, Time, Write,
 };
 
 /// One server of a cluster. Every method with a time parameter may add [`actions`](Self::actions).
@@ -35,7 +36,7 @@ pub struct Raft {
     pub(crate) contact: Option<Time>,
     pub(crate) election_deadline: Time,
     /// Entries on this server's disk after a gap.
-    pub(crate) beyond: Beyond,
+    pub(crate) beyond: EntriesAfterGap,
     pub(crate) incoming: Option<Incoming>,
     /// The first entry that the driver can read from its disk.
     pub(crate) archive: Index,
@@ -61,18 +62,18 @@ impl Raft {
     ///
     /// # Errors
     ///
-    /// [`BootError`] if options or disk are inconsistent.
-    pub fn new(options: Options, boot: &Boot, now: Time) -> Result<Self, BootError> {
+    /// [`StartError`] if options or disk are inconsistent.
+    pub fn new(options: Options, state: &PersistentState, now: Time) -> Result<Self, StartError> {
         options.validate()?;
-        let log = boot.log()?;
+        let log = state.log()?;
         let mut raft = Self {
             rng: Rng(options.seed),
             options,
             now,
-            hard: boot.hard_state,
-            commit: boot.applied,
-            applying: boot.applied,
-            applied: boot.applied,
+            hard: state.hard_state,
+            commit: state.applied,
+            applying: state.applied,
+            applied: state.applied,
             log,
             role: Role::Follower,
             leader: None,
@@ -80,10 +81,10 @@ impl Raft {
             // leader's lease relies.
             contact: options
                 .lease_drift_percent
-                .filter(|_| boot.hard_state.term > 0)
+                .filter(|_| state.hard_state.term > 0)
                 .map(|_| now),
             election_deadline: now,
-            beyond: boot.beyond.clone(),
+            beyond: state.beyond.clone(),
             incoming: None,
             archive: Index::MAX,
             write: Write::default(),
@@ -128,12 +129,6 @@ impl Raft {
         }
     }
 
-    /// The former name of [`next_deadline`](Self::next_deadline).
-    #[deprecated(since = "0.1.0", note = "renamed to `next_deadline`")]
-    pub fn deadline(&self) -> Time {
-        self.next_deadline()
-    }
-
     /// Processes timeouts.
     pub fn tick(&mut self, now: Time) {
         self.advance(now);
@@ -171,7 +166,7 @@ impl Raft {
         self.advance(now);
         self.stored = self.stored.max(ticket);
         if broken!(self.options, AbaConfirmation) && !self.log_is_empty() {
-            self.log.loaded();
+            self.log.mark_durable();
         }
         self.log.stored(ticket);
         self.time_writes(ticket);
@@ -305,8 +300,8 @@ impl Raft {
     }
 
     /// This server's role, such as leader or follower.
-    pub fn standing(&self) -> Standing {
-        self.role.standing()
+    pub fn role(&self) -> StateRole {
+        self.role.kind()
     }
 
     /// The leader, as far as it is known.
@@ -547,7 +542,12 @@ mod tests {
     fn renumbered_ticket_releases_the_same_messages() {
         let mut options = Options::new(1, 1);
         options.pre_vote = false;
-        let mut raft = Raft::new(options, &Boot::first(Membership::of([1, 2, 3])), 0).unwrap();
+        let mut raft = Raft::new(
+            options,
+            &PersistentState::bootstrap(Membership::of([1, 2, 3])),
+            0,
+        )
+        .unwrap();
         (0..6).for_each(|_| raft.campaign(0));
         raft.stored(0, 3);
         let mut renumbered = raft.clone();

@@ -58,7 +58,7 @@ impl Raft {
             return Err(ReadError::Overloaded);
         }
         let leased = mode == ReadMode::Lease && self.holds_lease();
-        if (leased && self.knows_commit()) || broken!(self.options, ReadWithoutQuorum) {
+        if (leased && self.has_committed_in_term()) || broken!(self.options, ReadWithoutQuorum) {
             let index = self.commit;
             self.out.push(Action::ReadReady { id, index });
         } else if let Role::Leader(leader) = &mut self.role {
@@ -86,7 +86,7 @@ impl Raft {
 
     /// A leader knows which entries its predecessors committed once an entry of its own is
     /// committed.
-    pub(crate) fn knows_commit(&self) -> bool {
+    pub(crate) fn has_committed_in_term(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
@@ -95,7 +95,7 @@ impl Raft {
 
     /// Sends a heartbeat for the waiting reads, unless one is in progress.
     pub(crate) fn begin_reads(&mut self) {
-        if !self.knows_commit() {
+        if !self.has_committed_in_term() {
             return;
         }
         let Role::Leader(leader) = &mut self.role else {

@@ -25,7 +25,7 @@ impl Raft {
         self.may_propose()?;
         let settled =
             self.log.membership_index() <= self.commit && !self.log.membership().is_joint();
-        let ready = settled && self.knows_commit();
+        let ready = settled && self.has_committed_in_term();
         if !ready && !broken!(self.options, OverlappingChanges) {
             return Err(ProposeError::ChangePending);
         }

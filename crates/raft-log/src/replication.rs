@@ -178,7 +178,7 @@ impl Raft {
         }
         let prev = progress.next - 1;
         let Some(term) = self.log.term(prev) else {
-            if self.read_for(to, prev) {
+            if self.request_entries(to, prev) {
                 return false;
             }
             self.begin_snapshot(to, withhold);

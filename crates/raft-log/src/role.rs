@@ -20,7 +20,7 @@ pub(crate) enum Role {
 
 /// A server's role, for callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Standing {
+pub enum StateRole {
     /// The server follows the leader.
     Follower,
     /// The server asks whether it could win an election.
@@ -32,12 +32,12 @@ pub enum Standing {
 }
 
 impl Role {
-    pub(crate) fn standing(&self) -> Standing {
+    pub(crate) fn kind(&self) -> StateRole {
         match self {
-            Self::Follower => Standing::Follower,
-            Self::PreCandidate(_) => Standing::PreCandidate,
-            Self::Candidate(_) => Standing::Candidate,
-            Self::Leader(_) => Standing::Leader,
+            Self::Follower => StateRole::Follower,
+            Self::PreCandidate(_) => StateRole::PreCandidate,
+            Self::Candidate(_) => StateRole::Candidate,
+            Self::Leader(_) => StateRole::Leader,
         }
     }
 }

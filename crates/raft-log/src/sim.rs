@@ -150,8 +150,8 @@ pub enum Return {
     /// forgotten which entries it acknowledged and for whom it voted, so this violates the
     /// protocol.
     AtOnce,
-    /// The server rejoins with [`Boot::forgotten`](crate::Boot::forgotten), once an entry that
-    /// names it was committed without its help.
+    /// The server rejoins with [`after_disk_loss`](crate::PersistentState::after_disk_loss), once
+    /// an entry that names it was committed without its help.
     LetIn,
 }
 

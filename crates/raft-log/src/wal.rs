@@ -29,7 +29,7 @@ pub use recovery::{Damage, Recovery, Report};
 pub use segment::{Found, State};
 pub use storage::{Storage, StorageError};
 
-use crate::{Boot, HardState, Position, Ticket, Write};
+use crate::{HardState, PersistentState, Position, Ticket, Write};
 use header::{HEADER_BYTES, Header, VERSION, checksum};
 use history::{History, Span};
 use record::Record;
@@ -44,9 +44,9 @@ use segment::{FILE_BYTES_MAX, Segment, header_bytes, ids_name, log_name};
 ///
 /// ```rust
 /// use raft_log::wal::{Memory, Wal};
-/// use raft_log::{Boot, Entry, Membership, Payload, Position, Write};
+/// use raft_log::{PersistentState, Entry, Membership, Payload, Position, Write};
 ///
-/// let boot = Boot::first(Membership::of([1, 2, 3]));
+/// let boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
 /// let mut wal = Wal::create(Memory::default(), 1 << 20, &boot)?;
 /// let at = Position { term: 1, index: 1 };
 /// let entries = [Entry { at, payload: Payload::Command(b"hello".as_slice().into()) }].into();
@@ -131,13 +131,17 @@ impl<S: Storage> Wal<S> {
     /// # Errors
     ///
     /// [`WalError::Exists`] if a log exists, or an error of the disk.
-    pub fn create(storage: S, segment_bytes: u64, boot: &Boot) -> Result<Self, WalError> {
+    pub fn create(
+        storage: S,
+        segment_bytes: u64,
+        boot: &PersistentState,
+    ) -> Result<Self, WalError> {
         let left = match recover(&storage) {
             Ok(_) => return Err(WalError::Exists),
             Err(WalError::Empty) => segment::numbers(&storage)?,
             Err(error) => return Err(error),
         };
-        let mut wal = Self::over(storage, segment_bytes);
+        let mut wal = Self::with_storage(storage, segment_bytes);
         wal.hard_state = boot.hard_state;
         wal.pending_hard_state = boot.hard_state;
         for number in left {
@@ -169,12 +173,12 @@ impl<S: Storage> Wal<S> {
         if recovered.recovery.damage.iter().any(unreadable) {
             return Err(WalError::Unreadable);
         }
-        let mut wal = Self::over(storage, segment_bytes);
+        let mut wal = Self::with_storage(storage, segment_bytes);
         wal.resume(&recovered)?;
         Ok((wal, recovered.recovery))
     }
 
-    fn over(storage: S, segment_bytes: u64) -> Self {
+    fn with_storage(storage: S, segment_bytes: u64) -> Self {
         Self {
             storage,
             segment_bytes: segment_bytes.max(4096),
@@ -213,7 +217,7 @@ impl<S: Storage> Wal<S> {
         self.history = History::find(&self.storage)?;
         for report in &recovery.segments {
             if !recovered.void.contains(&report.number) {
-                self.know(report);
+                self.load_report(report);
             }
         }
         self.repair(&recovered.repairs)?;
@@ -223,7 +227,7 @@ impl<S: Storage> Wal<S> {
         self.start_segment(next, 0)
     }
 
-    fn know(&mut self, report: &Report) {
+    fn load_report(&mut self, report: &Report) {
         let mut span = Span::default();
         for found in &report.records {
             if found.state == State::Torn {
@@ -521,7 +525,7 @@ impl<S: Storage> Wal<S> {
         }
         while let Some((&number, span)) = self.segments.first_key_value()
             && number < self.current.number
-            && (instead || span.greatest() <= covered)
+            && (instead || span.max_index() <= covered)
         {
             let is_kept = !instead && self.history.bytes_max > 0;
             let part = is_kept.then(|| self.part(number)).flatten();

@@ -1,6 +1,7 @@
 //! All tests in one program, so that shared code is compiled once.
 
 mod cluster;
+mod compat;
 mod etcd_scripts;
 mod exam;
 mod extensions;

@@ -2,7 +2,9 @@
 
 use std::ops::RangeInclusive;
 
-use raft_log::{Body, Boot, Membership, Options, Position, Progress, Raft, Snapshot, Standing};
+use raft_log::{
+    Body, Membership, Options, PersistentState, Position, Progress, Raft, Snapshot, StateRole,
+};
 
 use crate::scripts::{entries, hear, settle};
 
@@ -17,7 +19,12 @@ pub(crate) fn options(change: fn(&mut Options)) -> Options {
 }
 
 pub(crate) fn follower(change: fn(&mut Options)) -> Raft {
-    Raft::new(options(change), &Boot::first(Membership::of([1, 2, 3])), 0).unwrap()
+    Raft::new(
+        options(change),
+        &PersistentState::bootstrap(Membership::of([1, 2, 3])),
+        0,
+    )
+    .unwrap()
 }
 
 /// The leader of term 1 at time 0. All servers have its first entry.
@@ -30,7 +37,7 @@ pub(crate) fn leader(change: fn(&mut Options)) -> Raft {
     for from in [2, 3] {
         reply(&mut raft, from, Body::Appended { index: 1 });
     }
-    assert_eq!((raft.standing(), raft.commit()), (Standing::Leader, 1));
+    assert_eq!((raft.role(), raft.commit()), (StateRole::Leader, 1));
     raft.applied(0, 1);
     raft
 }

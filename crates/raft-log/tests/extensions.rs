@@ -6,7 +6,9 @@ use std::sync::Arc;
 use raft_log::follower_reads::{FollowerReads, Routed};
 use raft_log::snapshot_files::{FileError, FileReader, FileWriter, Manifest};
 use raft_log::wal::{Memory, Wal, WalError};
-use raft_log::{Action, Body, Boot, Membership, Message, Options, Position, Raft, ReadError};
+use raft_log::{
+    Action, Body, Membership, Message, Options, PersistentState, Position, Raft, ReadError,
+};
 
 use crate::cluster::{append, follower, reply};
 
@@ -16,7 +18,7 @@ fn leader() -> Raft {
         snapshot_bytes: 10,
         ..Options::new(1, 1)
     };
-    let mut raft = Raft::new(options, &Boot::first(Membership::of([1])), 0).unwrap();
+    let mut raft = Raft::new(options, &PersistentState::bootstrap(Membership::of([1])), 0).unwrap();
     raft.campaign(0);
     for _ in 0..5 {
         for action in raft.actions().collect::<Vec<_>>() {
@@ -90,14 +92,14 @@ fn writers_reject_sizes_that_readers_would() {
     );
     raft.try_compact(0, last, Arc::from([0; 10]), 0).unwrap();
     assert_eq!(raft.log().base(), last);
-    let created = Wal::create(Memory::default(), 5 << 30, &Boot::joining());
+    let created = Wal::create(Memory::default(), 5 << 30, &PersistentState::joining());
     assert_eq!(created.err(), Some(WalError::TooLong));
 }
 
 #[test]
 fn read_index_for_earlier_incarnation_is_ignored() {
     let (mut leader, mut at_leader) = (leader(), FollowerReads::new(0));
-    let mut follower = Raft::new(Options::new(2, 2), &Boot::joining(), 0).unwrap();
+    let mut follower = Raft::new(Options::new(2, 2), &PersistentState::joining(), 0).unwrap();
     let body = Body::Heartbeat {
         commit: 0,
         round: 1,

@@ -1,6 +1,6 @@
 //! The exact messages of replication. The simulator accepts redundant or late ones.
 
-use raft_log::{Action, Body, Membership, Mode, Mutation, Raft, Standing};
+use raft_log::{Action, Body, Membership, Mode, Mutation, Raft, StateRole};
 
 use crate::cluster::{
     append, at, chunk, compacted_leader, follower, leader, progress, propose, rejected, reply,
@@ -91,19 +91,19 @@ fn archived_entries_are_sent_only_if_they_belong_to_the_log() {
         (with(2, 4..=5), &fallback),
     ] {
         let mut raft = with_archive(3);
-        let wanted = raft.wanted().unwrap();
+        let wanted = raft.entry_request().unwrap();
         assert_eq!((wanted.to, wanted.first, wanted.bytes), (3, 3, 1 << 20));
         raft.propose(0, vec![[0].into()]).unwrap();
-        raft.supply(0, 3, supplied.into());
+        raft.supply_entries(0, 3, supplied.into());
         assert_eq!(sent_to(&mut raft, 3), std::slice::from_ref(expected));
-        assert_eq!(raft.wanted(), None);
+        assert_eq!(raft.entry_request(), None);
     }
 }
 
 #[test]
 fn follower_before_or_in_conflict_with_archive_gets_snapshot() {
     let mut conflicting = with_archive(2);
-    conflicting.supply(0, 3, entries(1, 3..=6).into());
+    conflicting.supply_entries(0, 3, entries(1, 3..=6).into());
     reply(&mut conflicting, 3, rejected(3, 3));
     for raft in [with_archive(4), conflicting] {
         assert!(matches!(progress(&raft, 3).mode, Mode::Snapshot { .. }));
@@ -208,12 +208,12 @@ fn removed_leader_completes_the_change_and_steps_down() {
     raft.change_membership(0, &target).unwrap();
     raft.compact(0, at(1, 1), [].into(), 1);
     assert_eq!(**raft.log().membership_at(1), Membership::of([1, 2, 3]));
-    for (index, standing) in [(2, Standing::Leader), (3, Standing::Follower)] {
+    for (index, standing) in [(2, StateRole::Leader), (3, StateRole::Follower)] {
         for from in [2, 3] {
             reply(&mut raft, from, Body::Appended { index });
         }
         assert_eq!(
-            (raft.standing(), &**raft.log().membership()),
+            (raft.role(), &**raft.log().membership()),
             (standing, &target)
         );
     }

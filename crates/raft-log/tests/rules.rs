@@ -8,7 +8,8 @@ use crate::scripts::{
     with_a_gap,
 };
 use raft_log::{
-    Action, Body, Boot, Entry, Membership, Message, Options, Position, Raft, Standing, StepError,
+    Action, Body, Entry, Membership, Message, Options, PersistentState, Position, Raft, StateRole,
+    StepError,
 };
 
 #[test]
@@ -84,19 +85,16 @@ fn campaigning_server_grants_pre_vote() {
 fn no_campaign_during_acknowledged_lease() {
     let mut raft = server(&|options| options, true);
     raft.campaign(0);
-    assert_eq!(raft.standing(), Standing::PreCandidate);
+    assert_eq!(raft.role(), StateRole::PreCandidate);
     let heartbeat = Body::Heartbeat {
         commit: 0,
         round: 1,
     };
     hear(&mut raft, 100, 3, 1, heartbeat);
     raft.campaign(249);
-    assert_eq!(
-        (raft.standing(), raft.leader()),
-        (Standing::Follower, Some(3))
-    );
+    assert_eq!((raft.role(), raft.leader()), (StateRole::Follower, Some(3)));
     raft.campaign(250);
-    assert_eq!(raft.standing(), Standing::PreCandidate);
+    assert_eq!(raft.role(), StateRole::PreCandidate);
 }
 
 /// Heartbeat responses say that the follower is alive, not what is on its disk.
@@ -165,7 +163,7 @@ fn rolled_back_follower_resyncs_and_withholds_vote() {
     assert_eq!(leader.commit(), 11);
     leader.unreachable(2);
 
-    let mut boot = Boot::first(Membership::of([1, 2, 3]));
+    let mut boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
     boot.hard_state.term = 2;
     boot.entries = all[..3].to_vec();
     let mut follower = Raft::new(Options::new(2, 2), &boot, 0).unwrap();
@@ -238,7 +236,7 @@ fn conflict_with_committed_entry_is_never_acknowledged() {
 
 /// A leader of term 3 with these entries.
 fn leader_of(entries: &[Entry]) -> Raft {
-    let mut boot = Boot::first(Membership::of([1, 2, 3]));
+    let mut boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
     boot.hard_state.term = 2;
     boot.entries = entries.to_vec();
     let mut raft = Raft::new(Options::new(1, 1), &boot, 0).unwrap();
@@ -252,5 +250,5 @@ fn elect(raft: &mut Raft, term: u64) {
     for pre in [true, false] {
         hear(raft, 0, 2, term, Body::Vote { pre, granted: true });
     }
-    assert_eq!(raft.standing(), Standing::Leader);
+    assert_eq!(raft.role(), StateRole::Leader);
 }

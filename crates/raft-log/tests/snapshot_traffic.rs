@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use raft_log::{
-    Action, Body, Boot, Membership, Message, Options, Position, Raft, ReadMode, Snapshot, Standing,
+    Action, Body, Membership, Message, Options, PersistentState, Position, Raft, ReadMode,
+    Snapshot, StateRole,
 };
 
 /// The election timeout in microseconds, as in `crates/raft-kv`.
@@ -42,7 +43,7 @@ impl Line {
     }
 }
 
-fn server(id: u64, boot: &Boot) -> Raft {
+fn server(id: u64, boot: &PersistentState) -> Raft {
     let options = Options {
         election_timeout: ELECTION_TIMEOUT,
         heartbeat_interval: ELECTION_TIMEOUT / 5,
@@ -76,14 +77,14 @@ fn settle(raft: &mut Raft, now: u64, to: u64, line: &mut Line) {
 #[test]
 fn snapshot_chunks_are_sent_once() {
     let members = Membership::of([1, 2]);
-    let mut boot = Boot::first(members.clone());
+    let mut boot = PersistentState::bootstrap(members.clone());
     let last = Position { term: 1, index: 9 };
     let state: Arc<[u8]> = vec![7; SNAPSHOT_BYTES].into();
     boot.hard_state.term = 1;
     boot.snapshot = Snapshot::new(last, Arc::new(members.clone()), state);
     boot.applied = 9;
     let mut leader = server(1, &boot);
-    let mut follower = server(2, &Boot::first(members));
+    let mut follower = server(2, &PersistentState::bootstrap(members));
     let (mut there, mut back) = (Line::default(), Line::default());
     leader.campaign(0);
     let mut reads = 0;
@@ -94,7 +95,7 @@ fn snapshot_chunks_are_sent_once() {
         while let Some(message) = back.arrived(now) {
             leader.receive(now, 2, message).unwrap();
         }
-        if leader.standing() == Standing::Leader && now % 1_000 == 0 {
+        if leader.role() == StateRole::Leader && now % 1_000 == 0 {
             reads += 1;
             leader.read(now, reads, ReadMode::Quorum).unwrap();
         }
@@ -115,7 +116,7 @@ fn snapshot_chunks_are_sent_once() {
 
 #[test]
 fn follower_behind_the_archive_gets_the_snapshot_without_disk_reads() {
-    let empty = Boot::first(Membership::of([1, 2]));
+    let empty = PersistentState::bootstrap(Membership::of([1, 2]));
     let (mut boot, last) = (empty.clone(), Position { term: 1, index: 90 });
     boot.snapshot = Snapshot::new(last, empty.snapshot.membership().clone(), Arc::from([7]));
     (boot.hard_state.term, boot.applied) = (1, last.index);
@@ -128,7 +129,7 @@ fn follower_behind_the_archive_gets_the_snapshot_without_disk_reads() {
             leader.receive(now, 2, message).unwrap();
         }
         settle(&mut leader, now, 2, &mut there);
-        assert_eq!(leader.wanted(), None);
+        assert_eq!(leader.entry_request(), None);
         while let Some(message) = there.arrived(now) {
             follower.receive(now, 1, message).unwrap();
         }

@@ -1,7 +1,7 @@
 //! Election timeouts, leases, quorum checks and leadership transfers, on a simulated clock.
 
 use raft_log::{
-    Action, Body, Entry, Membership, Mutation, Payload, ProposeError, Raft, ReadMode, Standing,
+    Action, Body, Entry, Membership, Mutation, Payload, ProposeError, Raft, ReadMode, StateRole,
 };
 
 use crate::cluster::{append, at, follower, leader, propose, reply, sent_to};
@@ -49,19 +49,19 @@ fn election_waits_for_slow_disk() {
 
 #[test]
 fn leader_steps_down_without_quorum_or_disk() {
-    let standing = |raft: &mut Raft, now| {
+    let role = |raft: &mut Raft, now| {
         raft.tick(now);
-        raft.standing()
+        raft.role()
     };
     let mut raft = leader(|_| {});
     for now in [150, 300] {
         reply(&mut raft, 2, Body::HeartbeatAck { round: 1 });
-        assert_eq!(standing(&mut raft, now), Standing::Leader);
+        assert_eq!(role(&mut raft, now), StateRole::Leader);
         assert_eq!(raft.next_deadline(), now + 30);
     }
-    assert_eq!(standing(&mut raft, 449), Standing::Leader);
+    assert_eq!(role(&mut raft, 449), StateRole::Leader);
     raft.read(449, 7, ReadMode::Quorum).unwrap();
-    assert_eq!(standing(&mut raft, 450), Standing::Follower);
+    assert_eq!(role(&mut raft, 450), StateRole::Follower);
     assert_eq!(
         raft.actions().next_back(),
         Some(Action::ReadFailed { id: 7 })
@@ -69,9 +69,9 @@ fn leader_steps_down_without_quorum_or_disk() {
 
     let mut raft = leader(|_| {});
     raft.propose(0, vec![[0].into()]).unwrap();
-    assert_eq!(standing(&mut raft.clone(), 151), Standing::Follower);
-    assert_eq!(standing(&mut raft, 150), Standing::Leader);
-    assert_eq!(standing(&mut raft, 151), Standing::Follower);
+    assert_eq!(role(&mut raft.clone(), 151), StateRole::Follower);
+    assert_eq!(role(&mut raft, 150), StateRole::Leader);
+    assert_eq!(role(&mut raft, 151), StateRole::Follower);
 }
 
 /// With a drift of 20 %, the lease lasts 150 * 0.8 / 1.2 from the time when the heartbeat was sent.
@@ -135,9 +135,9 @@ fn rejected_candidate_follows_and_answers_older_terms() {
         pre: true,
         granted: false,
     };
-    for (from, standing) in [(2, Standing::PreCandidate), (3, Standing::Follower)] {
+    for (from, standing) in [(2, StateRole::PreCandidate), (3, StateRole::Follower)] {
         hear(&mut raft, 0, from, 2, refusal.clone());
-        assert_eq!(raft.standing(), standing);
+        assert_eq!(raft.role(), standing);
     }
     let request = Body::RequestVote {
         pre: true,
@@ -168,7 +168,7 @@ fn rejected_candidate_follows_and_answers_older_terms() {
 /// Ongaro 2014, section 4.2.2: no other server may have the entry.
 #[test]
 fn removed_server_campaigns_until_its_removal_is_committed() {
-    for (commit, standing) in [(0, Standing::PreCandidate), (1, Standing::Follower)] {
+    for (commit, standing) in [(0, StateRole::PreCandidate), (1, StateRole::Follower)] {
         let payload = Payload::Membership(Membership::of([2, 3]).into());
         let entries = [Entry {
             at: at(1, 1),
@@ -186,7 +186,7 @@ fn removed_server_campaigns_until_its_removal_is_committed() {
             },
         );
         raft.campaign(0);
-        assert_eq!(raft.standing(), standing);
+        assert_eq!(raft.role(), standing);
     }
 }
 
@@ -240,16 +240,16 @@ fn progress_of_a_long_message_postpones_timeouts() {
     let (mut sender, mut receiver) = (leader(|_| {}), follower(|_| {}));
     reply(&mut receiver, 2, append(1..=1, 0));
     for (raft, standing) in [
-        (&mut sender, Standing::Leader),
-        (&mut receiver, Standing::Follower),
+        (&mut sender, StateRole::Leader),
+        (&mut receiver, StateRole::Follower),
     ] {
         for now in (100..=3_000).step_by(100) {
             // Server 9 is no member.
             raft.record_progress(now, if now <= 2_000 { 2 } else { 9 });
             raft.tick(now);
             settle(raft, now);
-            assert!(now > 2_000 || raft.standing() == standing);
+            assert!(now > 2_000 || raft.role() == standing);
         }
-        assert_ne!(raft.standing(), standing);
+        assert_ne!(raft.role(), standing);
     }
 }

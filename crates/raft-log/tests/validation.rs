@@ -1,8 +1,8 @@
 //! Options, disks, messages and requests on both sides of each limit.
 
 use raft_log::{
-    Body, Boot, BootError, Entry, Membership, MembershipError, Message, Options, OptionsError,
-    Payload, Position, ProposeError, Raft, ReadError, ReadMode, StepError,
+    Body, Entry, Membership, MembershipError, Message, Options, OptionsError, Payload,
+    PersistentState, Position, ProposeError, Raft, ReadError, ReadMode, StartError, StepError,
 };
 
 use crate::cluster::{append, at, chunk, follower, leader, options, propose, reply, snapshot};
@@ -20,8 +20,8 @@ fn contradictory_options_are_rejected() {
     use OptionsError::{HeartbeatTooSlow, LeaseUnsafe, NothingFits};
     let check = |change: fn(&mut Options), expected: Option<OptionsError>| {
         let options = options(change);
-        let error = Raft::new(options, &Boot::joining(), 0).err();
-        assert_eq!(error, expected.map(BootError::Options), "{options:?}");
+        let error = Raft::new(options, &PersistentState::joining(), 0).err();
+        assert_eq!(error, expected.map(StartError::Options), "{options:?}");
     };
     check(|o| o.heartbeat_interval = 0, Some(HeartbeatTooSlow));
     check(|o| o.heartbeat_interval = 75, None);
@@ -42,13 +42,13 @@ fn inconsistent_disk_is_rejected() {
     for (positions, applied, expected) in [
         ([at(2, 4), at(3, 5)], 4, None),
         ([at(2, 5), at(3, 6)], 6, None),
-        ([at(2, 5), at(2, 7)], 4, Some(BootError::Entry(7))),
-        ([at(3, 5), at(2, 6)], 4, Some(BootError::Entry(6))),
-        ([at(2, 5), at(4, 6)], 4, Some(BootError::Entry(6))),
-        ([at(2, 5), at(2, 6)], 3, Some(BootError::Applied(3))),
-        ([at(2, 5), at(2, 6)], 7, Some(BootError::Applied(7))),
+        ([at(2, 5), at(2, 7)], 4, Some(StartError::Entry(7))),
+        ([at(3, 5), at(2, 6)], 4, Some(StartError::Entry(6))),
+        ([at(2, 5), at(4, 6)], 4, Some(StartError::Entry(6))),
+        ([at(2, 5), at(2, 6)], 3, Some(StartError::Applied(3))),
+        ([at(2, 5), at(2, 6)], 7, Some(StartError::Applied(7))),
     ] {
-        let mut boot = Boot::joining();
+        let mut boot = PersistentState::joining();
         boot.hard_state.term = 3;
         boot.snapshot = snapshot(at(2, 4), b"");
         (boot.entries, boot.applied) = (empty_entries(&positions), applied);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use raft_log::wal::{Fault, Memory, Recovery, Storage, StorageError, Wal, WalError};
-use raft_log::{Boot, Entry, Membership, Payload, Position, Snapshot, Write};
+use raft_log::{Entry, Membership, Payload, PersistentState, Position, Snapshot, Write};
 
 const SEGMENT_BYTES: u64 = 8192;
 
@@ -39,11 +39,11 @@ enum Step {
 /// The log, and the content that it must have.
 struct Model {
     wal: Option<Wal<Memory>>,
-    acknowledged: Boot,
-    written: Boot,
+    acknowledged: PersistentState,
+    written: PersistentState,
     /// The state acknowledged before the last commit, until that commit is settled: after a crash,
     /// a damaged commit looks like a torn one.
-    settled: Option<Boot>,
+    settled: Option<PersistentState>,
     ticket: u64,
     /// Whether the disk has caused damage since the last start that no log can repair.
     rotten: bool,
@@ -52,7 +52,7 @@ struct Model {
 
 impl Model {
     fn new() -> Self {
-        let boot = Boot::first(Membership::of([1, 2, 3]));
+        let boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
         let wal = Wal::create(Memory::default(), SEGMENT_BYTES, &boot).expect("a good disk");
         Self {
             wal: Some(wal),
@@ -224,7 +224,9 @@ impl Model {
 
     fn check(&self, recovery: &Recovery) {
         let boot = &recovery.boot;
-        let is = |image: &Boot| same(boot, image) || (self.rotten && same_with_older(boot, image));
+        let is = |image: &PersistentState| {
+            same(boot, image) || (self.rotten && same_with_older(boot, image))
+        };
         if recovery.is_whole() {
             assert!(
                 is(&self.acknowledged) || is(&self.written),
@@ -237,7 +239,7 @@ impl Model {
         }
         assert!(self.rotten, "{:?} on a disk that is sound", recovery.damage);
         let either = [&self.acknowledged, &self.written];
-        let vote = |image: &Boot| (image.hard_state.term, image.hard_state.voted_for);
+        let vote = |image: &PersistentState| (image.hard_state.term, image.hard_state.voted_for);
         assert!(either.iter().any(|image| vote(image) == vote(boot)));
         // A vote never discards what was acknowledged.
         assert!(boot.hard_state.floor.max(last(boot)) >= last(&self.acknowledged));
@@ -245,7 +247,7 @@ impl Model {
         for entry in boot.entries.iter().chain(after) {
             let known = either.iter().flat_map(|image| &image.entries);
             let known = known.filter(|known| known.at == entry.at);
-            let covered = |image: &&Boot| entry.at.index <= image.snapshot.last().index;
+            let covered = |image: &&PersistentState| entry.at.index <= image.snapshot.last().index;
             assert!(
                 either.iter().any(covered) || known.clone().any(|known| known == entry),
                 "{:?} was never written",
@@ -319,12 +321,12 @@ fn payload(size: u16) -> Payload {
     }
 }
 
-fn last(boot: &Boot) -> Position {
+fn last(boot: &PersistentState) -> Position {
     let last = boot.entries.last().map(|entry| entry.at);
     last.unwrap_or_else(|| boot.snapshot.last())
 }
 
-fn summary(boot: &Boot) -> String {
+fn summary(boot: &PersistentState) -> String {
     let entries: Vec<_> = boot
         .entries
         .iter()
@@ -334,13 +336,13 @@ fn summary(boot: &Boot) -> String {
 }
 
 /// Compares all but the floor, which rises when something is lost.
-fn same(one: &Boot, other: &Boot) -> bool {
-    let vote = |boot: &Boot| (boot.hard_state.term, boot.hard_state.voted_for);
+fn same(one: &PersistentState, other: &PersistentState) -> bool {
+    let vote = |boot: &PersistentState| (boot.hard_state.term, boot.hard_state.voted_for);
     vote(one) == vote(other) && one.snapshot == other.snapshot && one.entries == other.entries
 }
 
 /// If a snapshot is lost, the previous one with the entries since then is equivalent.
-fn same_with_older(one: &Boot, other: &Boot) -> bool {
+fn same_with_older(one: &PersistentState, other: &PersistentState) -> bool {
     let covered = other.snapshot.last().index;
     let mut one = one.clone();
     if one.snapshot.last().index >= covered || last(&one) != last(other) {
@@ -351,7 +353,7 @@ fn same_with_older(one: &Boot, other: &Boot) -> bool {
     same(&one, other)
 }
 
-fn apply(image: &mut Boot, write: &Write) {
+fn apply(image: &mut PersistentState, write: &Write) {
     image.hard_state = write.hard_state.unwrap_or(image.hard_state);
     if write.discard_log {
         image.entries.clear();

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use raft_log::wal::{Damage, Files, Recovery, Wal, WalError};
-use raft_log::{Boot, Entry, Membership, Payload, Position, Write};
+use raft_log::{Entry, Membership, Payload, PersistentState, Position, Write};
 
 const AT: Position = Position { term: 1, index: 1 };
 
@@ -26,7 +26,7 @@ fn directory_persists_log_and_detects_corruption() {
         at: AT
     }));
     assert_eq!(
-        Wal::create(files(), 1 << 16, &Boot::joining()).map(|_| ()),
+        Wal::create(files(), 1 << 16, &PersistentState::joining()).map(|_| ()),
         Err(WalError::Exists)
     );
 }
@@ -37,7 +37,7 @@ fn other_files_are_left_alone() {
     fs::write(folder.path().join("notes.log"), "not ours").expect("a file");
     let files = Files::new(folder.path());
     assert_eq!(Recovery::read(&files), Err(WalError::Empty));
-    Wal::create(files, 1 << 16, &Boot::joining()).expect("no log yet");
+    Wal::create(files, 1 << 16, &PersistentState::joining()).expect("no log yet");
     assert!(folder.path().join("notes.log").exists());
 }
 
@@ -77,7 +77,7 @@ fn inspect(arguments: &[&str]) -> (Option<i32>, String) {
 
 /// Creates a log with one entry.
 fn make(folder: &Path) -> Entry {
-    let boot = Boot::first(Membership::of([1, 2, 3]));
+    let boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
     let mut wal = Wal::create(Files::new(folder), 1 << 16, &boot).expect("a new folder");
     let entry = Entry {
         at: AT,

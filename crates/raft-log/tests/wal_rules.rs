@@ -3,7 +3,8 @@ use std::sync::Arc;
 
 use raft_log::wal::{Damage, Fault, Memory, Recovery, State, Storage, StorageError, Wal, WalError};
 use raft_log::{
-    Boot, Entry, HardState, Membership, Options, Payload, Position, Raft, Snapshot, Write,
+    Entry, HardState, Membership, Options, Payload, PersistentState, Position, Raft, Snapshot,
+    Write,
 };
 
 const LOG: &str = "0000000000000000.log";
@@ -336,7 +337,7 @@ fn a_snapshot_frees_the_segments_it_covers() {
 #[test]
 fn create_rejects_existing_log() {
     let disk = filled().into_storage();
-    let boot = Boot::joining();
+    let boot = PersistentState::joining();
     assert_eq!(
         Wal::create(disk, 4096, &boot).map(|_| ()),
         Err(WalError::Exists)
@@ -390,7 +391,7 @@ fn unknown_log_version_is_rejected_unmodified() {
     let error = WalError::Version { found: 9 };
     assert_eq!(Recovery::read(&disk), Err(error));
     assert_eq!(Wal::open(disk.clone(), 4096).err(), Some(error));
-    let created = Wal::create(disk, 4096, &Boot::first(Membership::of([1])));
+    let created = Wal::create(disk, 4096, &PersistentState::bootstrap(Membership::of([1])));
     assert_eq!(created.err(), Some(error));
 }
 
@@ -421,7 +422,7 @@ impl Storage for Shared<'_> {
 
 /// Five entries and a vote, in one segment.
 fn filled() -> Wal<Memory> {
-    let boot = Boot::first(Membership::of([1, 2, 3]));
+    let boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
     let mut wal = Wal::create(Memory::default(), 1 << 14, &boot).expect("a good disk");
     let hard_state = Some(image().hard_state);
     let entries = image().entries;
@@ -438,8 +439,8 @@ fn filled() -> Wal<Memory> {
     wal
 }
 
-fn image() -> Boot {
-    let mut boot = Boot::first(Membership::of([1, 2, 3]));
+fn image() -> PersistentState {
+    let mut boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
     boot.hard_state = HardState {
         term: 2,
         voted_for: Some(3),
@@ -471,7 +472,7 @@ fn write(ticket: u64, entries: Vec<Entry>) -> Write {
     }
 }
 
-fn vote(boot: &Boot) -> (u64, Option<u64>) {
+fn vote(boot: &PersistentState) -> (u64, Option<u64>) {
     (boot.hard_state.term, boot.hard_state.voted_for)
 }
 

@@ -3,13 +3,13 @@
 use std::ops::RangeInclusive;
 
 use raft_log::wal::{Memory, Recovery, State, Storage, Wal};
-use raft_log::{Boot, Entry, HardState, Membership, Payload, Write};
+use raft_log::{Entry, HardState, Membership, Payload, PersistentState, Write};
 
 use crate::cluster::{at, snapshot};
 use crate::scripts::entries;
 
 fn create() -> Wal<Memory> {
-    Wal::create(Memory::default(), 4096, &Boot::joining()).unwrap()
+    Wal::create(Memory::default(), 4096, &PersistentState::joining()).unwrap()
 }
 
 fn store(wal: &mut Wal<Memory>, write: Write) {
@@ -188,7 +188,7 @@ fn unreadable_sector_damages_exactly_the_payloads_in_it() {
 #[test]
 fn largest_membership_is_read_back() {
     for (members, is_whole) in [(127, true), (128, false)] {
-        let boot = Boot::first(Membership::of(0..members));
+        let boot = PersistentState::bootstrap(Membership::of(0..members));
         let wal = Wal::create(Memory::default(), 4096, &boot).unwrap();
         assert_eq!(Recovery::read(wal.storage()).unwrap().is_whole(), is_whole);
     }

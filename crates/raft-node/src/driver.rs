@@ -20,8 +20,8 @@ use std::sync::Arc;
 
 use raft_log::follower_reads::{FollowerReads, ReadMessage, Routed};
 use raft_log::{
-    Action, Boot, BootError, Entries, Entry, Index, Membership, Message, NodeId, Options, Position,
-    ProposeError, Raft, Snapshot, SnapshotTooLarge, Standing, Term, Time, Write,
+    Action, Entries, Entry, Index, Membership, Message, NodeId, Options, PersistentState, Position,
+    ProposeError, Raft, Snapshot, SnapshotTooLarge, StartError, StateRole, Term, Time, Write,
 };
 
 pub use digests::Digest;
@@ -48,7 +48,7 @@ pub struct Driver<P, R> {
     entries: Entries,
     scheduled: Index,
     health: Health,
-    role: (Term, Standing),
+    role: (Term, StateRole),
     actions: Vec<Action>,
     events: VecDeque<Event<P, R>>,
 }
@@ -70,7 +70,7 @@ pub enum Event<P, R> {
     /// This replica cannot serve the read now. The leader may.
     ReadFailed(R),
     /// The role or the term has changed. Holds the old and the new role.
-    RoleChanged(Standing, Standing),
+    RoleChanged(StateRole, StateRole),
     /// A quorum has the state of this digest.
     Verified(Digest),
     /// [`Driver::has_diverged`] has changed at this index. Store it for the next start.
@@ -119,7 +119,7 @@ impl<P, R> Driver<P, R> {
     /// # Errors
     ///
     /// As [`Raft::new`].
-    pub fn new(options: Options, boot: &Boot, now: Time) -> Result<Self, BootError> {
+    pub fn new(options: Options, boot: &PersistentState, now: Time) -> Result<Self, StartError> {
         let raft = Raft::new(options, boot, now)?;
         Ok(Self {
             election_timeout: options.election_timeout,
@@ -130,7 +130,7 @@ impl<P, R> Driver<P, R> {
             entries: Entries::new(),
             scheduled: boot.applied,
             health: Health::default(),
-            role: (raft.term(), raft.standing()),
+            role: (raft.term(), raft.role()),
             actions: Vec::new(),
             events: VecDeque::new(),
             raft,
@@ -143,7 +143,12 @@ impl<P, R> Driver<P, R> {
     /// # Errors
     ///
     /// As [`new`](Self::new); nothing changes then.
-    pub fn reset(&mut self, options: Options, boot: &Boot, now: Time) -> Result<(), BootError> {
+    pub fn reset(
+        &mut self,
+        options: Options,
+        boot: &PersistentState,
+        now: Time,
+    ) -> Result<(), StartError> {
         let mut old = mem::replace(self, Self::new(options, boot, now)?);
         old.abandon_proposals();
         old.fail_all_rounds();
@@ -166,7 +171,7 @@ impl<P, R> Driver<P, R> {
 
     /// Whether this replica leads.
     pub fn is_leader(&self) -> bool {
-        self.raft.standing() == Standing::Leader
+        self.raft.role() == StateRole::Leader
     }
 
     /// Whether `node` is in the latest membership, committed or not.
@@ -288,7 +293,7 @@ impl<P, R> Driver<P, R> {
 
     /// A leader never overwrites its log, so a proposal's index identifies it until the role ends.
     fn observe_role(&mut self) {
-        let role = (self.raft.term(), self.raft.standing());
+        let role = (self.raft.term(), self.raft.role());
         let before = mem::replace(&mut self.role, role);
         if before != role {
             self.events.push_back(Event::RoleChanged(before.1, role.1));

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raft_log::wal::{Wal, WalError};
-use raft_log::{Boot, Entry, Payload, Position, Snapshot, Write};
+use raft_log::{Entry, Payload, PersistentState, Position, Snapshot, Write};
 use rustc_hash::FxHashMap;
 
 use crate::disk::{Disk, Prefixed};
@@ -76,7 +76,7 @@ impl SharedLog {
         let has_marker = snapshots.list()?.iter().any(|name| name == MARKER);
         let (wal, mut contents) = match Wal::open(Prefixed::log(disk), segment_bytes) {
             Err(WalError::Empty) if !has_marker => {
-                let mut boot = Boot::joining();
+                let mut boot = PersistentState::joining();
                 boot.hard_state.term = 1;
                 (
                     Wal::create(Prefixed::log(disk), segment_bytes, &boot)?,
@@ -186,7 +186,7 @@ impl SharedLog {
             }
             Change::Meta(group, meta) => {
                 let log = self.contents.groups.entry(group).or_insert_with(|| {
-                    let log = GroupLog::new(meta, Boot::joining());
+                    let log = GroupLog::new(meta, PersistentState::joining());
                     self.live_bytes += log.bytes();
                     log
                 });

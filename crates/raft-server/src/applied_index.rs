@@ -118,7 +118,7 @@ fn read(file: &File) -> io::Result<Option<Position>> {
 
 #[cfg(test)]
 mod tests {
-    use raft_log::{Body, Boot, Entry, Membership, Message, Options, Payload, Raft};
+    use raft_log::{Body, Entry, Membership, Message, Options, Payload, PersistentState, Raft};
 
     use super::*;
 
@@ -136,7 +136,7 @@ mod tests {
         let mut applied_index = AppliedIndexFile::open(dir.path());
         applied_index.record_applied(Position { term: 1, index: 9 });
         applied_index.record_applied(Position { term: 1, index: 4 });
-        let mut boot = Boot::first(Membership::of([1, 2, 3]));
+        let mut boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
         boot.hard_state.term = 1;
         boot.entries = entries(1, 1..=5);
         let mut raft = Raft::new(Options::new(1, 1), &boot, 0).unwrap();

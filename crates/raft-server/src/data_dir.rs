@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, Result, bail, ensure};
 use raft_log::wal::{Files, Kind, Recovery, State, Wal, WalError};
-use raft_log::{Boot, HardState, Membership, NodeId, Payload, Write};
+use raft_log::{HardState, Membership, NodeId, Payload, PersistentState, Write};
 
 use crate::error::Error;
 use crate::identity;
@@ -40,7 +40,7 @@ pub struct Opened<P> {
     /// The state machine, applied up to `boot.applied`.
     pub store: Store<P>,
     /// The argument of [`raft_log::Raft::new`].
-    pub boot: Boot,
+    pub boot: PersistentState,
     /// Acknowledged entries that are corrupt or missing on disk.
     pub lost: Option<Lost>,
 }
@@ -86,7 +86,11 @@ pub(crate) fn open_or_create<P: Program>(
     }
     let mut boot = recovery.boot.clone();
     if is_new(&boot) {
-        reset_log(&mut wal, &mut boot, Boot::first(members.clone()))?;
+        reset_log(
+            &mut wal,
+            &mut boot,
+            PersistentState::bootstrap(members.clone()),
+        )?;
     }
     let lost = recovery.missing().map(|missing| Lost {
         first: *missing.start(),
@@ -123,7 +127,7 @@ pub(crate) fn is_backup(dir: &Path) -> bool {
 }
 
 /// The latest membership in the log, committed or not.
-pub(crate) fn latest_membership(boot: &Boot) -> &Membership {
+pub(crate) fn latest_membership(boot: &PersistentState) -> &Membership {
     let mut entries = boot.entries.iter().rev();
     let latest = entries.find_map(|entry| match &entry.payload {
         Payload::Membership(members) => Some(members),
@@ -133,8 +137,8 @@ pub(crate) fn latest_membership(boot: &Boot) -> &Membership {
 }
 
 /// Whether the WAL has no vote, entry or snapshot.
-pub(crate) fn is_new(boot: &Boot) -> bool {
-    let Boot {
+pub(crate) fn is_new(boot: &PersistentState) -> bool {
+    let PersistentState {
         hard_state,
         snapshot,
         entries,
@@ -146,7 +150,11 @@ pub(crate) fn is_new(boot: &Boot) -> bool {
 }
 
 /// Durably resets the WAL to `initial`, unless `boot` already equals it.
-pub(crate) fn reset_log(wal: &mut Wal<Files>, boot: &mut Boot, initial: Boot) -> Result<()> {
+pub(crate) fn reset_log(
+    wal: &mut Wal<Files>,
+    boot: &mut PersistentState,
+    initial: PersistentState,
+) -> Result<()> {
     if *boot != initial {
         wal.append(Write {
             hard_state: Some(initial.hard_state),
@@ -213,7 +221,7 @@ fn open_log(
     let bytes = Wal::<Files>::SEGMENT_BYTES;
     match Wal::open(Files::new(dir), bytes) {
         Err(WalError::Empty) if !has_identity => {
-            let boot = Boot::first(members.clone());
+            let boot = PersistentState::bootstrap(members.clone());
             Wal::create(Files::new(dir), bytes, &boot)?;
             Ok(Wal::open(Files::new(dir), bytes)?)
         }
@@ -228,7 +236,11 @@ fn open_log(
 
 /// Returns the applied index. If the last applied entry is not in the recovered log, first resets
 /// the state machine to the snapshot.
-fn reconcile_store<P: Program>(store: &mut Store<P>, boot: &Boot, dir: &Path) -> Result<u64> {
+fn reconcile_store<P: Program>(
+    store: &mut Store<P>,
+    boot: &PersistentState,
+    dir: &Path,
+) -> Result<u64> {
     if store.is_continued_by(boot) {
         return Ok(store.applied().index);
     }

@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, Result, bail, ensure};
 use raft_log::wal::{Files, Recovery, Wal, WalError};
-use raft_log::{Boot, HardState, Membership, NodeId, Position, Snapshot, Term};
+use raft_log::{HardState, Membership, NodeId, PersistentState, Position, Snapshot, Term};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
@@ -213,7 +213,7 @@ pub(crate) fn write_log(
 ) -> Result<()> {
     data_dir::create_dir_durably(&dir.join("log"))?;
     let members = Arc::new(Membership::of([id]));
-    let boot = Boot {
+    let boot = PersistentState {
         hard_state: HardState {
             term,
             ..HardState::default()
@@ -221,7 +221,7 @@ pub(crate) fn write_log(
         snapshot: Snapshot::new(last, members, data),
         entries: Vec::new(),
         applied: last.index,
-        ..Boot::joining()
+        ..PersistentState::joining()
     };
     identity::write(dir, cluster, id)?;
     // Create the WAL last: a server refuses to start with an identity but no WAL.
@@ -233,11 +233,11 @@ pub(crate) fn write_log(
     Ok(())
 }
 
-fn starts_at_one(boot: &Boot) -> bool {
+fn starts_at_one(boot: &PersistentState) -> bool {
     boot.entries.first().is_none_or(|entry| entry.at.index == 1)
 }
 
-fn last(boot: &Boot) -> Position {
+fn last(boot: &PersistentState) -> Position {
     let entry = boot.entries.last().map(|entry| entry.at);
     let snapshot_last = boot.snapshot.last();
     entry.map_or(snapshot_last, |at| at.max(snapshot_last))

@@ -21,7 +21,7 @@ use std::marker::PhantomData;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_log::{Boot, Entry, Index, NodeId, Payload, Position};
+use raft_log::{Entry, Index, NodeId, Payload, PersistentState, Position};
 use raft_node::driver::Digest;
 use raft_node::release::Release;
 use redb::{
@@ -266,7 +266,7 @@ impl<P: Program> Store<P> {
     }
 
     /// Whether the entries in `boot` continue this state.
-    pub(crate) fn is_continued_by(&self, boot: &Boot) -> bool {
+    pub(crate) fn is_continued_by(&self, boot: &PersistentState) -> bool {
         let (applied, snapshot) = (self.applied(), boot.snapshot.last());
         applied == snapshot
             || applied.index > snapshot.index
@@ -307,7 +307,7 @@ impl<P: Program> Store<P> {
     pub(crate) fn registry_after(
         &self,
         id: NodeId,
-        boot: &Boot,
+        boot: &PersistentState,
     ) -> Result<MemberRegistry, StoreError> {
         let mut registry = self.registry.clone();
         let mut latest = boot.snapshot.membership();

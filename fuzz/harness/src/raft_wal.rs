@@ -2,7 +2,9 @@
 
 use arbitrary::{Result, Unstructured};
 use raft_log::wal::{Fault, Memory, Storage, Wal};
-use raft_log::{Boot, Entry, Membership, Options, Payload, Position, Raft, Snapshot, Write};
+use raft_log::{
+    Entry, Membership, Options, Payload, PersistentState, Position, Raft, Snapshot, Write,
+};
 
 use crate::Reached;
 use crate::damage::one_in;
@@ -95,8 +97,8 @@ fn play(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
 }
 
 /// The disk of a log after a crash, and the state that was synced.
-fn written(u: &mut Unstructured<'_>, has_faults: bool) -> Result<(Memory, Boot)> {
-    let mut model = Boot::first(Membership::of([1, 2, 3]));
+fn written(u: &mut Unstructured<'_>, has_faults: bool) -> Result<(Memory, PersistentState)> {
+    let mut model = PersistentState::bootstrap(Membership::of([1, 2, 3]));
     model.hard_state.term = 1;
     let mut wal = Wal::create(Memory::default(), SEGMENT_BYTES, &model).expect("a good disk");
     wal.keep_history(*u.choose(&[HISTORY_BYTES, 0])?)
@@ -124,7 +126,7 @@ fn written(u: &mut Unstructured<'_>, has_faults: bool) -> Result<(Memory, Boot)>
 }
 
 /// A vote, a snapshot or an entry, which is also applied to `model`.
-fn next_write(u: &mut Unstructured<'_>, model: &mut Boot) -> Result<Write> {
+fn next_write(u: &mut Unstructured<'_>, model: &mut PersistentState) -> Result<Write> {
     let mut write = Write::default();
     let kind = u.int_in_range(0..=11_u8)?;
     if kind <= 1 {

@@ -5,7 +5,7 @@ use alloc::string::String;
 
 use super::server::{SERVERS, Server};
 use super::state::State;
-use crate::{Entry, Raft, Standing};
+use crate::{Entry, Raft, StateRole};
 
 type Check = Result<(), String>;
 
@@ -25,7 +25,7 @@ pub(super) fn check(state: &State) -> Check {
 }
 
 fn elected_once(state: &State, raft: &Raft) -> Check {
-    let leads = raft.standing() == Standing::Leader;
+    let leads = raft.role() == StateRole::Leader;
     let elected = state.past.leaders.get(&raft.term());
     ensure(!leads || elected == Some(&raft.id()), || {
         format!("election safety: two leaders in term {}", raft.term())

@@ -10,8 +10,8 @@ use crate::adaptive_timeout::TimeoutEstimates;
 use crate::rng::Rng;
 use crate::role::Role;
 use crate::{
-    Action, Body, Boot, Entry, HardState, Index, Membership, Message, NodeId, Options, Raft,
-    Standing, Write,
+    Action, Body, Entry, HardState, Index, Membership, Message, NodeId, Options, PersistentState,
+    Raft, StateRole, Write,
 };
 
 pub(super) const SERVERS: u64 = 3;
@@ -51,7 +51,7 @@ impl Server {
     }
 
     pub(super) fn leads(&self) -> bool {
-        self.raft.standing() == Standing::Leader
+        self.raft.role() == StateRole::Leader
     }
 
     /// Completes the oldest write.
@@ -73,7 +73,7 @@ impl Server {
 
     /// Executes the server's actions, and drops data that only depends on how this state was
     /// reached.
-    pub(super) fn settle(&mut self, bounds: Bounds) -> Effects {
+    pub(super) fn process_actions(&mut self, bounds: Bounds) -> Effects {
         let mut done = Effects::default();
         loop {
             let actions: Vec<_> = self.raft.actions().collect();
@@ -115,7 +115,7 @@ impl Server {
     pub(super) fn may_accept(&self, message: &Message) -> bool {
         let durable = self.disk.hard_state.term;
         let asks = match message.body {
-            Body::Vote { .. } => self.raft.standing() == Standing::Candidate,
+            Body::Vote { .. } => self.raft.role() == StateRole::Candidate,
             Body::Appended { .. }
             | Body::Regained { .. }
             | Body::Rejected { .. }
@@ -161,10 +161,10 @@ impl Disk {
             ..Options::new(id, 0)
         };
         let _ = bounds;
-        let boot = Boot {
+        let boot = PersistentState {
             hard_state: self.hard_state,
             entries: self.entries.clone(),
-            ..Boot::first(Membership::of(1..=SERVERS))
+            ..PersistentState::bootstrap(Membership::of(1..=SERVERS))
         };
         let mut raft = Raft::new(options, &boot, 0).expect("a disk that this code wrote");
         raft.rng = Rng(0);

@@ -173,7 +173,7 @@ impl State {
     }
 
     pub(super) fn known(&self, id: NodeId) -> &Arc<HashedServer> {
-        &self.servers[place(id)]
+        &self.servers[server_index(id)]
     }
 
     /// The state after `event`, whose effect on its server is `step`.
@@ -189,13 +189,13 @@ impl State {
         }
         let mut next = self.clone();
         next.used = used;
-        next.servers[place(id)] = step.after.clone();
+        next.servers[server_index(id)] = step.after.clone();
         for packet in &step.sent {
             next.send(packet);
         }
         next.broken = step.broken.clone().or_else(|| self.stale(&step.reads));
-        next.forget(id);
-        next.remember(event, &step.after.server);
+        next.drop_obsolete_messages(id);
+        next.record_history(event, &step.after.server);
         Some(next)
     }
 
@@ -231,7 +231,7 @@ impl State {
     }
 
     /// Drops messages that a changed server will always ignore.
-    fn forget(&mut self, changed: NodeId) {
+    fn drop_obsolete_messages(&mut self, changed: NodeId) {
         let dead = |packet: &Arc<Packet>| packet.to == changed && !self.may_accept(packet);
         if self.network.iter().any(dead) {
             let live = self.network.iter().filter(|packet| !dead(packet));
@@ -239,7 +239,7 @@ impl State {
         }
     }
 
-    fn remember(&mut self, event: &Event, server: &Server) {
+    fn record_history(&mut self, event: &Event, server: &Server) {
         let (raft, committed) = (&server.raft, self.past.committed_index());
         if server.leads() && !self.past.leaders.contains_key(&raft.term()) {
             let past = Arc::make_mut(&mut self.past);
@@ -279,7 +279,7 @@ impl State {
     }
 }
 
-fn place(id: NodeId) -> usize {
+fn server_index(id: NodeId) -> usize {
     usize::try_from(id - 1).unwrap_or(usize::MAX)
 }
 
@@ -341,7 +341,7 @@ impl HashedServer {
             sent,
             reads,
             sent_before_durable,
-        } = server.settle(bounds);
+        } = server.process_actions(bounds);
         if sent_before_durable {
             let id = event.server();
             broken = Some(format!("server S{id} promises what is not on its disk"));

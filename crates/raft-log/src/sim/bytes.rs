@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use crate::rng::Rng;
 use crate::wal::{Fault, Found, Memory, Recovery, Storage, Wal};
-use crate::{Boot, Entries, Index, Position, Write};
+use crate::{Entries, Index, PersistentState, Position, Write};
 
 const SEGMENT_BYTES: u64 = 4096;
 const HEADER_BYTES: u64 = 160;
@@ -22,7 +22,7 @@ pub(super) struct Bytes {
 }
 
 impl Bytes {
-    pub(super) fn new(boot: &Boot, seed: u64) -> Self {
+    pub(super) fn new(boot: &PersistentState, seed: u64) -> Self {
         let wal = Wal::create(Memory::default(), SEGMENT_BYTES, boot).expect(GOOD);
         Self {
             wal: Some(wal),

@@ -69,7 +69,7 @@ impl Clients {
             if open.attempts <= ATTEMPTS {
                 return (any, open.request);
             }
-            self.give_up(client);
+            self.abandon_request(client);
         }
         let leader = self.leaders.get(&client).copied().unwrap_or(any);
         (leader, self.ask(client, rng))
@@ -117,7 +117,7 @@ impl Clients {
         request
     }
 
-    fn give_up(&mut self, client: u64) {
+    fn abandon_request(&mut self, client: u64) {
         let Some(open) = self.open.remove(&client) else {
             return;
         };
@@ -131,7 +131,7 @@ impl Clients {
     }
 
     /// Whether the client still waits for this request.
-    pub(crate) fn waits(&self, client: u64, number: u64) -> bool {
+    pub(crate) fn is_pending(&self, client: u64, number: u64) -> bool {
         self.open
             .get(&client)
             .is_some_and(|open| open.request.number() == number)

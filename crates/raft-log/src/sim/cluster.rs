@@ -20,10 +20,10 @@ use super::machine::{Command, Machine};
 use super::{Coverage, DiskLoss, Fault, Outcome, Scenario, Violation};
 use crate::rng::Rng;
 use crate::{
-    Action, Boot, Index, Membership, Message, NodeId, Options, Payload, Position, Raft, ReadMode,
-    Standing, Ticket,
+    Action, Index, Membership, Message, NodeId, Options, Payload, PersistentState, Position, Raft,
+    ReadMode, StateRole, Ticket,
 };
-use disk_loss::Silent;
+use disk_loss::UnadmittedServer;
 use extensions::{Extensions, Packet};
 use syncs::Syncs;
 
@@ -159,9 +159,9 @@ pub(crate) struct Cluster<'a> {
     healed: bool,
     disk_loss: Option<DiskLoss>,
     /// The contents of disks at earlier crashes.
-    copies: BTreeMap<NodeId, Boot>,
+    copies: BTreeMap<NodeId, PersistentState>,
     emptied: u64,
-    silent: Option<Silent>,
+    unadmitted: Option<UnadmittedServer>,
     limits: Limits,
     /// Compactions leave entries on the disks.
     archives: bool,
@@ -202,7 +202,7 @@ impl<'a> Cluster<'a> {
             disk_loss,
             copies: BTreeMap::new(),
             emptied: 0,
-            silent: None,
+            unadmitted: None,
             archives,
             sync: 0,
             read: 0,
@@ -216,7 +216,7 @@ impl<'a> Cluster<'a> {
             membership.witnesses.insert(scenario.servers);
         }
         for node in 1..=scenario.servers {
-            cluster.add(node, Boot::first(membership.clone()));
+            cluster.add(node, PersistentState::bootstrap(membership.clone()));
         }
         for client in 1..=CLIENTS {
             cluster.schedule(client, Event::Turn { client });
@@ -297,7 +297,7 @@ impl<'a> Cluster<'a> {
         }));
     }
 
-    fn add(&mut self, node: NodeId, boot: Boot) {
+    fn add(&mut self, node: NodeId, boot: PersistentState) {
         let clock_speed = if self.scenario.has(Fault::Drift) {
             91 + self.rng.below(19)
         } else {
@@ -417,7 +417,7 @@ impl<'a> Cluster<'a> {
             Event::Start { node } => self.start(node),
             Event::Mischief => self.inject_fault(),
             Event::LetIn => self.request_admission(),
-            Event::Read { node, life } => self.supply(node, life),
+            Event::Read { node, life } => self.supply_entries(node, life),
             _ => Ok(()),
         }
     }
@@ -455,10 +455,10 @@ impl<'a> Cluster<'a> {
         };
         self.steps += 1;
         call(raft, clock, event)?;
-        self.settle(node)
+        self.process_actions(node)
     }
 
-    fn settle(&mut self, node: NodeId) -> Result<(), String> {
+    fn process_actions(&mut self, node: NodeId) -> Result<(), String> {
         let Some(raft) = self
             .servers
             .get_mut(&node)
@@ -477,7 +477,7 @@ impl<'a> Cluster<'a> {
                 false => self.act(node, action)?,
             }
         }
-        self.read_wanted(node);
+        self.read_requested(node);
         let Some(server) = self.servers.get_mut(&node) else {
             return Ok(());
         };
@@ -582,7 +582,7 @@ impl<'a> Cluster<'a> {
         let answers = server
             .raft
             .as_ref()
-            .is_some_and(|raft| raft.standing() == Standing::Leader);
+            .is_some_and(|raft| raft.role() == StateRole::Leader);
         self.has_run(command);
         if answers
             && self
@@ -623,7 +623,7 @@ impl<'a> Cluster<'a> {
             Request::Run(command) => command.sequence,
             Request::Read { number, .. } => number,
         };
-        if !self.clients.waits(client, number) {
+        if !self.clients.is_pending(client, number) {
             return Ok(());
         }
         let clock = self.clock(of);
@@ -654,7 +654,7 @@ impl<'a> Cluster<'a> {
                 let done = server.machine.has_run(client, number);
                 // Applied entries are only known to be committed and current if the leader confirms
                 // it: they are applied again.
-                let again = done.is_none() || raft.standing() == Standing::Leader;
+                let again = done.is_none() || raft.role() == StateRole::Leader;
                 if again {
                     // If the proposal is rejected, the client asks another server.
                     let _refused = raft.propose(clock, [command.encode()]).is_err();
@@ -673,7 +673,7 @@ impl<'a> Cluster<'a> {
                 }
             }
         }
-        self.settle(of)
+        self.process_actions(of)
     }
 
     fn read_ready(&mut self, node: NodeId, id: u64, index: Index) -> Result<(), String> {
@@ -700,7 +700,7 @@ impl<'a> Cluster<'a> {
         let at = server.machine_at;
         let ready = server.ready.extract_if(.., |(index, ..)| *index <= at);
         for (_, client, number, key) in ready {
-            if self.clients.waits(client, number) {
+            if self.clients.is_pending(client, number) {
                 self.clients
                     .answer_read(client, key, server.machine.read(key));
             }

@@ -8,12 +8,12 @@ use alloc::vec::Vec;
 use super::bytes::Bytes;
 use crate::rng::Rng;
 use crate::wal::{Damage, Recovery};
-use crate::{Boot, Entries, Entry, Index, Position, Ticket, Write};
+use crate::{Entries, Entry, Index, PersistentState, Position, Ticket, Write};
 
 /// The durable contents, and the writes in progress.
 #[derive(Debug)]
 pub(crate) struct Disk {
-    pub(crate) image: Boot,
+    pub(crate) image: PersistentState,
     queue: VecDeque<Write>,
     /// Entries that snapshots cover, if they are kept.
     history: Option<BTreeMap<Index, Entry>>,
@@ -29,7 +29,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn new(image: Boot, seed: Option<u64>) -> Self {
+    pub(crate) fn new(image: PersistentState, seed: Option<u64>) -> Self {
         Self {
             bytes: seed.map(|seed| Bytes::new(&image, seed)),
             image,
@@ -42,7 +42,7 @@ impl Disk {
     }
 
     /// A disk that replaces one whose log ended at `held`.
-    pub(crate) fn emptied(image: Boot, seed: Option<u64>, held: Position) -> Self {
+    pub(crate) fn emptied(image: PersistentState, seed: Option<u64>, held: Position) -> Self {
         Self {
             held,
             ..Self::new(image, seed)
@@ -170,9 +170,12 @@ impl Disk {
             waiting.into_iter().for_each(|write| self.put(write));
             // A crash loses no acknowledged entry; entries lost before may still be missing.
             self.recovered(found, |after, found| {
-                let had_lost = |image: &Boot| lacks || last(image) < image.hard_state.floor;
-                (says(&before, &found.boot) && (found.is_whole() || had_lost(&before)))
-                    || (says(after, &found.boot) && (found.is_whole() || had_lost(after)))
+                let had_lost =
+                    |image: &PersistentState| lacks || last(image) < image.hard_state.floor;
+                (equals_except_floor(&before, &found.boot)
+                    && (found.is_whole() || had_lost(&before)))
+                    || (equals_except_floor(after, &found.boot)
+                        && (found.is_whole() || had_lost(after)))
             });
         }
     }
@@ -213,7 +216,7 @@ impl Disk {
     fn recovered(
         &mut self,
         found: Result<Recovery, String>,
-        is_right: impl Fn(&Boot, &Recovery) -> bool,
+        is_right: impl Fn(&PersistentState, &Recovery) -> bool,
     ) {
         match found {
             Ok(found) => {
@@ -241,7 +244,7 @@ impl Disk {
     }
 
     /// Whether the disk has the entry, or had it and takes it into account in every vote.
-    pub(crate) fn vouches_for(&self, at: Position) -> bool {
+    pub(crate) fn accounts_for(&self, at: Position) -> bool {
         let found = self
             .image
             .entries
@@ -258,7 +261,7 @@ impl Disk {
     }
 }
 
-fn last(image: &Boot) -> Position {
+fn last(image: &PersistentState) -> Position {
     let entries: &Vec<Entry> = &image.entries;
     entries
         .last()
@@ -266,12 +269,12 @@ fn last(image: &Boot) -> Position {
 }
 
 /// Compares without the floor, which recovery may raise.
-fn says(one: &Boot, other: &Boot) -> bool {
-    let vote = |boot: &Boot| (boot.hard_state.term, boot.hard_state.voted_for);
+fn equals_except_floor(one: &PersistentState, other: &PersistentState) -> bool {
+    let vote = |boot: &PersistentState| (boot.hard_state.term, boot.hard_state.voted_for);
     vote(one) == vote(other) && one.snapshot == other.snapshot && one.entries == other.entries
 }
 
-fn summary(image: &Boot) -> String {
+fn summary(image: &PersistentState) -> String {
     let entries: Vec<_> = image.entries.iter().map(|entry| entry.at).collect();
     let snapshot = image.snapshot.last();
     format!("{:?} {snapshot:?} {entries:?}", image.hard_state)

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use super::disk::Disk;
 use crate::{
-    Action, Body, Entry, Index, Membership, NodeId, Payload, Position, Raft, Standing, Term,
+    Action, Body, Entry, Index, Membership, NodeId, Payload, Position, Raft, StateRole, Term,
 };
 
 /// Facts about the whole cluster so far.
@@ -19,7 +19,7 @@ pub(crate) struct InvariantChecker {
     /// All committed entries, from index 1; the payload is unknown while only witnesses have
     /// reported it.
     committed: Vec<Committed>,
-    seen: BTreeMap<NodeId, Seen>,
+    seen: BTreeMap<NodeId, ObservedState>,
     /// The last index whose result a client has received.
     pub(crate) acknowledged: Index,
 }
@@ -33,10 +33,10 @@ struct Committed {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Seen {
+struct ObservedState {
     term: Term,
     commit: Index,
-    standing: Option<Standing>,
+    standing: Option<StateRole>,
 }
 
 type Check = Result<(), String>;
@@ -56,9 +56,9 @@ impl InvariantChecker {
         let term = disk.image.hard_state.term;
         self.seen.insert(
             id,
-            Seen {
+            ObservedState {
                 term,
-                ..Seen::default()
+                ..ObservedState::default()
             },
         );
     }
@@ -66,10 +66,10 @@ impl InvariantChecker {
     /// Compares a server with all known facts.
     pub(crate) fn observe(&mut self, raft: &Raft, disks: &BTreeMap<NodeId, Disk>) -> Check {
         let seen = self.seen.get(&raft.id()).copied().unwrap_or_default();
-        let now = Seen {
+        let now = ObservedState {
             term: raft.term(),
             commit: raft.commit(),
-            standing: Some(raft.standing()),
+            standing: Some(raft.role()),
         };
         let (id, log) = (raft.id(), raft.log());
         ensure(now.term >= seen.term, || {
@@ -90,10 +90,10 @@ impl InvariantChecker {
         if now.commit > seen.commit {
             self.commit(raft, seen.commit, disks)?;
         }
-        if raft.standing() == Standing::Leader {
+        if raft.role() == StateRole::Leader {
             self.observe_leader(
                 raft,
-                seen.standing != Some(Standing::Leader) || seen.term != now.term,
+                seen.standing != Some(StateRole::Leader) || seen.term != now.term,
             )?;
         }
         self.seen.insert(id, now);
@@ -153,7 +153,7 @@ impl InvariantChecker {
             u64::MAX,
         ) {
             if entry.at.index <= self.committed() {
-                self.same(raft.id(), &entry)?;
+                self.check_log_matching(raft.id(), &entry)?;
                 continue;
             }
             ensure(entry.at.index == self.committed() + 1, || {
@@ -173,9 +173,9 @@ impl InvariantChecker {
             term: log.term(raft.commit()).unwrap_or(0),
             index: raft.commit(),
         };
-        if raft.standing() == Standing::Leader && last.index > log.base().index {
+        if raft.role() == StateRole::Leader && last.index > log.base().index {
             let on_disks = |membership: &Membership, at| {
-                membership.agreed(|id| disks.get(&id).is_some_and(|disk| disk.vouches_for(at)))
+                membership.agreed(|id| disks.get(&id).is_some_and(|disk| disk.accounts_for(at)))
             };
             let (start, membership) = log.membership_from(last.index);
             // Once a joint membership is committed, the one after it decides.
@@ -198,7 +198,7 @@ impl InvariantChecker {
     }
 
     /// Checks log matching and state machine safety for one entry.
-    fn same(&mut self, id: NodeId, entry: &Entry) -> Check {
+    fn check_log_matching(&mut self, id: NodeId, entry: &Entry) -> Check {
         let place = usize::try_from(entry.at.index - 1).unwrap_or(usize::MAX);
         let Some(Committed { term, payload, .. }) = self.committed.get_mut(place) else {
             return Err(format!(
@@ -254,7 +254,9 @@ impl InvariantChecker {
                     _ => Ok(()),
                 }
             }
-            Action::Apply(entries) => entries.iter().try_for_each(|entry| self.same(id, entry)),
+            Action::Apply(entries) => entries
+                .iter()
+                .try_for_each(|entry| self.check_log_matching(id, entry)),
             _ => Ok(()),
         }
     }

@@ -62,7 +62,7 @@ impl<S: Storage> Wal<S> {
     }
 
     /// Reads entries from `first` on, as many as fit into `bytes` and at least two, as far as they
-    /// are readable, for [`Raft::wanted`](crate::Raft::wanted). The memory needed does not depend
+    /// are readable, for [entry requests](crate::EntryRequest). The memory needed does not depend
     /// on the length of the log.
     pub fn entries(&mut self, first: Index, bytes: u64) -> Entries {
         let mut entries: Vec<Entry> = Vec::new();
@@ -103,7 +103,7 @@ pub(super) struct Span {
 }
 
 impl Span {
-    pub(super) fn greatest(&self) -> Index {
+    pub(super) fn max_index(&self) -> Index {
         self.entries.map_or(0, |(_, last)| last)
     }
 

@@ -8,7 +8,7 @@ use super::header::Header;
 use super::record::Record;
 use super::segment::{Scanned, Segment, numbers};
 use super::{Found, State, Storage, WalError};
-use crate::{Beyond, Boot, Entry, HardState, Index, Position, Snapshot};
+use crate::{EntriesAfterGap, Entry, HardState, Index, PersistentState, Position, Snapshot};
 
 /// The result of a recovery, with the state from which to start a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct Recovery {
     /// damaged one; if there is damage, its floor is the former end of the log, so that the leader
     /// sends the rest again and votes take it into account. `applied` is the end of the snapshot:
     /// set a higher value if the state machine stores its own state.
-    pub boot: Boot,
+    pub boot: PersistentState,
     /// Acknowledged data that is lost.
     pub damage: Vec<Damage>,
     /// Lost data that was replaced since: the log is complete again.
@@ -164,7 +164,7 @@ struct Replay {
     /// The known end of the log.
     end: Position,
     snapshot: Option<Snapshot>,
-    log: Beyond,
+    log: EntriesAfterGap,
     damage: Vec<Damage>,
     /// The sequence number of the next record.
     sequence: Option<u64>,
@@ -273,7 +273,7 @@ impl Replay {
     ) -> Recovered {
         let snapshot = self.snapshot.unwrap_or_else(|| {
             damage.push(Damage::NoSnapshot);
-            Boot::joining().snapshot
+            PersistentState::joining().snapshot
         });
         let mut last = snapshot.last();
         let mut entries: Vec<Entry> = Vec::new();
@@ -307,7 +307,7 @@ impl Replay {
             repairs: self.repairs,
             void,
             recovery: Recovery {
-                boot: Boot {
+                boot: PersistentState {
                     hard_state: self.hard_state,
                     snapshot,
                     entries,

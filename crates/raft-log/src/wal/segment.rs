@@ -171,7 +171,7 @@ impl Segment {
                 }
             }
             if scanned.found.state == State::Lost {
-                scanned.reach = *reach.get_or_insert_with(|| self.reach(first, end));
+                scanned.reach = *reach.get_or_insert_with(|| self.furthest_log_end(first, end));
             }
             offset = scanned.header.and_then(|header| header.end());
             end = offset.unwrap_or(end);
@@ -236,14 +236,15 @@ impl Segment {
     /// the checksum by chance, but are not on the disk.
     fn payload(&self, header: &Header) -> Option<&[u8]> {
         let start = header.offset.checked_add(header_bytes())?;
-        let is_lost = header.length > 0 && lacks(&self.holes[0], start..header.end()?);
+        let is_lost = header.length > 0 && overlaps_hole(&self.holes[0], start..header.end()?);
         header.payload(&self.log).filter(|_| !is_lost)
     }
 
     fn is_stuck(&self, header: &Header) -> bool {
         let places = [header.offset, header.slot.saturating_mul(header_bytes())];
         let mut places = self.holes.iter().zip(places);
-        places.any(|(holes, start)| lacks(holes, start..start.saturating_add(header_bytes())))
+        places
+            .any(|(holes, start)| overlaps_hole(holes, start..start.saturating_add(header_bytes())))
     }
 
     /// The number of records that were durable at the start of the latest commit that has a header
@@ -255,7 +256,7 @@ impl Segment {
     }
 
     /// The furthest end of the log that a header after `offset` names.
-    fn reach(&self, first: u64, offset: u64) -> Position {
+    fn furthest_log_end(&self, first: u64, offset: u64) -> Position {
         let ends = self.headers_after(first, offset).map(|header| header.last);
         ends.max().unwrap_or_default()
     }
@@ -300,7 +301,7 @@ pub(super) fn header_bytes() -> u64 {
 }
 
 /// Whether the byte range `place` overlaps one of `holes`.
-fn lacks(holes: &[Range<usize>], place: Range<u64>) -> bool {
+fn overlaps_hole(holes: &[Range<usize>], place: Range<u64>) -> bool {
     let at = |offset| usize::try_from(offset).unwrap_or(usize::MAX);
     let (start, end) = (at(place.start), at(place.end));
     holes

@@ -7,8 +7,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use raft_log::{
-    Action, Beyond, Body, Boot, HardState, Membership, Message, NodeId, Options, Position,
-    ProposeError, Raft, Snapshot,
+    Action, Body, EntriesAfterGap, HardState, Membership, Message, NodeId, Options,
+    PersistentState, Position, ProposeError, Raft, Snapshot,
 };
 
 use super::changes::changed;
@@ -176,15 +176,15 @@ impl Cluster {
                     let last = Position { term: 1, index };
                     let data = Arc::from(content.as_bytes());
                     state.insert(index, content.clone().into_bytes());
-                    Boot {
+                    PersistentState {
                         hard_state: HardState::default(),
                         snapshot: Snapshot::new(last, Arc::new(membership.clone()), data),
                         entries: Vec::new(),
                         applied: index,
-                        beyond: Beyond::new(),
+                        beyond: EntriesAfterGap::new(),
                     }
                 }
-                None => Boot::joining(),
+                None => PersistentState::joining(),
             };
             let server = Server {
                 // With leases, a server that has just started does not vote at once.

@@ -1,6 +1,6 @@
 //! Compares the state of our servers with etcd's.
 
-use raft_log::{Index, Mode, NodeId, Payload, Raft, Standing, Term};
+use raft_log::{Index, Mode, NodeId, Payload, Raft, StateRole, Term};
 
 use super::cluster::Cluster;
 use super::reference::{Known, Reference, Said};
@@ -35,12 +35,12 @@ fn compare_role(id: NodeId, known: &Known, raft: &Raft) {
     // Deviations: a leader that is no longer a member steps down; for ours, the second half of the
     // change may still be pending.
     if known.is_removed(id)
-        && (known.standing == Some(Standing::Leader) || raft.log().membership().is_joint())
+        && (known.role == Some(StateRole::Leader) || raft.log().membership().is_joint())
     {
         return;
     }
-    if let Some(standing) = known.standing {
-        assert_eq!(raft.standing(), standing, "role of {id}");
+    if let Some(role) = known.role {
+        assert_eq!(raft.role(), role, "role of {id}");
     }
     if let Some(leader) = known.leader {
         assert_eq!(raft.leader(), leader, "leader of {id}");

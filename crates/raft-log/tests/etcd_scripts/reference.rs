@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_log::{Index, NodeId, Standing, Term};
+use raft_log::{Index, NodeId, StateRole, Term};
 
 use super::script::{Step, number};
 
@@ -12,7 +12,7 @@ pub(crate) struct Known {
     pub(crate) term: Option<Term>,
     pub(crate) voted_for: Option<Option<NodeId>>,
     pub(crate) commit: Option<Index>,
-    pub(crate) standing: Option<Standing>,
+    pub(crate) role: Option<StateRole>,
     pub(crate) leader: Option<Option<NodeId>>,
     pub(crate) log: BTreeMap<Index, (Term, Said)>,
     pub(crate) members: Option<Members>,
@@ -109,21 +109,21 @@ impl Reference {
         if let Some((_, members)) = line.split_once("switched to configuration ") {
             server.members = Some(Members::read(members));
         }
-        let standing = [
-            ("became follower at term ", Standing::Follower),
-            ("became candidate at term ", Standing::Candidate),
-            ("became pre-candidate at term ", Standing::PreCandidate),
-            ("became leader at term ", Standing::Leader),
+        let role = [
+            ("became follower at term ", StateRole::Follower),
+            ("became candidate at term ", StateRole::Candidate),
+            ("became pre-candidate at term ", StateRole::PreCandidate),
+            ("became leader at term ", StateRole::Leader),
         ];
-        for (text, standing) in standing {
+        for (text, role) in role {
             if let Some((_, term)) = line.split_once(text) {
                 let term = number(term);
                 if server.term != Some(term) {
                     server.voted_for = None;
                 }
-                (server.standing, server.term) = (Some(standing), Some(term));
-                if standing != Standing::Follower {
-                    server.leader = Some((standing == Standing::Leader).then_some(id));
+                (server.role, server.term) = (Some(role), Some(term));
+                if role != StateRole::Follower {
+                    server.leader = Some((role == StateRole::Leader).then_some(id));
                 }
             }
         }
@@ -151,13 +151,13 @@ impl Known {
         if let Some(leader) = value(line, "Lead:") {
             self.leader = Some(Some(number(leader)).filter(|id| *id != 0));
         }
-        self.standing = match value(line, "State:") {
-            Some("StateFollower") => Some(Standing::Follower),
-            Some("StateCandidate") => Some(Standing::Candidate),
-            Some("StatePreCandidate") => Some(Standing::PreCandidate),
-            Some("StateLeader") => Some(Standing::Leader),
+        self.role = match value(line, "State:") {
+            Some("StateFollower") => Some(StateRole::Follower),
+            Some("StateCandidate") => Some(StateRole::Candidate),
+            Some("StatePreCandidate") => Some(StateRole::PreCandidate),
+            Some("StateLeader") => Some(StateRole::Leader),
             Some(other) => panic!("unknown state {other}"),
-            None => self.standing,
+            None => self.role,
         };
     }
 

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use raft_log::{
-    Action, Body, Boot, Entry, Membership, Message, Options, Payload, Position, Raft, ReadMode,
-    Standing,
+    Action, Body, Entry, Membership, Message, Options, Payload, PersistentState, Position, Raft,
+    ReadMode, StateRole,
 };
 
 /// Adjusts the options of a server; the mutation tests use it to break a rule.
@@ -34,7 +34,12 @@ pub(crate) fn server(with: With<'_>, lease: bool) -> Raft {
         lease_drift_percent: lease.then_some(10),
         ..Options::new(1, 1)
     };
-    Raft::new(with(options), &Boot::first(Membership::of([1, 2, 3])), 0).unwrap()
+    Raft::new(
+        with(options),
+        &PersistentState::bootstrap(Membership::of([1, 2, 3])),
+        0,
+    )
+    .unwrap()
 }
 
 pub(crate) fn entries(term: u64, indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
@@ -84,7 +89,7 @@ pub(crate) fn a_follower_acknowledges_only_what_it_has_matched(with: With<'_>) -
 
 /// The leader may rely on the heartbeat that this server acknowledged before it stopped.
 pub(crate) fn a_restarted_server_does_not_vote_while_a_lease_may_last(with: With<'_>) -> bool {
-    let mut boot = Boot::first(Membership::of([1, 2, 3]));
+    let mut boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
     boot.hard_state.term = 1;
     let options = Options {
         lease_drift_percent: Some(10),
@@ -114,7 +119,7 @@ fn leader(with: With<'_>, lease: bool) -> Raft {
     let vote = |pre| Body::Vote { pre, granted: true };
     hear(&mut raft, 200, 2, 1, vote(true));
     hear(&mut raft, 200, 2, 1, vote(false));
-    assert_eq!(raft.standing(), Standing::Leader);
+    assert_eq!(raft.role(), StateRole::Leader);
     for follower in [2, 3] {
         hear(&mut raft, 200, follower, 1, Body::Appended { index: 1 });
         hear(&mut raft, 200, follower, 1, Body::HeartbeatAck { round: 1 });
@@ -167,7 +172,7 @@ pub(crate) fn a_candidate_counts_only_votes_of_its_term(with: With<'_>) -> bool 
     }
     assert_eq!(raft.term(), 2);
     hear(&mut raft, 1_000, 3, 1, vote(false));
-    raft.standing() == Standing::Candidate
+    raft.role() == StateRole::Candidate
 }
 
 /// Three entries of term 1, seven of term 2.
@@ -180,7 +185,7 @@ pub(crate) fn ten_entries() -> Vec<Entry> {
 /// A follower whose disk has lost the fourth of these entries.
 pub(crate) fn with_a_gap(with: With<'_>) -> Raft {
     let all = ten_entries();
-    let mut boot = Boot::first(Membership::of([1, 2, 3]));
+    let mut boot = PersistentState::bootstrap(Membership::of([1, 2, 3]));
     boot.hard_state.term = 2;
     boot.hard_state.floor = all[9].at;
     boot.entries = all[..3].to_vec();

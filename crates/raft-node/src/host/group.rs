@@ -10,8 +10,8 @@ mod snapshots;
 use std::collections::BTreeSet;
 
 use raft_log::{
-    Body, Boot, BootError, Entry, HardState, Index, Options, Payload, Snapshot, Standing, Ticket,
-    Time, Write,
+    Body, Entry, HardState, Index, Options, Payload, PersistentState, Snapshot, StartError,
+    StateRole, Ticket, Time, Write,
 };
 
 use super::job::GroupJob;
@@ -65,8 +65,8 @@ impl Group {
         shared: &mut Shared,
         id: GroupId,
         meta: GroupMeta,
-        boot: &Boot,
-    ) -> Result<Self, BootError> {
+        boot: &PersistentState,
+    ) -> Result<Self, StartError> {
         let store = shared.snapshot_store(id);
         let mut group = Self {
             id,
@@ -166,7 +166,7 @@ impl Group {
                     keys.into_iter().for_each(|key| self.requests.retry(key));
                 }
                 Event::ReadFailed((key, _)) => self.requests.retry_read(key),
-                Event::RoleChanged(Standing::Leader, _) => self.resign(shared),
+                Event::RoleChanged(StateRole::Leader, _) => self.resign(shared),
                 Event::RoleChanged(..) => {}
                 Event::Verified(digest) => {
                     self.meta.verified = Some(digest);
@@ -257,7 +257,7 @@ impl Group {
             let raft = self.driver.raft();
             write
                 .snapshot
-                .get_or_insert_with(|| Boot::joining().snapshot);
+                .get_or_insert_with(|| PersistentState::joining().snapshot);
             write.hard_state.get_or_insert_with(|| raft.hard_state());
             (write.discard_log, self.is_repairing) = (true, false);
         }
@@ -399,7 +399,7 @@ impl Group {
     pub(super) fn yield_to(&mut self, shared: &mut Shared, origin: u32) -> bool {
         let is_unused = self.driver.raft().term() == 0;
         if is_unused {
-            let boot = Boot::joining();
+            let boot = PersistentState::joining();
             (self.meta.origin, self.conflict) = (origin, None);
             self.driver =
                 new_driver(shared, &self.meta, &boot).expect("an empty log is consistent");
@@ -434,8 +434,8 @@ impl Group {
 fn new_driver(
     shared: &mut Shared,
     meta: &GroupMeta,
-    boot: &Boot,
-) -> Result<GroupDriver, BootError> {
+    boot: &PersistentState,
+) -> Result<GroupDriver, StartError> {
     let options = Options {
         election_timeout: shared.election_timeout,
         heartbeat_interval: shared.heartbeat_interval(),

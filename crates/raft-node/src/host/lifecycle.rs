@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raft_log::{Body, Boot, BootError, Membership, Snapshot};
+use raft_log::{Body, Membership, PersistentState, Snapshot, StartError};
 use twox_hash::XxHash3_64;
 
 use super::group::Group;
@@ -89,7 +89,7 @@ impl Host {
             );
         }
         membership.validate().map_err(|error| error.to_string())?;
-        let mut boot = Boot::first(membership);
+        let mut boot = PersistentState::bootstrap(membership);
         if let Some(Imported { last, data, .. }) = backup {
             boot.snapshot =
                 Snapshot::new(*last, Arc::clone(boot.snapshot.membership()), data.clone());
@@ -108,8 +108,8 @@ impl Host {
         &mut self,
         id: GroupId,
         meta: GroupMeta,
-        boot: &Boot,
-    ) -> Result<(), BootError> {
+        boot: &PersistentState,
+    ) -> Result<(), StartError> {
         self.groups
             .insert(id, Box::new(Group::new(&mut self.shared, id, meta, boot)?));
         self.shared.group_count += 1;
@@ -118,7 +118,7 @@ impl Host {
         Ok(())
     }
 
-    fn add_replica(&mut self, id: GroupId, origin: u32, boot: &Boot) -> &mut Group {
+    fn add_replica(&mut self, id: GroupId, origin: u32, boot: &PersistentState) -> &mut Group {
         let replica_id = self.shared.random();
         let meta = GroupMeta {
             origin,
@@ -190,9 +190,9 @@ impl Host {
         self.add_replica(
             id,
             origin,
-            &Boot {
+            &PersistentState {
                 hard_state,
-                ..Boot::first(members)
+                ..PersistentState::bootstrap(members)
             },
         );
         self.handle_message(from, Message::Group(id, origin, message));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raft_log::{Boot, Entry, HardState, Index, Membership, Position, Snapshot};
+use raft_log::{Entry, HardState, Index, Membership, PersistentState, Position, Snapshot};
 use serde::{Deserialize, Serialize};
 
 use crate::driver::Digest;
@@ -84,7 +84,7 @@ pub(super) struct Image {
 
 pub(crate) struct GroupLog {
     pub(crate) meta: GroupMeta,
-    pub(crate) boot: Boot,
+    pub(crate) boot: PersistentState,
     /// The acknowledged end of the log. It lies beyond the entries if some are lost.
     pub(super) end: Position,
     entry_bytes: u64,
@@ -92,7 +92,7 @@ pub(crate) struct GroupLog {
 }
 
 impl GroupLog {
-    pub(super) fn new(meta: GroupMeta, boot: Boot) -> Self {
+    pub(super) fn new(meta: GroupMeta, boot: PersistentState) -> Self {
         Self {
             meta,
             end: boot.snapshot.last(),
@@ -112,17 +112,17 @@ impl GroupLog {
         let snapshot = Snapshot::new(last, Arc::new(members), data.into());
         Self::new(
             meta,
-            Boot {
+            PersistentState {
                 hard_state,
                 snapshot,
                 applied: last.index,
-                ..Boot::joining()
+                ..PersistentState::joining()
             },
         )
     }
 
     pub(super) fn image(&self) -> Image {
-        let Boot {
+        let PersistentState {
             hard_state,
             snapshot,
             ..

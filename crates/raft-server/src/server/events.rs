@@ -4,7 +4,7 @@ use std::mem;
 use std::time::Duration;
 
 use anyhow::Result;
-use raft_log::Standing;
+use raft_log::StateRole;
 use raft_node::driver::Event;
 
 use super::Server;
@@ -310,12 +310,12 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    fn report_role_change(&self, old: Standing, new: Standing) {
+    fn report_role_change(&self, old: StateRole, new: StateRole) {
         let term = self.log.raft().term();
-        if new == Standing::Leader {
+        if new == StateRole::Leader {
             self.report(&format!("became leader in term {term}"));
             self.metrics.elections_won.add(1);
-        } else if old == Standing::Leader {
+        } else if old == StateRole::Leader {
             self.report(&format!("stepped down in term {term}"));
         }
     }

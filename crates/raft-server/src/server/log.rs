@@ -7,7 +7,9 @@ use anyhow::{Context, Result};
 use mio::Waker;
 use raft_log::snapshot_files::SnapshotFile;
 use raft_log::wal::{Files, Wal};
-use raft_log::{Boot, Entry, HardState, Index, Membership, Options, Position, Raft, Term};
+use raft_log::{
+    Entry, HardState, Index, Membership, Options, PersistentState, Position, Raft, Term,
+};
 use raft_node::driver::Driver;
 
 use super::Settings;
@@ -45,7 +47,7 @@ pub(super) struct Log {
 impl Log {
     pub(super) fn new(
         settings: &Settings,
-        boot: &Boot,
+        boot: &PersistentState,
         mut wal: Wal<Files>,
         lost: Option<Lost>,
         started: Uptime,
@@ -116,7 +118,7 @@ impl Log {
     /// Reads compacted entries from the WAL for a lagging follower. Returns their count, or `None`
     /// if Raft needs none or a sync is in progress, in which case the request stays pending.
     pub(super) fn fetch_entries(&mut self) -> Option<u64> {
-        let wanted = self.raft().wanted()?;
+        let wanted = self.raft().entry_request()?;
         let mut entries = self.wal_writer.wal()?.entries(wanted.first, wanted.bytes);
         // The WAL may exceed the requested size by one entry, which could overflow the frame.
         if entries.len() > 2 && entries.iter().map(Entry::size).sum::<u64>() > wanted.bytes {
@@ -124,7 +126,7 @@ impl Log {
         }
         let count = u64::try_from(entries.len()).unwrap_or(0);
         let now = self.now();
-        self.raft_mut().supply(now, wanted.to, entries);
+        self.raft_mut().supply_entries(now, wanted.to, entries);
         Some(count)
     }
 
@@ -164,8 +166,9 @@ impl Log {
     /// server may have forgotten a vote in `term`, so it records a vote for itself to avoid
     /// granting a second one.
     pub(super) fn reset_for_join(&mut self, settings: &Settings, term: Option<Term>) -> Result<()> {
-        let mut boot = Boot::first(Membership::clone(self.raft().log().membership()));
-        let mut initial = Boot::forgotten();
+        let mut boot =
+            PersistentState::bootstrap(Membership::clone(self.raft().log().membership()));
+        let mut initial = PersistentState::after_disk_loss();
         if let Some(term) = term {
             initial.hard_state = HardState {
                 term,

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use raft_log::{Raft, Standing};
+use raft_log::{Raft, StateRole};
 
 /// Maximum length of a request.
 const REQUEST_MAX: usize = 8 << 10;
@@ -46,7 +46,7 @@ pub(super) struct Metrics {
 
 impl Metrics {
     pub(super) fn observe(&self, raft: &Raft, applied: u64) {
-        let is_leader = u64::from(raft.standing() == Standing::Leader);
+        let is_leader = u64::from(raft.role() == StateRole::Leader);
         let last = raft.log().last().index;
         for (gauge, value) in [
             (&self.term, raft.term()),

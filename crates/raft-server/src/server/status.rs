@@ -1,6 +1,6 @@
 //! Builds the reply to a status request.
 
-use raft_log::Standing;
+use raft_log::StateRole;
 
 use super::Server;
 use super::health::Outage;
@@ -9,17 +9,17 @@ use crate::protocol::Status;
 
 impl<P: Program> Server<P> {
     fn role(&self) -> &'static str {
-        match self.log.raft().standing() {
+        match self.log.raft().role() {
             _ if self.peers.admission.is_uninitialized() => "waits",
             _ if self.peers.admission.was_removed() => "removed",
             _ if self.peers.admission.is_fenced() => "copy",
-            Standing::Follower if self.outage() == Some(Outage::Diverged) => "diverged",
-            Standing::Follower if self.outage() == Some(Outage::Outdated) => "outdated",
-            Standing::Follower if self.is_installing() => "installing",
-            Standing::Follower => "follower",
-            Standing::PreCandidate => "asks",
-            Standing::Candidate => "candidate",
-            Standing::Leader => "leader",
+            StateRole::Follower if self.outage() == Some(Outage::Diverged) => "diverged",
+            StateRole::Follower if self.outage() == Some(Outage::Outdated) => "outdated",
+            StateRole::Follower if self.is_installing() => "installing",
+            StateRole::Follower => "follower",
+            StateRole::PreCandidate => "asks",
+            StateRole::Candidate => "candidate",
+            StateRole::Leader => "leader",
         }
     }
 

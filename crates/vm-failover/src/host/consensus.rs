@@ -7,7 +7,8 @@ use std::sync::Arc;
 use anyhow::Result;
 use machine::vm_replay::{Ack, Pos, Progress};
 use raft_log::{
-    Action, Boot, Entry, Membership, NodeId, Options, Payload, Position, Raft, Standing, Term,
+    Action, Entry, Membership, NodeId, Options, Payload, PersistentState, Position, Raft,
+    StateRole, Term,
 };
 
 use super::mesh::PeerMessage;
@@ -101,7 +102,7 @@ impl Consensus {
             heartbeat_interval: silence / 5,
             ..Options::new(own, seed)
         };
-        let boot = Boot::first(Membership::of(members));
+        let boot = PersistentState::bootstrap(Membership::of(members));
         Ok(Self {
             raft: Raft::new(options, &boot, 0)?,
             options,
@@ -183,7 +184,7 @@ impl Consensus {
     /// Returns whether this host has led the log without interruption since its machine was ordered
     /// to lead.
     fn leads(&self) -> bool {
-        self.raft.standing() == Standing::Leader && self.leads_in == Some(self.raft.term())
+        self.raft.role() == StateRole::Leader && self.leads_in == Some(self.raft.term())
     }
 
     /// The local machine has executed something that is not in the log: it starts again, and
@@ -192,12 +193,12 @@ impl Consensus {
         let log = self.raft.log();
         let snapshot = log.snapshot().clone();
         let first = log.base().index + 1;
-        let boot = Boot {
+        let boot = PersistentState {
             hard_state: self.raft.hard_state(),
             entries: log.slice(first, log.last().index, u64::MAX).into_vec(),
             applied: snapshot.last().index,
             snapshot: snapshot.clone(),
-            ..Boot::joining()
+            ..PersistentState::joining()
         };
         self.raft = Raft::new(self.options, &boot, now)?;
         self.leads_in = None;
@@ -303,7 +304,7 @@ impl Consensus {
         let term = self.raft.term();
         // The leader's own first entry is committed, and with it everything that earlier leaders
         // had acknowledged.
-        let leads = self.raft.standing() == Standing::Leader
+        let leads = self.raft.role() == StateRole::Leader
             && self.raft.log().term(self.raft.commit()) == Some(term);
         if !leads || self.leads_in.is_some() || now < self.wait_until {
             return false;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use raft_log::{
-    Action, Beyond, Boot, Entry, HardState, Index, Membership, Message, NodeId, Options, Raft,
-    Standing, Ticket,
+    Action, EntriesAfterGap, Entry, HardState, Index, Membership, Message, NodeId, Options,
+    PersistentState, Raft, StateRole, Ticket,
 };
 
 use crate::rng::SplitMix64;
@@ -73,7 +73,7 @@ impl Ord for Scheduled {
 struct Server {
     raft: Option<Raft>,
     /// The data that was on the server's disk when it crashed.
-    disk: Option<Boot>,
+    disk: Option<PersistentState>,
     life: u64,
     paused_until: u64,
 }
@@ -114,7 +114,7 @@ impl Simulation {
             resume: 0,
             arrivals: vec![0; usize::try_from(around.servers * around.servers)?],
         };
-        let boot = Boot::first(Membership::of(1..=around.servers));
+        let boot = PersistentState::bootstrap(Membership::of(1..=around.servers));
         for id in 1..=around.servers {
             let raft = world.raft(id, &boot)?;
             world.servers.push(Server {
@@ -127,7 +127,7 @@ impl Simulation {
         Ok(world)
     }
 
-    fn raft(&mut self, id: NodeId, boot: &Boot) -> Result<Raft> {
+    fn raft(&mut self, id: NodeId, boot: &PersistentState) -> Result<Raft> {
         let plain = self.around.plain;
         // The same seed gives the same times.
         let seed = if self.around.equal {
@@ -285,7 +285,7 @@ impl Simulation {
             self.term = raft.term();
             self.leader = None;
         }
-        let leads = raft.standing() == Standing::Leader
+        let leads = raft.role() == StateRole::Leader
             && raft.term() == self.term
             && raft.log().term(raft.commit()) == Some(self.term);
         if leads {
@@ -343,10 +343,10 @@ impl Simulation {
 
 /// Keeps votes and terms that have not been written yet as well: this only makes the server more
 /// careful than necessary.
-fn disk(raft: &Raft) -> Boot {
+fn disk(raft: &Raft) -> PersistentState {
     let log = raft.log();
     let durable = 1..=log.durable();
-    Boot {
+    PersistentState {
         hard_state: HardState {
             ..raft.hard_state()
         },
@@ -355,6 +355,6 @@ fn disk(raft: &Raft) -> Boot {
             .filter_map(|index| log.entry(index).cloned())
             .collect(),
         applied: 0,
-        beyond: Beyond::new(),
+        beyond: EntriesAfterGap::new(),
     }
 }

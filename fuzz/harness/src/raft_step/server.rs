@@ -6,7 +6,9 @@ use std::sync::Arc;
 use raft_log::follower_reads::{FollowerReads, ReadMessage, Routed};
 use raft_log::snapshot_files::{FileMessage, FileWriter, Manifest, SnapshotFiles};
 use raft_log::wal::{Memory, Storage};
-use raft_log::{Action, Boot, Membership, Message, NodeId, Options, Position, Raft, Standing};
+use raft_log::{
+    Action, Membership, Message, NodeId, Options, PersistentState, Position, Raft, StateRole,
+};
 
 use crate::Reached;
 
@@ -43,7 +45,7 @@ impl Server {
             reads: 4,
             ..Options::new(id, id)
         };
-        let boot = Boot::first(Membership::of(1..=voters));
+        let boot = PersistentState::bootstrap(Membership::of(1..=voters));
         Self {
             raft: Raft::new(options, &boot, 0).expect("valid options"),
             reads: FollowerReads::new(id),
@@ -180,7 +182,7 @@ impl Server {
         (self.term, self.commit) = (raft.term(), raft.commit());
         assert!((self.applied.index..=raft.log().last().index).contains(&self.commit));
         assert_eq!(
-            raft.standing() == Standing::Leader,
+            raft.role() == StateRole::Leader,
             raft.leader() == Some(raft.id())
         );
     }

@@ -8,7 +8,7 @@ use crate::NodeId;
 
 impl Cluster<'_> {
     /// Makes the disk provide the entries that a server requests, after a while.
-    pub(super) fn read_wanted(&mut self, node: NodeId) {
+    pub(super) fn read_requested(&mut self, node: NodeId) {
         let (Some(server), Some(disk)) = (self.servers.get_mut(&node), self.disks.get(&node))
         else {
             return;
@@ -17,14 +17,14 @@ impl Cluster<'_> {
             return;
         };
         raft.set_archive(disk.first_index());
-        if raft.wanted().is_some() && !server.reads_disk {
+        if raft.entry_request().is_some() && !server.reads_disk {
             server.reads_disk = true;
             let (life, takes) = (server.life, self.rng.below(8));
             self.schedule(takes, Event::Read { node, life });
         }
     }
 
-    pub(super) fn supply(&mut self, node: NodeId, life: u64) -> Result<(), String> {
+    pub(super) fn supply_entries(&mut self, node: NodeId, life: u64) -> Result<(), String> {
         let clock = self.clock(node);
         let (Some(server), Some(disk)) = (self.servers.get_mut(&node), self.disks.get_mut(&node))
         else {
@@ -34,14 +34,14 @@ impl Cluster<'_> {
             return Ok(());
         };
         server.reads_disk = false;
-        if let Some(wanted) = raft.wanted() {
+        if let Some(wanted) = raft.entry_request() {
             let entries = disk.entries(wanted.first, wanted.bytes);
             if let Some(wrong) = &disk.broken {
                 return Err(format!("server {node} reads {wrong}"));
             }
             self.read += u64::try_from(entries.len()).unwrap_or(0);
-            raft.supply(clock, wanted.to, entries);
+            raft.supply_entries(clock, wanted.to, entries);
         }
-        self.settle(node)
+        self.process_actions(node)
     }
 }

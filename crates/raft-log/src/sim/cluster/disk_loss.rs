@@ -8,7 +8,7 @@ use super::{Cluster, Event};
 use crate::sim::disk::Disk;
 use crate::sim::machine::Command;
 use crate::sim::{DiskLoss, Return};
-use crate::{Boot, Membership, NodeId};
+use crate::{Membership, NodeId, PersistentState};
 
 /// The client ID of entries that admit a server again.
 const RECORDER: u64 = u64::MAX;
@@ -17,7 +17,7 @@ const RETRY_INTERVAL: u64 = 50;
 
 /// A server that may not send anything before an entry with its number is committed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Silent {
+pub(super) struct UnadmittedServer {
     node: NodeId,
     number: u64,
 }
@@ -28,7 +28,7 @@ impl Cluster<'_> {
     fn may_wipe_disk(&mut self, node: NodeId) -> bool {
         let others = self.disks.iter().filter(|(id, _)| **id != node);
         let whole = others.map(|(_, disk)| disk).all(|disk| !disk.has_lost());
-        whole && self.silent.is_none() && self.scenario.servers > 2 && self.rng.below(3) == 0
+        whole && self.unadmitted.is_none() && self.scenario.servers > 2 && self.rng.below(3) == 0
     }
 
     /// Removes a stopped server's state, if that is permitted.
@@ -39,7 +39,9 @@ impl Cluster<'_> {
         let (held, present) = (disk.last(), disk.image.clone());
         let copy = match disk_loss.copies {
             true => self.copies.get(&node).cloned(),
-            false => Some(Boot::first(Membership::of(1..=self.scenario.servers))),
+            false => Some(PersistentState::bootstrap(Membership::of(
+                1..=self.scenario.servers,
+            ))),
         };
         let Some(copy) = copy.filter(|_| self.may_wipe_disk(node)) else {
             self.copies.entry(node).or_insert(present);
@@ -48,7 +50,7 @@ impl Cluster<'_> {
         let comes_back = disk_loss.comes_back;
         let boot = match comes_back {
             Return::AtOnce => copy,
-            Return::LetIn => Boot::forgotten(),
+            Return::LetIn => PersistentState::after_disk_loss(),
         };
         let number = self.rng.next();
         let disk = Disk::emptied(boot, self.scenario.bytes.then_some(number), held);
@@ -62,18 +64,19 @@ impl Cluster<'_> {
         if comes_back == Return::LetIn {
             self.emptied += 1;
             let number = self.emptied;
-            self.silent = Some(Silent { node, number });
+            self.unadmitted = Some(UnadmittedServer { node, number });
             self.schedule(RETRY_INTERVAL, Event::LetIn);
         }
     }
 
-    pub(super) fn is_silent(&self, node: NodeId) -> bool {
-        self.silent.is_some_and(|silent| silent.node == node)
+    pub(super) fn awaits_admission(&self, node: NodeId) -> bool {
+        self.unadmitted
+            .is_some_and(|unadmitted| unadmitted.node == node)
     }
 
     /// The leader proposes an entry that names the server, which cannot help to commit it.
     pub(super) fn request_admission(&mut self) -> Result<(), String> {
-        let Some(silent) = self.silent else {
+        let Some(unadmitted) = self.unadmitted else {
             return Ok(());
         };
         self.schedule(RETRY_INTERVAL, Event::LetIn);
@@ -83,9 +86,9 @@ impl Cluster<'_> {
         };
         let command = Command {
             client: RECORDER,
-            sequence: silent.number,
+            sequence: unadmitted.number,
             key: RECORDER,
-            value: silent.node,
+            value: unadmitted.node,
             expected: None,
         };
         self.direct(leader, |raft, clock| {
@@ -95,11 +98,16 @@ impl Cluster<'_> {
 
     /// An entry was applied, so it is committed.
     pub(super) fn has_run(&mut self, command: Command) {
-        let named = |silent: &Silent| silent.number == command.sequence;
+        let named = |unadmitted: &UnadmittedServer| unadmitted.number == command.sequence;
         if command.client == RECORDER
-            && let Some(silent) = self.silent.take_if(|silent| named(silent))
+            && let Some(unadmitted) = self.unadmitted.take_if(|unadmitted| named(unadmitted))
         {
-            self.schedule(0, Event::Start { node: silent.node });
+            self.schedule(
+                0,
+                Event::Start {
+                    node: unadmitted.node,
+                },
+            );
         }
     }
 }

@@ -164,7 +164,7 @@ impl Cluster<'_> {
                 }
             }
         }
-        self.settle(to)
+        self.process_actions(to)
     }
 
     fn send_packet(&mut self, from: NodeId, to: NodeId, packet: &Packet) {

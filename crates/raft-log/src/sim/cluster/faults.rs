@@ -8,11 +8,11 @@ use alloc::vec::Vec;
 use super::{Cluster, Event, STEPS_MAX};
 use crate::sim::Fault;
 use crate::sim::disk::Disk;
-use crate::{Boot, NodeId, Position, Raft, Standing};
+use crate::{NodeId, PersistentState, Position, Raft, StateRole};
 
 impl Cluster<'_> {
     pub(super) fn start(&mut self, node: NodeId) -> Result<(), String> {
-        if self.is_silent(node) {
+        if self.awaits_admission(node) {
             return Ok(());
         }
         let clock = self.clock(node);
@@ -40,7 +40,7 @@ impl Cluster<'_> {
         server.stored_at = 0;
         server.paused_until = 0;
         server.reads_disk = false;
-        self.settle(node)
+        self.process_actions(node)
     }
 
     fn crash(&mut self, node: NodeId) {
@@ -80,7 +80,7 @@ impl Cluster<'_> {
         let others = self.disks.iter().filter(|(id, _)| **id != node);
         let copied = others
             .map(|(_, disk)| disk)
-            .any(|disk| disk.vouches_for(last));
+            .any(|disk| disk.accounts_for(last));
         let one = !self.disks.values().any(Disk::has_lost) && self.scenario.servers > 2;
         copied && one || !self.is_recoverable()
     }
@@ -159,7 +159,7 @@ impl Cluster<'_> {
             .servers
             .get(&node)
             .and_then(|server| server.raft.as_ref());
-        raft.is_some_and(|raft| raft.standing() == Standing::Leader)
+        raft.is_some_and(|raft| raft.role() == StateRole::Leader)
     }
 
     pub(super) fn direct(
@@ -179,7 +179,7 @@ impl Cluster<'_> {
             self.steps += 1;
             call(raft, clock);
         }
-        self.settle(node)
+        self.process_actions(node)
     }
 
     fn partition(&mut self, nodes: &[NodeId]) {
@@ -225,7 +225,7 @@ impl Cluster<'_> {
         };
         if nodes.len() < 7 && self.rng.below(2) == 0 {
             let node = self.servers.keys().next_back().map_or(1, |last| last + 1);
-            self.add(node, Boot::joining());
+            self.add(node, PersistentState::joining());
         }
         let nodes: Vec<_> = self.servers.keys().copied().collect();
         let wanted: Vec<_> = nodes
@@ -270,7 +270,7 @@ impl Cluster<'_> {
             format!(
                 "\n  {} {:?} in term {}, last {}/{}, commit {}, {members:?}",
                 raft.id(),
-                raft.standing(),
+                raft.role(),
                 raft.term(),
                 last.term,
                 last.index,
@@ -291,7 +291,7 @@ impl Cluster<'_> {
             .values()
             .filter_map(|server| server.raft.as_ref());
         let leader = running
-            .filter(|raft| raft.standing() == Standing::Leader)
+            .filter(|raft| raft.role() == StateRole::Leader)
             .max_by_key(|raft| raft.term());
         let Some(leader) = leader else {
             return Err(format!(

@@ -2,7 +2,7 @@
 
 use std::mem;
 
-use raft_log::{Boot, Entry, Index, Membership, Time};
+use raft_log::{Entry, Index, Membership, PersistentState, Time};
 
 use super::{Group, Origin, new_driver};
 use crate::config::micros;
@@ -275,9 +275,9 @@ impl Group {
             return;
         }
         let members = Membership::clone(self.driver.raft().log().membership());
-        let boot = Boot {
+        let boot = PersistentState {
             hard_state: self.hard_state_with_floor(),
-            ..Boot::first(members)
+            ..PersistentState::bootstrap(members)
         };
         self.resign(shared);
         let driver =

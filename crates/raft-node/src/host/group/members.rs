@@ -1,6 +1,6 @@
 //! Adds and removes members, and removes this replica.
 
-use raft_log::{Boot, Membership, Payload, Position, ProposeError, Time};
+use raft_log::{Membership, Payload, PersistentState, Position, ProposeError, Time};
 
 use super::Group;
 use super::requests::{Attempt, Pending};
@@ -285,7 +285,7 @@ impl Group {
         self.replace_log(
             shared,
             self.hard_state_with_floor(),
-            Boot::joining().snapshot,
+            PersistentState::joining().snapshot,
         );
         self.announce_leadership(shared);
     }

@@ -5,11 +5,11 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::log::Log;
-use crate::{BootError, Entry, HardState, Index, Membership, Payload, Position, Snapshot, Term};
+use crate::{Entry, HardState, Index, Membership, Payload, Position, Snapshot, StartError, Term};
 
 /// The contents of a server's disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Boot {
+pub struct PersistentState {
     /// The last hard state written.
     pub hard_state: HardState,
     /// The latest snapshot; for a new cluster, an empty one at position 0 with the initial members.
@@ -20,27 +20,27 @@ pub struct Boot {
     pub applied: Index,
     /// Entries on disk after a gap of lost ones: they are valid again once the leader has filled
     /// the gap.
-    pub beyond: Beyond,
+    pub beyond: EntriesAfterGap,
 }
 
 /// The term of each entry after a gap, 0 if it is unknown, and the entry unless it is lost, too.
-pub type Beyond = BTreeMap<Index, (Term, Option<Entry>)>;
+pub type EntriesAfterGap = BTreeMap<Index, (Term, Option<Entry>)>;
 
-impl Boot {
+impl PersistentState {
     /// The empty disk of an initial member. All initial members must be given the same membership.
-    pub fn first(membership: Membership) -> Self {
+    pub fn bootstrap(membership: Membership) -> Self {
         Self {
             hard_state: HardState::default(),
             snapshot: Snapshot::new(Position::default(), Arc::new(membership), Arc::from([])),
             entries: Vec::new(),
             applied: 0,
-            beyond: Beyond::new(),
+            beyond: EntriesAfterGap::new(),
         }
     }
 
     /// The empty disk of a server that joins later: it waits for a leader.
     pub fn joining() -> Self {
-        Self::first(Membership::default())
+        Self::bootstrap(Membership::default())
     }
 
     /// The empty disk of a server that has lost its old one, and returns under its old node ID.
@@ -50,14 +50,14 @@ impl Boot {
     /// a majority of the others has everything that it may have promised. Messages that it sent
     /// before must not arrive after that either. It does not stand for election before it has a
     /// log, and tells its leader to start over.
-    pub fn forgotten() -> Self {
-        let mut boot = Self::joining();
-        boot.hard_state.floor.index = 1;
-        boot
+    pub fn after_disk_loss() -> Self {
+        let mut state = Self::joining();
+        state.hard_state.floor.index = 1;
+        state
     }
 
     /// The log, after validation.
-    pub(crate) fn log(&self) -> Result<Log, BootError> {
+    pub(crate) fn log(&self) -> Result<Log, StartError> {
         let mut log = Log::new(self.snapshot.clone());
         let covered = self.snapshot.last();
         for entry in self
@@ -68,7 +68,7 @@ impl Boot {
             let last = log.last();
             let follows = last.index.checked_add(1) == Some(entry.at.index);
             if !follows || entry.at.term < last.term || entry.at.term > self.hard_state.term {
-                return Err(BootError::Entry(entry.at.index));
+                return Err(StartError::Entry(entry.at.index));
             }
             if let Payload::Membership(membership) = &entry.payload {
                 membership.validate()?;
@@ -76,9 +76,9 @@ impl Boot {
             log.push(entry.clone());
         }
         if self.applied < covered.index || self.applied > log.last().index {
-            return Err(BootError::Applied(self.applied));
+            return Err(StartError::Applied(self.applied));
         }
-        log.loaded();
+        log.mark_durable();
         Ok(log)
     }
 }
