@@ -30,8 +30,8 @@ struct Entry {
 
 impl Export {
     /// Makes the host's directory `path` read-only for the guest, also if it does not exist yet.
-    /// The guest can neither remove nor replace the directories and links that lead to it. While one
-    /// of this user's directories among them cannot be searched, it can change nothing else.
+    /// The guest can neither remove nor replace the directories and links that lead to it. While
+    /// one of this user's directories among them cannot be searched, it can change nothing else.
     ///
     /// Hard links and bind mounts that the host makes of files *inside* it are not protected.
     ///

@@ -185,8 +185,9 @@ impl Lowering<'_> {
                 && !self.are_flags_live_out(op + 1)
     }
 
-    /// Whether the flags before instruction `op` last until the unit's end, and are read only before
-    /// the host's are clobbered. Saving them at once is then cheaper than recomputing them for that.
+    /// Whether the flags before instruction `op` last until the unit's end, and are read only
+    /// before the host's are clobbered. Saving them at once is then cheaper than recomputing them
+    /// for that.
     fn are_flags_live_out(&self, op: usize) -> bool {
         let mut is_clobbered = false;
         for (i, class) in self.guest.translated().iter().zip(&self.classes).skip(op) {

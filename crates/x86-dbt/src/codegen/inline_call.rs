@@ -28,8 +28,8 @@ impl Lowering<'_> {
         self.move_stack(STACK, 8);
     }
 
-    /// Call at an exit after `executed` instructions. Inline calls that have not returned will do so
-    /// in another unit, which needs the return cache and the host's return predictor.
+    /// Call at an exit after `executed` instructions. Inline calls that have not returned will do
+    /// so in another unit, which needs the return cache and the host's return predictor.
     pub(super) fn remember_open_calls(&mut self, executed: usize) {
         let mut calls = PerOp::new();
         for op in (0..executed).filter(|&op| self.guest.details[op].is_joint) {

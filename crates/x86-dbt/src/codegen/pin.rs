@@ -1,8 +1,8 @@
 //! Pins: TLB entries that belong to an access site, and hold the page last used there. Their check
 //! needs no index, so it is shorter and its loads do not wait for the address.
 //!
-//! A miss is expensive, so only sites that seldom change their page have one: loops that walk through
-//! memory, a kernel's per-CPU variables, the stack accesses of programs that
+//! A miss is expensive, so only sites that seldom change their page have one: loops that walk
+//! through memory, a kernel's per-CPU variables, the stack accesses of programs that
 //! [`stack_pin`](super::stack_pin) does not cover, and, as long as they hit, those of hot units.
 
 use core::mem::offset_of;

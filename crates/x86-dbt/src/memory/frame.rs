@@ -234,8 +234,8 @@ impl Frame {
         *remembered = remembered.map(|count| count.saturating_add(1));
     }
 
-    /// Gives huge pages to the caches with many entries. Call it now and then in a long run: clearing
-    /// the pages takes longer than a short one would gain.
+    /// Gives huge pages to the caches with many entries. Call it now and then in a long run:
+    /// clearing the pages takes longer than a short one would gain.
     pub(crate) fn enlarge_busy(&mut self) {
         for pair in 0..CACHES / 2 {
             if self.remembered[pair].is_some_and(|count| count >= HUGE_AFTER) {

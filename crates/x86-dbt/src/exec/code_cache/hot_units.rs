@@ -95,7 +95,8 @@ impl HotUnits {
 }
 
 impl Cpu {
-    /// Takes `block` as a sample; returns whether it may have been replaced. No unit may be running.
+    /// Takes `block` as a sample; returns whether it may have been replaced. No unit may be
+    /// running.
     pub(crate) fn sample(&mut self, block: &Rc<Block>, mode: Option<Mode>) -> bool {
         let hot = &mut self.translator.hot_units;
         hot.is_sample_due = false;
@@ -134,7 +135,8 @@ impl Cpu {
         true
     }
 
-    /// Widens the pins of `group` that missed in the last `interval` instructions, or disables them.
+    /// Widens the pins of `group` that missed in the last `interval` instructions, or disables
+    /// them.
     fn adapt_pins(&mut self, group: usize, interval: u64) {
         let Some(unit) = &mut self.translator.hot_units.units[group] else {
             return;

@@ -9,8 +9,8 @@ use crate::memory::pages::PAGE;
 use crate::memory::ram::HostPage;
 
 const GROUPS: usize = PIN_COUNT / PIN_GROUP;
-/// A pin's range does not cross a multiple of this. That bounds the search, and keeps the range from
-/// wrapping around.
+/// A pin's range does not cross a multiple of this. That bounds the search, and keeps the range
+/// from wrapping around.
 const REGION: u64 = 4 << 20;
 
 impl Frame {
@@ -50,8 +50,8 @@ impl Frame {
         }
     }
 
-    /// Extends a pin of one page to its neighbours in the TLB that have the pin's permission and are
-    /// contiguous on the host. It then permits nothing that the TLB does not (invariant 18).
+    /// Extends a pin of one page to its neighbours in the TLB that have the pin's permission and
+    /// are contiguous on the host. It then permits nothing that the TLB does not (invariant 18).
     pub(crate) fn widen_pin(&mut self, bank: usize, number: usize) {
         for write in [false, true] {
             let index = pin_index(bank, write, number);
