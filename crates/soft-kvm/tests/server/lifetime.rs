@@ -111,9 +111,15 @@ fn vm_process_is_confined_and_ends_with_its_vm() {
         .into_iter()
         .flatten()
     {
-        let Ok(target) = fs::read_link(entry.unwrap().path()) else {
+        let link = entry.unwrap().path();
+        let Ok(target) = fs::read_link(&link) else {
             continue;
         };
+        if target.to_str().unwrap().contains(".dbtcode") {
+            // The link's mode is the descriptor's access mode.
+            assert!(link.symlink_metadata().unwrap().permissions().readonly());
+            continue;
+        }
         let kinds = [
             "socket:",
             "/memfd:guest-memory",
