@@ -157,7 +157,13 @@ impl Cpu {
 
     /// Handles a soft TLB miss: uses a cached translation if it permits the access, and otherwise
     /// walks the page tables.
-    pub(crate) fn find_page(&mut self, linear: u64, kind: Kind, bank: Bank) -> Result<Target> {
+    pub(crate) fn find_page(
+        &mut self,
+        linear: u64,
+        len: usize,
+        kind: Kind,
+        bank: Bank,
+    ) -> Result<Target> {
         if self.run.linear.is_some() {
             return Ok(self.linear_target(linear, kind));
         }
@@ -168,7 +174,7 @@ impl Cpu {
             _ => self.walk(linear, kind, bank, cached)?,
         };
         if self.is_apic_page(translation.gpa()) {
-            return self.apic_target(linear, kind);
+            return self.apic_target(linear, len, kind);
         }
         Ok(self.fill(linear, kind, bank, translation))
     }

@@ -82,7 +82,7 @@ pub(crate) const LAST_SUBPAGE: usize = (SUBPAGES_PER_BANK - 1) * size_of::<Subpa
 /// half of the host's L1 cache.
 pub(crate) const FILLED_PINS: usize = (SUBPAGES + size_of::<SubpageTable>()).next_multiple_of(64);
 pub(crate) const PIN_GROUP: usize = 8;
-const VIEW_END: usize = FILLED_PINS + PIN_COUNT / PIN_GROUP;
+const _: () = assert!(FILLED_PINS + PIN_COUNT / PIN_GROUP <= JUMP_CACHES);
 
 /// Offset of the last entry in a bank of the TLB.
 pub(crate) const LAST_SET: i32 = 0x1_ffe0;
@@ -108,7 +108,7 @@ pub(crate) const JUMP_CACHE_BYTES: usize = JUMP_CACHE_ENTRIES * size_of::<Jump>(
 
 /// Size of one mapping of the frame in bytes.
 pub(crate) const BYTES: usize = SIGNAL_STACK + JUMP_CACHES + JUMP_CACHE_COUNT * JUMP_CACHE_BYTES;
-const _: () = assert!(EDGE_COUNTS + EDGES <= PINS && VIEW_END <= JUMP_CACHES);
+const _: () = assert!(EDGE_COUNTS + EDGES <= PINS);
 
 /// Offset of the last slot in a jump cache.
 pub(crate) const LAST_JUMP: i32 = 0xf_fff0;

@@ -258,3 +258,29 @@ fn unaligned_apic_write_keeps_its_offset() {
         assert_eq!((found, written), (exit, register), "{offset:#x}");
     }
 }
+
+/// Intel SDM volume 3, 29.4.2 and 29.4.3.1.
+#[test]
+fn apic_access_beyond_register_exits() {
+    const CONTENTS: u64 = 0x1122_3344_5566_7788;
+    for (offset, size) in [(0xd0, 8), (0x300, 8), (0xd1, 4), (0x312, 4), (0x313, 2)] {
+        for is_write in [false, true] {
+            let operand = ptr(APIC_ACCESS + offset);
+            let mut host = with_virtual_apic(0x301, &|a| match (size, is_write) {
+                (2, false) => a.mov(bx, operand).unwrap(),
+                (4, false) => a.mov(ebx, operand).unwrap(),
+                (_, false) => a.mov(rbx, operand).unwrap(),
+                (2, true) => a.mov(operand, bx).unwrap(),
+                (4, true) => a.mov(operand, ebx).unwrap(),
+                (_, true) => a.mov(operand, rbx).unwrap(),
+            });
+            host.guest
+                .load(VIRTUAL_APIC + offset, &CONTENTS.to_le_bytes());
+            assert_eq!(
+                (host.run(), host.get(QUALIFICATION), host.get(RIP)),
+                (Some(44), offset | u64::from(is_write) << 12, GUEST_CODE)
+            );
+            assert_eq!(host.guest.read_u64(VIRTUAL_APIC + offset), CONTENTS);
+        }
+    }
+}

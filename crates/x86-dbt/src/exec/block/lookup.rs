@@ -165,7 +165,7 @@ impl Cpu {
     }
 
     fn fetch_target(&mut self, linear: u64) -> Result<Target> {
-        self.target(linear, Kind::Fetch, self.fetch_bank())
+        self.target(linear, 1, Kind::Fetch, self.fetch_bank())
     }
 
     /// Returns the TLB bank that instruction fetches use.

@@ -95,7 +95,7 @@ impl Cpu {
 
     /// Redirects an access to the APIC-access page to the virtual-APIC page, or causes a VM exit.
     /// Intel SDM volume 3, 29.4.
-    pub(crate) fn apic_target(&mut self, linear: u64, kind: Kind) -> Result<Target> {
+    pub(crate) fn apic_target(&mut self, linear: u64, len: usize, kind: Kind) -> Result<Target> {
         let Some(guest) = &self.vmx.guest else {
             return Err(GP0);
         };
@@ -106,9 +106,10 @@ impl Cpu {
             Kind::Write => is_write_virtualized(&controls, at & !0xf),
             Kind::Fetch => false,
         };
-        // Only APIC-register virtualization covers accesses that start at bytes 1 to 3.
-        let is_in_register =
-            at & 0xf == 0 || at & 0xf < 4 && controls.has_secondary(bits::APIC_REGISTER_VIRT);
+        // The access must lie within the register's four bytes. Only APIC-register virtualization
+        // covers accesses that start at bytes 1 to 3.
+        let is_in_register = (at & 0xf) + len as u64 <= 4
+            && (at & 0xf == 0 || controls.has_secondary(bits::APIC_REGISTER_VIRT));
         let Some(host) = page.filter(|_| is_virtual && is_in_register) else {
             let kind = match kind {
                 Kind::Read => 0,
