@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::frame::{FRAME, Frame, VECTORS, own_flags};
 use crate::image::call;
 use crate::layout::{
-    CALL, CONTROL_BYTES, HEADER, ORDERS, SHARED, SHARED_IN_CONTROL, STACK, WINDOW, WORDS,
+    CALL, CONTROL_BYTES, HEADER, NO_STATUS, ORDERS, SHARED, SHARED_IN_CONTROL, STACK, WINDOW, WORDS,
 };
 
 /// The memory for all communication with the stub. The stub cannot write to the first part.
@@ -98,6 +98,10 @@ impl Control {
         for (at, word) in (0..).step_by(8).zip(words) {
             self.write(at, &word.to_le_bytes());
         }
+    }
+
+    pub(crate) fn clear_status(&mut self) {
+        self.write(SHARED_IN_CONTROL as usize, &NO_STATUS.to_le_bytes());
     }
 
     pub(crate) fn told(&self) -> Told {

@@ -46,6 +46,8 @@ const _: () = assert!((WINDOW + ORDERS).is_multiple_of(ORDERS_END - ORDERS));
 pub(crate) const REFUSED: u64 = 255;
 /// Status in [`SHARED`], instead of a signal number: all of the VMM's commands were executed.
 pub(crate) const OBEYED: u64 = 254;
+/// The value in [`SHARED`] from when the VMM resumes the stub until its next stop.
+pub(crate) const NO_STATUS: u64 = 0;
 
 /// The system call with which a stub stops. It is answered by the VMM instead of the host's kernel.
 pub(crate) const STOP: i64 = libc::SYS_getppid;

@@ -13,10 +13,10 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 use crate::StubError;
 use crate::commands::{Order, is_free, trap_cpuid, trap_rdtsc};
 use crate::context::{Context, Exit, Selectors};
-use crate::control::Control;
+use crate::control::{Control, Told};
 use crate::frame::{Frame, has_avx512_state, selectors};
 use crate::image::image;
-use crate::layout::{IMAGE_END, OBEYED, REFUSED, WINDOW};
+use crate::layout::{IMAGE_END, NO_STATUS, OBEYED, REFUSED, WINDOW};
 use crate::process::Process;
 use crate::stops::Stops;
 use crate::watchdog::Watchdog;
@@ -172,9 +172,7 @@ impl Stub {
     /// Carries out the commands without running guest code.
     fn obey(&mut self) -> Result<(), StubError> {
         self.control.stay();
-        self.resume()?;
-        self.expect_stop()?;
-        match self.control.told().signal {
+        match self.run_until_stop(Self::expect_stop)?.signal {
             OBEYED => Ok(()),
             REFUSED => Err(self.end(StubError::Refused)),
             // A signal arrived in between: guest code had entered the stub's own code.
@@ -209,13 +207,17 @@ impl Stub {
     ) -> Result<Exit, StubError> {
         self.frame.put(context);
         self.control.enter(&self.frame, context);
-        self.resume()?;
-        self.has_lost_registers = true;
-        if !self.wait(limit, bell)? {
-            self.process.alarm();
-            self.expect_stop()?;
-        }
-        let told = self.control.told();
+        let mut deadline = None;
+        let told = self.run_until_stop(|stub| {
+            stub.has_lost_registers = true;
+            // Start the clock only now, because the stub may have been suspended.
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + limit);
+            if !stub.wait(deadline, bell)? {
+                stub.process.alarm();
+                stub.expect_stop()?;
+            }
+            Ok(())
+        })?;
         if told.signal == REFUSED {
             self.has_lost_registers = false;
             return Err(self.end(StubError::Refused));
@@ -235,18 +237,15 @@ impl Stub {
     }
 
     /// Returns whether the stub has stopped; if not, it is time to stop it.
-    fn wait(&mut self, limit: Duration, bell: Option<BorrowedFd<'_>>) -> io::Result<bool> {
+    fn wait(&mut self, deadline: Instant, bell: Option<BorrowedFd<'_>>) -> io::Result<bool> {
+        let remaining = || deadline.saturating_duration_since(Instant::now());
         let Some(watchdog) = self.watchdog.as_ref().filter(|_| bell.is_none()) else {
-            return self.stops.wait_unless(limit, bell);
+            return self.stops.wait_unless(remaining(), bell);
         };
-        let deadline = Instant::now() + limit;
         watchdog.arm(deadline, self.grace);
         let has_stopped = self.stops.block();
         watchdog.disarm();
-        Ok(has_stopped?
-            || self
-                .stops
-                .wait(deadline.saturating_duration_since(Instant::now()))?)
+        Ok(has_stopped? || self.stops.wait(remaining())?)
     }
 
     /// Returns a function by which any thread stops guest code with [`Exit::Time`]: at once, or at
@@ -277,7 +276,11 @@ impl Stub {
         self.has_used_avx512
     }
 
-    fn resume(&mut self) -> Result<(), StubError> {
+    /// Resumes the stub with the pending commands, and calls `wait` to wait for its next stop.
+    fn run_until_stop(
+        &mut self,
+        mut wait: impl FnMut(&mut Self) -> Result<(), StubError>,
+    ) -> Result<Told, StubError> {
         if self.process.has_ended() {
             return Err(StubError::Ended);
         }
@@ -285,12 +288,23 @@ impl Stub {
         let cpuid = self.cpuid_order.take().map(trap_cpuid);
         let rdtsc = self.rdtsc_order.take().map(trap_rdtsc);
         self.control.order(mappings.chain(cpuid).chain(rdtsc));
-        // A host that freezes processes interrupts the call in which the stub waits; the stub then
-        // repeats it.
-        while !self.stops.resume()? {
-            self.expect_stop()?;
+        self.control.clear_status();
+        for _ in 0..RESUME_ATTEMPTS {
+            // SIGSTOP and the cgroup freezer interrupt the call in which the stub waits; the stub
+            // then repeats it.
+            while !self.stops.resume()? {
+                self.expect_stop()?;
+            }
+            wait(self)?;
+            // Linux can accept a response to an interrupted call and then discard it
+            // (`seccomp_do_user_notification`). The repeated call looks like the next stop, except
+            // that the stub has written no status.
+            let told = self.control.told();
+            if told.signal != NO_STATUS {
+                return Ok(told);
+            }
         }
-        Ok(())
+        Err(self.end(StubError::Ended))
     }
 
     /// Waits for a stub that has nothing left to do but stop.
@@ -331,6 +345,8 @@ fn executable_file() -> Result<OwnedFd, StubError> {
     })
 }
 
+/// How often to resume a stub that stops without a status. Guest code can fake such stops forever.
+const RESUME_ATTEMPTS: usize = 64;
 /// Interval for checking a starting process.
 const STEP: Duration = Duration::from_millis(20);
 /// Interval for checking a process that should stop.

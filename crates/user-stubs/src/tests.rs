@@ -2,6 +2,7 @@
 
 mod execute_only;
 mod hostile;
+mod suspended;
 
 use std::arch::global_asm;
 use std::fs::File;
