@@ -309,11 +309,13 @@ impl Stub {
 
     /// Waits for a stub that has nothing left to do but stop.
     fn expect_stop(&mut self) -> Result<(), StubError> {
-        let end = Instant::now() + self.grace;
+        // Counted in steps, so that a frozen VMM does not use it up.
+        let mut grace = self.grace;
         let computed = self.process.user_time();
         while !self.stops.wait(SHORT_STEP)? {
+            grace = grace.saturating_sub(SHORT_STEP);
             let is_deaf = self.process.user_time().saturating_sub(computed) > DEAF;
-            if is_deaf || self.process.ended().is_some() || Instant::now() >= end {
+            if is_deaf || self.process.ended().is_some() || grace.is_zero() {
                 return Err(self.end(StubError::Ended));
             }
         }

@@ -1,4 +1,4 @@
-//! Stubs that the host suspends and resumes, as Ctrl-Z and `docker pause` do.
+//! Stubs that the host suspends and resumes, as `docker pause` does.
 
 use super::*;
 use crate::code::sites;
