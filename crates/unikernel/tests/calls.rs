@@ -21,7 +21,10 @@ fn compare(name: &str, memory_mib: u64) {
     let compiled = compiler.arg(sources.join(format!("{name}.c"))).status();
     assert!(compiled.unwrap().success());
     let program = program.to_str().unwrap();
-    let linux = Command::new(program).stdin(Stdio::null()).output().unwrap();
+    // Ignored signals are inherited, such as SIGHUP under nohup.
+    let mut linux = Command::new("env");
+    linux.args(["--default-signal", program]);
+    let linux = linux.stdin(Stdio::null()).output().unwrap();
     let linux = String::from_utf8(linux.stdout).unwrap();
     let program = Program::of_host(program).unwrap();
     let mut machine = Machine::builder(Image::build("linux").unwrap().kernel().unwrap())
