@@ -18,11 +18,33 @@ pub struct Registers {
     pub rflags: u64,
 }
 
+/// Indices into [`gpr`](Self::gpr).
+#[expect(missing_docs, reason = "the names are the manual's")]
+impl Registers {
+    pub const RAX: usize = 0;
+    pub const RCX: usize = 1;
+    pub const RDX: usize = 2;
+    pub const RBX: usize = 3;
+    pub const RSP: usize = 4;
+    pub const RBP: usize = 5;
+    pub const RSI: usize = 6;
+    pub const RDI: usize = 7;
+    pub const R8: usize = 8;
+    pub const R9: usize = 9;
+    pub const R10: usize = 10;
+    pub const R11: usize = 11;
+    pub const R12: usize = 12;
+    pub const R13: usize = 13;
+    pub const R14: usize = 14;
+    pub const R15: usize = 15;
+}
+
 /// The vCPU state that is visible to a program or an operating system.
 ///
 /// ```
 /// use x86_dbt::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 /// use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Isolated, Ram, Segment, Vendor};
+/// use x86_dbt::{Registers, State};
 ///
 /// // Start a guest in 64-bit mode, with page tables that identity-map the first 2 MiB.
 /// let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), 2 << 20)])?;
@@ -38,12 +60,12 @@ pub struct Registers {
 /// state.cr4 = 0x620; // OSXMMEXCPT, OSFXSR, PAE
 /// state.efer = 0x100; // LME
 /// state.segments = [Segment::flat(0x10, 0xc000); 6];
-/// state.segments[1] = Segment::flat(0x08, 0xa008); // CS
+/// state.segments[State::CS] = Segment::flat(0x08, 0xa008);
 /// state.registers.rip = 0x8000;
 /// cpu.set_state(&state);
 ///
 /// assert_eq!(cpu.resume(&mut Isolated, 100), ExitReason::Halt);
-/// assert_eq!(cpu.registers().gpr[0], u64::MAX);
+/// assert_eq!(cpu.registers().gpr[Registers::RAX], u64::MAX);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +109,17 @@ pub struct State {
     pub fx: [u8; 512],
     /// Whether the vCPU is halted by HLT.
     pub halted: bool,
+}
+
+/// Indices into [`segments`](Self::segments).
+#[expect(missing_docs, reason = "the names are the manual's")]
+impl State {
+    pub const ES: usize = 0;
+    pub const CS: usize = 1;
+    pub const SS: usize = 2;
+    pub const DS: usize = 3;
+    pub const FS: usize = 4;
+    pub const GS: usize = 5;
 }
 
 /// A model-specific register in a [`State`]. Use [`Vmm::read_msr`](crate::vmm::Vmm::read_msr) to
