@@ -34,7 +34,7 @@ pub use loader::{GuestError, Loader};
 pub use screen::Screen;
 
 use crate::layout::{HIGH_RAM, LOW_RAM_END};
-use crate::start_state::StartState;
+use pc_platform::start::StartState;
 
 /// Guest RAM.
 pub type Ram = GuestMemoryMmap<()>;

@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 
 use apic::{IoApic, IoApicState};
-use guest_boot::layout::pci_interrupt;
 use kvm_ioctls::VmFd;
+use pc_platform::layout::pci_interrupt;
 use pci_config::MsiMessage;
 use vm_device::DeviceMmio;
 use vm_device::bus::MmioAddress;

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use guest_boot::layout::{PCI_MEMORY, PCI_PORTS};
 use kvm_ioctls::{IoEventAddress, NoDatamatch, VmFd};
+use pc_platform::layout::{PCI_MEMORY, PCI_PORTS};
 use pci_config::{
     Bar, BarKind, Bdf, Bus, ConfigMechanism1, ConfigSpace, Function, Header, Occupied,
 };

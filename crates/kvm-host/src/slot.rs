@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use guest_boot::layout::pci_interrupt;
+use pc_platform::layout::pci_interrupt;
 use pci_config::{Bdf, MsiMessage};
 use vmm_sys_util::eventfd::{EFD_CLOEXEC, EFD_NONBLOCK, EventFd};
 use vtd::{DmaMemory, SourceId};

@@ -1,11 +1,11 @@
 //! Sets up and runs one vCPU.
 
-use guest_boot::{DescriptorTable, Segment, StartState};
 use kvm_bindings::{
     CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, KVM_MAX_CPUID_ENTRIES, KVMIO, kvm_cpuid_entry2,
     kvm_dtable, kvm_interrupt, kvm_regs, kvm_run, kvm_segment, kvm_sregs,
 };
 use kvm_ioctls::{Cap, Kvm, VcpuExit, VcpuFd, VmFd};
+use pc_platform::start::{DescriptorTable, Segment, StartState};
 use vmm_sys_util::ioctl::{_IOC_WRITE, ioctl_expr, ioctl_with_ref};
 
 use crate::{Error, failed};

@@ -36,10 +36,10 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, io};
 
+use linux_images::internal::ErrorContext;
 use machine::disk_image::{Access, DiskImage, Format, Options};
 use machine::{MovableImage, VirtioDirectory, VirtioDisk, VirtioShare, VirtioSlot};
 
-use crate::error::ErrorContext;
 use crate::initramfs::quoted;
 use crate::{Error, Result, limits, new_file, share};
 use api::Api;

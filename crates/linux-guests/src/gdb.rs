@@ -13,11 +13,11 @@ use gdbstub::common::Signal;
 use gdbstub::conn::ConnectionExt;
 use gdbstub::stub::run_blocking::{BlockingEventLoop, Event, WaitForStopReasonError};
 use gdbstub::stub::{DisconnectReason, GdbStub, MultiThreadStopReason};
+use linux_images::internal::ErrorContext;
 use machine::{Board, DbtEngine, Replay, Stop, Travel};
 
 use target::{DebugTarget, Failure};
 
-use crate::error::ErrorContext;
 use crate::{Error, Result};
 
 /// Listens for gdb connections.

@@ -4,10 +4,8 @@ use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use linux_images::internal::{command, module_name};
 use object::{Object, ObjectSection, ObjectSymbol};
-
-use crate::debian::modules;
-use crate::programs;
 
 /// A source line resolver for a `vmlinux` and a set of modules.
 #[derive(Clone, Debug, Default)]
@@ -78,7 +76,7 @@ impl Lines {
         places: &[(u64, &str, u64)],
     ) -> Option<Vec<Vec<InlineFrame>>> {
         let mut files = self.modules.iter();
-        let file = files.find(|file| modules::name(file).as_deref() == Some(module))?;
+        let file = files.find(|file| module_name(file).as_deref() == Some(module))?;
         // A module is not relocated, so locations are given as section and offset.
         let bytes = fs::read(file).ok()?;
         let object = object::File::parse(&*bytes).ok()?;
@@ -119,7 +117,7 @@ type InlineFrame = (String, String, usize);
 /// Resolves addresses with `addr2line`. Results are empty if it is missing or finds nothing.
 fn addr2line(file: &Path, options: &[&str], addresses: &[u64]) -> Vec<Vec<InlineFrame>> {
     let run = |addresses: &[u64]| {
-        let mut command = programs::command("addr2line").ok()?;
+        let mut command = command("addr2line").ok()?;
         command
             .args(["--addresses", "--functions", "--inlines"])
             .args(options)
@@ -162,7 +160,10 @@ mod tests {
     #[ignore = "system test"]
     fn function_offset_resolves_to_source_line() {
         test_support::require!(program "cc");
-        test_support::require!("addr2line", programs::find("addr2line"));
+        test_support::require!(
+            "addr2line",
+            linux_images::internal::find_program("addr2line")
+        );
         let dir = tempfile::tempdir().unwrap();
         let (source, module) = (dir.path().join("mine.c"), dir.path().join("mine.ko"));
         fs::write(

@@ -15,12 +15,12 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use linux_images::internal::ErrorContext;
 use mio::net::TcpListener;
 use mio::{Poll, Waker};
 
 use self::template::TemplateVm;
 use self::worker::Worker;
-use crate::error::ErrorContext;
 use crate::server::{Description, Generations};
 use crate::{Error, Result, share};
 

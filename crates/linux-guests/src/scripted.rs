@@ -4,13 +4,13 @@ use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use linux_images::internal::ErrorContext;
 use machine::kernel::Ram;
 use machine::kernel::{self, ElfEntry, Guest, KernelImage, Loader};
 use machine::{
     AdapterKind, Board, Capabilities, Machine, Outcome, PciRoot, StartState, Stop, acpi_tables,
 };
 
-use crate::error::ErrorContext;
 use crate::initramfs::{Addressing, RamDisk};
 use crate::{Error, Result};
 use crate::{Flavour, Net, debian, initramfs};

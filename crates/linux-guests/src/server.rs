@@ -8,6 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use linux_images::internal::ErrorContext;
 use machine::disk_image::{Access, DiskImage};
 use machine::kernel::{self, ElfEntry, Guest as Loaded, KernelImage, Loader};
 use machine::{
@@ -16,7 +17,6 @@ use machine::{
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::Result;
-use crate::error::ErrorContext;
 use crate::outside::Outside;
 
 pub(crate) use generations::Generations;

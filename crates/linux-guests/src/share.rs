@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use linux_images::internal::ErrorContext;
 use machine::virtio_9p::{Folder, Owner};
 use machine::virtio_fs::Directory;
 use rustix::process::{Resource, getegid, geteuid, getrlimit, setrlimit};
 
-use crate::error::ErrorContext;
 use crate::{Result, cache};
 
 /// Raises the soft limit on open files to the hard limit.

@@ -14,8 +14,8 @@ use std::str::FromStr;
 
 use cpio::newc;
 
-use crate::error::ErrorContext;
-use crate::skipped::SkippedFiles;
+use linux_images::internal::{ErrorContext, SkippedFiles};
+
 use crate::{Error, Packed, Result, debian};
 use libraries::{LIBRARY_DIRS, closure, find, list, without_version};
 

@@ -37,7 +37,8 @@ pub fn directory() -> Result<PathBuf> {
 }
 
 /// The directories that no guest may change, in each cache that a later run could choose.
-pub(crate) fn protected_directories() -> Vec<PathBuf> {
+#[must_use]
+pub fn protected_directories() -> Vec<PathBuf> {
     let target = build_directory();
     let below = |(place, _): (PathBuf, bool)| match Some(&place) == target.as_ref() {
         // Nested VMs use the packages in a shared build directory, and need its lock file.

@@ -4,8 +4,7 @@ use std::error::Error as StdError;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use machine::kernel::{GuestError, LoadError};
-use machine::{BuildError, MachineStateError, Unfinished};
+use guest_boot::kernel::{GuestError, LoadError};
 
 /// A result with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -66,23 +65,26 @@ pub enum Error {
 
 impl Error {
     /// Creates an [`Error::Missing`].
-    pub(crate) fn missing(what: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub fn missing(what: impl Into<String>, remedy: impl Into<String>) -> Self {
         let (what, remedy) = (what.into(), remedy.into());
         Self::Missing { what, remedy }
     }
 
-    pub(crate) fn invalid(what: impl fmt::Display, reason: impl Into<String>) -> Self {
+    /// Creates an [`Error::Invalid`].
+    pub fn invalid(what: impl fmt::Display, reason: impl Into<String>) -> Self {
         let (what, reason) = (what.to_string(), reason.into());
         Self::Invalid { what, reason }
     }
 
-    pub(crate) fn random(error: getrandom::Error) -> Self {
+    #[doc(hidden)]
+    pub fn random(error: getrandom::Error) -> Self {
         let action = "get random numbers from this host".into();
         let source = error.into();
         Self::Host { action, source }
     }
 
-    pub(crate) fn program(name: impl Into<String>, reason: impl Into<String>) -> Self {
+    /// Creates an [`Error::Program`].
+    pub fn program(name: impl Into<String>, reason: impl Into<String>) -> Self {
         let (name, reason) = (name.into(), reason.into());
         Self::Program { name, reason }
     }
@@ -139,16 +141,16 @@ macro_rules! impl_from_vm_error {
     )* };
 }
 
+impl_from_vm_error!(GuestError, LoadError);
+#[cfg(feature = "machine")]
 impl_from_vm_error!(
-    BuildError,
-    GuestError,
-    LoadError,
-    MachineStateError,
-    Unfinished
+    machine::BuildError,
+    machine::MachineStateError,
+    machine::Unfinished
 );
 
 /// Adds context to an error: a path or the attempted operation.
-pub(crate) trait ErrorContext<T, E> {
+pub trait ErrorContext<T, E> {
     /// Attaches the affected path.
     fn at(self, path: &Path) -> Result<T>
     where

@@ -1,11 +1,11 @@
 //! The choices of guest kernel and NIC.
 
-use clap::ValueEnum;
-use machine::AdapterKind;
-use virtio_net::NetFeatures;
+#[cfg(feature = "machine")]
+use machine::{AdapterKind, virtio_net::NetFeatures};
 
 /// The guests that need no file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Flavour {
     /// Debian's kernel for clouds, linux-image-cloud-amd64.
     Cloud,
@@ -16,7 +16,8 @@ pub enum Flavour {
 }
 
 /// Network adapters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Net {
     /// Intel's 82540EM; its driver comes with Debian's full kernel.
     E1000,
@@ -28,6 +29,7 @@ pub enum Net {
     VirtioPacked,
 }
 
+#[cfg(feature = "machine")]
 impl Net {
     /// The adapter to put on the board.
     #[must_use]

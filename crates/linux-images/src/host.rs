@@ -39,7 +39,8 @@ fn kernel(root: &Path, running: &str) -> Result<PathBuf> {
         }
         None => Err(Error::missing(
             "this host has no kernel in /boot or /usr/lib/modules",
-            "name one by --kernel",
+            "install the distribution's kernel package (kernel-core and kernel-modules on Fedora, \
+             linux on Arch), or name a kernel with --kernel",
         )),
     }
 }

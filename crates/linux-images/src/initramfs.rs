@@ -29,7 +29,7 @@ pub use overlay::Overlay;
 pub use program::Program;
 pub use scripts::quoted;
 pub use streams::Streams;
-pub(crate) use trees::of_dirs_excluding;
+pub use trees::of_dirs_excluding;
 pub use trees::of_folders;
 
 /// The line that the guest prints once user space is up; used to time the boot.

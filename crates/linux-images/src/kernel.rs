@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use machine::kernel::{KernelImage, LoadError};
+use guest_boot::kernel::{KernelImage, LoadError};
 use sha2::{Digest, Sha256};
 
 use crate::{cache, new_file};

@@ -9,13 +9,13 @@ use crate::error::ErrorContext;
 use crate::{Error, Result};
 
 /// The path of a program.
-pub(crate) fn find(name: &str) -> Option<PathBuf> {
+pub fn find(name: &str) -> Option<PathBuf> {
     let mut files = dirs().into_iter().map(|dir| dir.join(name));
     files.find(|file| is_program(file))
 }
 
 /// A command with the extended `PATH`, so that it finds its own helpers, as `dpkg-deb` needs `tar`.
-pub(crate) fn command(name: &str) -> Result<Command> {
+pub fn command(name: &str) -> Result<Command> {
     let program = find(name).ok_or_else(|| missing(name))?;
     let mut command = Command::new(program);
     let dirs = env::join_paths(dirs()).map_err(io::Error::other);

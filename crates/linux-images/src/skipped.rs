@@ -9,13 +9,14 @@ use crate::output::say;
 
 /// Collects skipped files for a single warning.
 #[derive(Debug, Default)]
-pub(crate) struct SkippedFiles {
+pub struct SkippedFiles {
     first: Vec<String>,
     count: usize,
 }
 
 impl SkippedFiles {
-    pub(crate) fn add(&mut self, path: &Path, reason: impl Display) {
+    /// Records that `path` was skipped for `reason`.
+    pub fn add(&mut self, path: &Path, reason: impl Display) {
         self.count += 1;
         if self.first.len() < NAMED {
             self.first.push(format!("{} ({reason})", path.display()));
@@ -23,12 +24,12 @@ impl SkippedFiles {
     }
 
     /// Records a special file, such as a socket.
-    pub(crate) fn add_special(&mut self, path: &Path, metadata: &Metadata) {
+    pub fn add_special(&mut self, path: &Path, metadata: &Metadata) {
         self.add(path, kind(metadata.file_type()));
     }
 
     /// Records `path` if it is a dangling symlink, and returns whether it is.
-    pub(crate) fn add_if_dangling(&mut self, path: &Path) -> bool {
+    pub fn add_if_dangling(&mut self, path: &Path) -> bool {
         let is_dangling = path.is_symlink() && !path.exists();
         if is_dangling {
             self.add(path, "a dangling symlink");
@@ -37,7 +38,7 @@ impl SkippedFiles {
     }
 
     /// The warning, if any file was skipped.
-    pub(crate) fn line(&self) -> Option<String> {
+    pub fn line(&self) -> Option<String> {
         let more = match self.count - self.first.len() {
             0 => String::new(),
             more => format!(" and {more} more"),
@@ -46,7 +47,8 @@ impl SkippedFiles {
         (self.count > 0).then(|| format!("left out: {names}{more}"))
     }
 
-    pub(crate) fn warn(&self) {
+    /// Prints the warning, if any file was skipped.
+    pub fn warn(&self) {
         if let Some(line) = self.line() {
             say(line);
         }

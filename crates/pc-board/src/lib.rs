@@ -5,46 +5,39 @@
     allow(dead_code, reason = "some code is used only by SR-IOV NICs")
 )]
 
-#[cfg(feature = "boot")]
-mod acpi;
 mod board;
 mod devices;
-pub mod layout;
-pub mod memory;
-mod section;
 mod tap;
 #[cfg(feature = "network")]
 mod user_network;
 pub mod virtio;
 
-#[cfg(feature = "boot")]
-pub use acpi::describe;
-#[cfg(feature = "iommu")]
-pub use board::IommuConfig;
-pub use board::{
-    APIC_TIMER_HZ, Board, BoardConfig, BoardError, BusMemory, BusRing, Chipset, Claimed, Claims,
-    Context, Device, DeviceFailure, DeviceKind, Exits, HostSide, Outcome, PciFunction, Place,
-    PlugError, SaveError, Saved, SavedApics, SavedBoard, SavedInterrupts, Signal, SlotDevice,
-    Socket, TSC_HZ, Waiting,
-};
+pub use board::{Board, BoardConfig};
 pub use devices::{
-    Adapter, AdapterKind, AtaDisk, Console, GenerationId, GraphicsCard, MemoryBalloon,
-    NetworkConfig, SerialPort, SerialTerminal, SoundCard, VirtioDirectory, VirtioDisk,
-    VirtioEntropy, VirtioExits, VirtioFiles, VirtioFunction, VirtioPci, VirtioPorts,
-    VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal, Wire, e1000_function,
-};
-#[cfg(feature = "iommu")]
-pub use devices::{
-    AssignError, AssignedConfig, AssignedCounts, AssignedDevice, CONFIGURATION, DeviceMemory,
-    DmaRange, NoMemory, Signalling,
+    Adapter, AdapterKind, AtaDisk, GraphicsCard, MemoryBalloon, NetworkConfig, SerialTerminal,
+    SoundCard, VirtioDirectory, VirtioDisk, VirtioEntropy, VirtioExits, VirtioFiles, VirtioPci,
+    VirtioPorts, VirtioScsiDisks, VirtioShare, VirtioTerminal, Wire, e1000_function,
 };
 #[cfg(feature = "boot")]
 #[expect(deprecated, reason = "programs of earlier releases use them")]
 pub use devices::{DiskError, DiskImage};
 #[cfg(feature = "boot")]
 pub use guest_boot;
+#[cfg(feature = "boot")]
+pub use pc_chipset::describe;
+pub use pc_chipset::{
+    APIC_TIMER_HZ, BoardError, BusMemory, BusRing, Chipset, Claimed, Claims, Console, Context,
+    Device, DeviceFailure, DeviceKind, Exits, GenerationId, HostSide, Outcome, PciFunction, Place,
+    PlugError, SaveError, Saved, SavedApics, SavedBoard, SavedInterrupts, Section, SerialPort,
+    Signal, SlotDevice, Socket, StateError, TSC_HZ, VirtioFunction, VirtioSlot, Waiting, layout,
+    memory,
+};
+#[cfg(feature = "iommu")]
+pub use pc_chipset::{
+    AssignError, AssignedConfig, AssignedCounts, AssignedDevice, CONFIGURATION, DeviceMemory,
+    DmaRange, IommuConfig, NoMemory, Signalling,
+};
 pub use pc_platform::{Clock, InterruptSource, Mmio, Platform, PortIo};
-pub use section::{Section, StateError};
 pub use tap::{Tap, TapError};
 #[cfg(feature = "network")]
 pub use user_network::nat::{ConnectionId, FromGuest, Nat, NatRequest};

@@ -22,11 +22,11 @@ mod tests;
 use std::collections::VecDeque;
 use std::fmt;
 
+use pc_chipset::{Section, StateError};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use crate::devices::Wire;
-use crate::section::{Section, StateError};
 pub use addresses::{AddressError, UserAddresses};
 use router::Router;
 

@@ -2,7 +2,6 @@
 //! uses.
 
 mod bus_memory;
-mod cards;
 mod clock;
 mod config;
 mod device;
@@ -18,13 +17,12 @@ mod plug;
 #[cfg_attr(not(feature = "iommu"), path = "board/no_remapping.rs")]
 mod remapping;
 mod remote;
+#[cfg(feature = "virtio")]
 mod ring_memory;
 mod saved;
 mod slot;
 mod slot_device;
 mod slots;
-#[cfg(feature = "network")]
-mod sriov;
 #[cfg(test)]
 mod tests;
 
@@ -40,7 +38,7 @@ use pc_platform::{Clock, Mmio};
 #[cfg(feature = "iommu")]
 use vtd::{Counters, iotlb::IotlbCounters};
 
-use crate::devices::{Adapter, Com1, Network};
+use crate::devices::Com1;
 #[cfg(feature = "iommu")]
 use crate::devices::{Assigned, AssignedCounts};
 use clock::InstructionClock;
@@ -57,11 +55,12 @@ pub use failures::DeviceFailure;
 pub use interrupts::{SavedApics, SavedInterrupts};
 pub use kinds::DeviceKind;
 pub use plug::{PlugError, Socket};
-#[cfg(feature = "iommu")]
 pub use remapping::IommuConfig;
 pub(crate) use remapping::Remapping;
 pub use remote::{Signal, Waiting};
+#[cfg(feature = "virtio")]
 pub use ring_memory::BusRing;
+#[cfg(feature = "virtio")]
 pub(crate) use ring_memory::RingMemory;
 pub use saved::{SaveError, SavedBoard};
 pub use slot::{Claims, Context, Place};
@@ -95,7 +94,7 @@ pub struct Exits {
     pub writes: u64,
 }
 
-/// The devices of one PC.
+/// A PC's chipset, and the devices that are plugged into it.
 ///
 /// Implements the traits of [`pc_platform::Platform`]. Virtual time advances through
 /// [`pc_platform::Clock::set_retired`] and [`skip_idle_to`](Self::skip_idle_to). The board is
@@ -312,12 +311,6 @@ impl Board {
         });
     }
 
-    /// Makes the NIC poll its [`Wire`](crate::Wire) now instead of at its next deadline. Call it
-    /// when the backend has new frames.
-    pub fn look_at_network(&mut self) {
-        self.with_device(|_: &mut Network| ());
-    }
-
     /// Queues input for the serial console.
     pub fn push_input(&mut self, bytes: &[u8]) {
         self.with_device(|com1: &mut Com1| com1.push_input(bytes));
@@ -367,18 +360,6 @@ impl Board {
     #[must_use]
     pub fn remapping_counters(&self) -> Option<(Counters, IotlbCounters)> {
         self.remapping.as_ref().map(Remapping::counters)
-    }
-
-    /// The network adapter, the first if there are several.
-    #[must_use]
-    pub fn network(&self) -> Option<&Adapter> {
-        self.device().map(Network::adapter)
-    }
-
-    /// Lets the guest read the e1000's first register page as plain memory; see
-    /// [`E1000::set_readable_page`](e1000::E1000::set_readable_page).
-    pub fn map_adapter_to_read(&mut self) {
-        self.with_device(Network::enable_readable_page);
     }
 
     /// The counters of the [assigned](Self::assign) device, if there is one.

@@ -1,8 +1,5 @@
 //! The PC's address and IRQ map: the layout of `guest-boot`, plus device addresses.
 
-#[cfg(feature = "boot")]
-pub use guest_boot::layout::*;
-#[cfg(not(feature = "boot"))]
 pub use pc_platform::layout::*;
 
 /// The IOMMU's conventional base address, which guests that ignore the DMAR table assume.
@@ -42,7 +39,7 @@ pub const SLOT_PORTS: std::ops::Range<u64> = 0xc100..0xd000;
 /// The INTA# line that all other functions share.
 pub const SLOT_IRQ: u8 = NETWORK_IRQ;
 
-#[cfg(all(test, feature = "boot"))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use pc_devices::{AcpiPm, Mc146818, ResetControl};

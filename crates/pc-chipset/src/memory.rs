@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError, GuestMemoryMmap};
 
-pub(crate) use reclaim::PageReclaimer;
+pub use reclaim::PageReclaimer;
 pub use resident::ResidentMemory;
 
 /// Guest memory.

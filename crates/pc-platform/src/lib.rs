@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod layout;
+pub mod start;
 
 use std::time::Duration;
 

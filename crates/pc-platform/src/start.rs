@@ -216,10 +216,9 @@ impl StartState {
 }
 
 /// The descriptors at [`BOOT_GDT`]: two empty ones, 64-bit code, flat data.
-pub(crate) const BOOT_DESCRIPTORS: [u64; 4] = [0, 0, 0x00af_9b00_0000_ffff, 0x00cf_9300_0000_ffff];
+pub const BOOT_DESCRIPTORS: [u64; 4] = [0, 0, 0x00af_9b00_0000_ffff, 0x00cf_9300_0000_ffff];
 /// The descriptors for Multiboot: an empty one, flat 32-bit code, flat data, and another empty one.
-pub(crate) const MULTIBOOT_DESCRIPTORS: [u64; 4] =
-    [0, 0x00cf_9b00_0000_ffff, 0x00cf_9300_0000_ffff, 0];
+pub const MULTIBOOT_DESCRIPTORS: [u64; 4] = [0, 0x00cf_9b00_0000_ffff, 0x00cf_9300_0000_ffff, 0];
 const BOOT_GDT_LIMIT: u16 = 31;
 // boot.rst: "__BOOT_CS (0x10) and __BOOT_DS (0x18)".
 const BOOT_CS: u16 = 0x10;

@@ -8,18 +8,18 @@ mod nic;
 mod rng;
 
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use guest_boot::kernel::{ElfEntry, Guest, Loader, allocate_ram};
 use guest_boot::{PciRoot, StartState};
-use linux_guests::initramfs::{Addressing, RamDisk, quoted};
-use linux_guests::{Flavour, Net, debian};
-use pc_board::virtio::Backed;
-use pc_board::{Board, BoardConfig, IommuConfig, Outcome, TSC_HZ, VirtioSlot};
+use linux_images::initramfs::{Addressing, RamDisk, quoted};
+use linux_images::{Flavour, debian, host};
+use pc_chipset::{Board, BoardConfig, IommuConfig, Outcome, TSC_HZ, VirtioSlot};
 use vm_memory::GuestMemoryMmap;
-use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Segment, Vendor};
+use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Registers, Segment, State, Vendor};
 
 /// `panic=-1` turns a kernel panic into a reset, which the run loop can see.
 const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 intel_iommu=on cryptomgr.notests";
@@ -27,13 +27,16 @@ const RAM_BYTES: u64 = 256 << 20;
 /// The run loop regains control after at most this many instructions.
 const TIME_SLICE: u64 = 1_000_000;
 
-/// Boot Debian's Linux, run shell commands in it, and exit with their status.
+/// Boot Linux, run shell commands in it, and exit with their status.
 #[derive(clap::Parser)]
 #[command(name = "vmm", version)]
 struct Args {
     /// Commands for the guest's shell.
-    #[arg(default_value = "ping -c 1 10.0.0.2 && head -c 16 /dev/hwrng | xxd -p")]
+    #[arg(default_value = "uname -sr && ping -c 1 10.0.0.2 && head -c 16 /dev/hwrng | xxd -p")]
     commands: String,
+    /// The kernel to boot. By default it is Debian's, or the host's own if the host has no apt.
+    #[arg(long, value_name = "FILE")]
+    kernel: Option<PathBuf>,
     /// Further options for the kernel's command line.
     #[arg(long, value_name = "OPTIONS", default_value = "")]
     append: String,
@@ -51,7 +54,7 @@ fn run(args: &Args) -> Result<ExitCode> {
     let iommu = vtd::Capabilities::legacy();
     let mut board = create_board(&ram, iommu)?;
     // The guest finds its vCPU, the PCI bus and the IOMMU in the ACPI tables.
-    let acpi = pc_board::describe(1, PciRoot::Shown, Some(&iommu));
+    let acpi = pc_chipset::describe(1, PciRoot::Shown, Some(&iommu));
     let entry = load_linux(args, &ram, &acpi.bytes())?;
     let mut vcpu = create_vcpu(ram, &entry)?;
 
@@ -82,20 +85,24 @@ fn create_board(ram: &GuestMemoryMmap, iommu: vtd::Capabilities) -> Result<Board
     // Each PCI slot has its own view of memory, in which addresses are IOVAs: the IOMMU translates
     // them with the page tables that the guest has set up for that device, or blocks the access.
     // The view implements `GuestMemory`, so neither device knows about the IOMMU.
-    board.put_with(|slot| nic::Nic::new(slot.memory(ram)))?;
-    // `VirtioSlot` adds the virtio-pci transport. This device needs no backend, such as a disk.
-    let rng = Backed::over("virtio-rng", rng::Rng::default(), ());
-    board.plug(|slot| VirtioSlot::new(rng, ram, slot))?;
+    board.plug(|socket| nic::Nic::new(socket.memory(ram)))?;
+    // `VirtioSlot` adds the virtio-pci transport.
+    board.plug(|socket| VirtioSlot::new(rng::Rng::default(), ram, socket))?;
     Ok(board)
 }
 
 /// Loads the kernel, an initramfs and the ACPI tables, so the VM needs no firmware.
 fn load_linux(args: &Args, ram: &GuestMemoryMmap, acpi: &[u8]) -> Result<StartState> {
-    let files = debian::obtain(Flavour::Full, Some(Net::E1000))?;
+    let files = match &args.kernel {
+        Some(kernel) => debian::beside(kernel, None)?,
+        None if debian::has_apt() => debian::obtain(Flavour::Full, None)?,
+        None => host::obtain(None)?,
+    };
     let busybox = std::fs::read(&files.busybox).context("cannot read busybox")?;
     // `stty` drains the console. The status then goes to the board's debug-exit port, 0xf4.
     let script = format!(
-        "ip address add 10.0.0.1/24 dev eth0
+        "[ -e /sys/class/net/eth0 ] || {{ echo this kernel lacks CONFIG_E1000; poweroff -f; }}
+         ip address add 10.0.0.1/24 dev eth0
          until grep -q up /sys/class/net/eth0/operstate; do sleep 0.1; done
          sh -c {} < /dev/null
          status=$?
@@ -108,7 +115,7 @@ fn load_linux(args: &Args, ram: &GuestMemoryMmap, acpi: &[u8]) -> Result<StartSt
         .with_commands(Some(&script))
         .build()?;
     let guest = Guest {
-        kernel: &linux_guests::kernel::read(&files.kernel)?,
+        kernel: &linux_images::kernel::read(&files.kernel)?,
         initrd: Some(&initramfs),
         command_line: &format!("{KERNEL_OPTIONS} {}", args.append),
         entry: ElfEntry::Linux64,
@@ -128,12 +135,13 @@ fn create_vcpu(ram: GuestMemoryMmap, entry: &StartState) -> Result<Cpu> {
         base: segment.base,
     });
     let mut state = vcpu.state();
-    state.segments = [data, code, data, data, data, data]; // ES, CS, SS, DS, FS, GS
+    state.segments.fill(data);
+    state.segments[State::CS] = code;
     (state.gdtr.base, state.gdtr.limit) = (entry.gdt.base, entry.gdt.limit);
     (state.cr0, state.cr3, state.cr4, state.efer) = (entry.cr0, entry.cr3, entry.cr4, entry.efer);
     state.registers.rip = entry.rip;
-    state.registers.gpr[4] = entry.rsp;
-    state.registers.gpr[6] = entry.rsi; // The address of `boot_params`.
+    state.registers.gpr[Registers::RSP] = entry.rsp;
+    state.registers.gpr[Registers::RSI] = entry.rsi; // The address of `boot_params`.
     vcpu.set_state(&state);
     Ok(vcpu)
 }

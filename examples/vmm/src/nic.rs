@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use e1000::{Compat, E1000, E1000Config};
-use pc_board::{BusMemory, Claims, Context, Device, PciFunction, Place};
-use pci_config::{InterruptPin, MsiMessage};
+use pc_chipset::{BusMemory, Claimed, Claims, Context, Device, PciFunction, Place};
+use pci_config::{BarKind, ConfigSpace, Header, InterruptPin, MsiMessage};
 
 const GUEST_MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
 const PEER_MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 2];
@@ -16,15 +16,28 @@ pub(crate) struct Nic {
 }
 
 impl Nic {
-    /// Returns the NIC and its PCI function, which has the registers in BAR 0 and ports in BAR 1.
-    pub(crate) fn new(memory: Arc<BusMemory>) -> (Self, Claims) {
-        let mut config_space = pc_board::e1000_function();
-        config_space.set_interrupt_pin(InterruptPin::A);
-        let model = E1000::new(E1000Config {
-            mac: GUEST_MAC,
-            compat: Compat::Datasheet,
+    pub(crate) fn new(memory: Arc<BusMemory>) -> Self {
+        let (mac, compat) = (GUEST_MAC, Compat::Datasheet);
+        let model = E1000::new(E1000Config { mac, compat });
+        Self { model, memory }
+    }
+}
+
+impl Claimed for Nic {
+    /// A PCI function with the registers in BAR 0 and the ports in BAR 1.
+    fn claims(&mut self) -> Claims {
+        let mut space = ConfigSpace::new(Header {
+            vendor: E1000::VENDOR,
+            device: E1000::DEVICE,
+            class: [0x02, 0x00, 0x00], // Ethernet controller
+            ..Header::default()
         });
-        (Self { model, memory }, Claims::function(config_space))
+        let prefetchable = false;
+        let registers = space.add_bar(0, BarKind::Memory32 { prefetchable }, E1000::MEMORY_LENGTH);
+        let ports = space.add_bar(1, BarKind::Io, E1000::IO_LENGTH);
+        registers.and(ports).expect("both sizes are powers of two");
+        space.set_interrupt_pin(InterruptPin::A);
+        Claims::function(space)
     }
 }
 

@@ -3,10 +3,8 @@
 //! `virtio-pci` provides the registers and `virtqueue` validates the rings, which leaves feature
 //! negotiation and the handling of one request.
 
-use virtqueue::{
-    Chain, DeviceQueue, Identity, Notify, QueueError, QueueServer, Ring, Serve, VirtioDevice,
-};
-use vm_memory::GuestMemory;
+use pc_chipset::{BusMemory, BusRing, VirtioFunction};
+use virtqueue::{Chain, DeviceQueue, Identity, Notify, QueueError, QueueServer, VirtioDevice};
 
 const VIRTIO_F_VERSION_1: u64 = 1 << 32;
 
@@ -15,7 +13,11 @@ pub(crate) struct Rng {
     server: QueueServer,
 }
 
-impl Serve for Rng {
+impl VirtioFunction for Rng {
+    fn name(&self) -> &str {
+        "virtio-rng"
+    }
+
     fn identity(&self) -> Identity {
         Identity {
             device_type: 4, // Selects the guest's driver.
@@ -28,12 +30,11 @@ impl Serve for Rng {
 
     /// Called when the driver kicks the queue. Returns whether the driver wants an interrupt. For a
     /// malformed ring it returns an error, and the transport asks the driver to reset the device.
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
+    fn serve(
         &mut self,
         _index: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        _backend: &mut (),
+        queue: &mut DeviceQueue<BusRing>,
+        memory: &BusMemory,
         _now: u64,
     ) -> Result<Notify, QueueError> {
         // A request whose buffer the IOMMU blocks completes with zero bytes.
@@ -43,7 +44,7 @@ impl Serve for Rng {
 }
 
 /// Handles one request, and returns the number of bytes written.
-fn fill(chain: &Chain, memory: &(impl GuestMemory + ?Sized)) -> Option<u32> {
+fn fill(chain: &Chain, memory: &BusMemory) -> Option<u32> {
     // The guest chooses the request's length, so it must not determine the size of an allocation.
     let mut random = [0; 256];
     getrandom::fill(&mut random).ok()?;

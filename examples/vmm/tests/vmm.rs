@@ -1,6 +1,7 @@
 //! Boots Linux in the VMM, and checks the devices from inside the guest.
 
 use example_support::cli::{run, succeed};
+use linux_images::{Flavour, debian};
 use test_support::require;
 
 const VMM: &str = env!("CARGO_BIN_EXE_vmm");
@@ -29,6 +30,20 @@ fn guest_failures_set_exit_status() {
     assert_fails(&["echo 'last words'; exit 42"], 42, "last words");
     assert_fails(&["--append", "rdinit=/missing"], 125, "the guest panicked");
     assert_fails(&["--timeout", "0"], 125, "raise --timeout");
+}
+
+#[test]
+fn named_kernel_boots() {
+    require!(program "apt-get");
+    let files = debian::obtain(Flavour::Full, None).unwrap();
+    let (major, minor) = files.version().unwrap();
+    let printed = succeed(VMM, &["--kernel", files.kernel.to_str().unwrap()]);
+    assert!(
+        printed.contains(&format!("Linux {major}.{minor}.")),
+        "{printed}"
+    );
+    assert!(printed.contains("1 packets received"), "{printed}");
+    assert_fails(&["--kernel", "/missing/vmlinuz"], 125, "/missing/vmlinuz");
 }
 
 #[test]

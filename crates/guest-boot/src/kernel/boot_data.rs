@@ -15,7 +15,7 @@ use crate::layout::{
     HIGH_MEMORY, LOW_RAM_END, MODULE_TEXTS, MapEntry, PVH_START_INFO, SETUP_DATA, ZERO_PAGE,
     memory_map,
 };
-use crate::start_state::BOOT_DESCRIPTORS;
+use pc_platform::start::BOOT_DESCRIPTORS;
 
 pub(super) const COMMAND_LINE_CAPACITY: usize = COMMAND_LINE_MAX;
 

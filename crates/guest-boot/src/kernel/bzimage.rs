@@ -8,7 +8,7 @@ use vm_memory::{GuestAddress, GuestMemoryBackend};
 
 use super::boot_data::{BootData, low_ram};
 use super::{LoadError, Loader, check_command_line, length, u16_at, u32_at, u64_at};
-use crate::start_state::StartState;
+use pc_platform::start::StartState;
 
 pub(super) fn is_bzimage(bytes: &[u8]) -> bool {
     u16_at(bytes, BOOT_FLAG) == Some(0xaa55) && bytes.get(HEADER..HEADER + 4) == Some(b"HdrS")

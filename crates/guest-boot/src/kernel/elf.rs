@@ -12,7 +12,7 @@ use super::bzimage::synthetic_header;
 use super::image::Image;
 use super::loader::Protocol;
 use super::{LoadError, Loader, check_command_line, length, u16_at, u32_at, u64_at};
-use crate::start_state::StartState;
+use pc_platform::start::StartState;
 
 pub(super) fn is_elf_kernel(bytes: &[u8]) -> bool {
     let class_64_little_endian = [2, 1];

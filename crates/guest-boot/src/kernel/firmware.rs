@@ -8,7 +8,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::{Format, KernelImage, LoadError, Ram, length, ram_ranges};
 use crate::layout::{HIGH_MEMORY, HIGH_RAM};
-use crate::start_state::StartState;
+use pc_platform::start::StartState;
 
 /// Allocates `size` bytes of RAM, loads `firmware`, and returns the initial state of the processor.
 ///

@@ -7,7 +7,7 @@ use vm_memory::GuestMemoryBackend;
 use super::format::Format;
 use super::image::Notes;
 use super::{Guest, KernelImage, LoadError, Ram, Screen, bzimage, elf, multiboot};
-use crate::start_state::StartState;
+use pc_platform::start::StartState;
 
 /// Loads a [`Guest`] with additional data: further modules, a seed and a screen.
 ///

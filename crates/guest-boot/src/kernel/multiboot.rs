@@ -12,7 +12,7 @@ use super::boot_data::{
 use super::image::{Image, LoadSegment};
 use super::{LoadError, Loader, check_command_line, length, u32_at};
 use crate::layout::{CONVENTIONAL_END, HIGH_MEMORY, MULTIBOOT_INFO, memory_map};
-use crate::start_state::{MULTIBOOT_DESCRIPTORS, StartState};
+use pc_platform::start::{MULTIBOOT_DESCRIPTORS, StartState};
 
 pub(super) fn is_multiboot(bytes: &[u8]) -> bool {
     Header::find(bytes).is_some()

@@ -9,6 +9,7 @@ use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use linux_images::internal::ErrorContext;
 use machine::kernel::{self, Ram};
 use machine::{
     Board, Chipset, CpuModel, DbtEngine, ForkPoint, Machine, PlugError, SavedMachine, StartState,
@@ -16,7 +17,6 @@ use machine::{
 };
 
 use super::system::{System, is_on_tmpfs};
-use crate::error::ErrorContext;
 use crate::output::say;
 use crate::outside::{Outside, Ports};
 use crate::{Error, Result, limits};

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use linux_images::internal::ErrorContext;
 use machine::kernel::KernelImage;
 use machine::{Machine, MachineBuilder, Section};
 
-use crate::error::ErrorContext;
 use crate::initramfs::{self, Addressing, RamDisk};
 use crate::new_file::NewFile;
 use crate::output::say;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use linux_images::internal::ErrorContext;
 use object::Endianness;
 use object::elf::{DT_NEEDED, FileHeader64, PT_INTERP};
 use object::read::elf::{Dyn, FileHeader, ProgramHeader};
 
-use crate::error::ErrorContext;
 use crate::{Error, Result};
 
 pub(super) fn without_version(name: &str) -> &str {

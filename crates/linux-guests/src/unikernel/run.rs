@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use linux_images::internal::ErrorContext;
 use machine::kernel::KernelImage;
 use machine::{Machine, Stop, VirtioShare, VirtioSlot};
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token};
 
 use super::{Program, Share};
-use crate::error::ErrorContext;
 use crate::output::say;
 use crate::realtime::{Network, RealtimeVm};
 use crate::server::{Description, stamp_boot_time};

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use linux_images::internal::ErrorContext;
 use machine::kernel::{KernelImage, allocate_ram};
 use machine::x86_dbt::vmm::warm_up;
 use machine::{ForkPoint, Machine, Section, StartState};
@@ -15,7 +16,6 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::Program;
 use super::run::{Lines, open_forward, serve, server};
-use crate::error::ErrorContext;
 use crate::realtime::{Network, RealtimeVm};
 use crate::server::{Generations, boot};
 use crate::{Error, Result, new_file};

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use machine::kernel::KernelImage;
+use guest_boot::kernel::KernelImage;
 
 use crate::error::ErrorContext;
 use crate::skipped::SkippedFiles;
@@ -123,7 +123,7 @@ fn list(tree: &Path) -> Result<String> {
 }
 
 /// The module name for `file`, if it is a kernel module.
-pub(crate) fn name(file: &Path) -> Option<String> {
+pub fn name(file: &Path) -> Option<String> {
     let name = file.file_name()?.to_str()?;
     let packings = ["", ".xz", ".zst", ".gz"];
     let mut names = packings.iter().filter_map(|packing| {

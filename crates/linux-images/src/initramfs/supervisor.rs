@@ -4,7 +4,7 @@
 
 use std::io;
 
-use machine::layout::{ACPI_PM, S5_SLEEP_TYPE};
+use guest_boot::layout::{ACPI_PM, S5_SLEEP_TYPE};
 
 use super::archive::{Archive, FILE, LINK};
 use super::full_setup::{self, HOST_FILES};

@@ -23,7 +23,8 @@ pub fn of_folders(roots: &[PathBuf]) -> Result<Vec<u8>> {
 }
 
 /// Like [`of_folders`], but also skips paths that end with an entry of `unused`.
-pub(crate) fn of_dirs_excluding(roots: &[PathBuf], unused: &[&str]) -> Result<Vec<u8>> {
+#[doc(hidden)]
+pub fn of_dirs_excluding(roots: &[PathBuf], unused: &[&str]) -> Result<Vec<u8>> {
     let unused = [&SKIPPED_PATHS[..], unused].concat();
     let mut archive = Archive::default();
     let mut skipped = SkippedFiles::default();

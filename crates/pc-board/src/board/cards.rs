@@ -1,11 +1,12 @@
 //! Access to the graphics and sound devices.
 
 use ac97::{Ac97, Played};
+use pc_chipset::memory::Ram;
+use pc_chipset::{PlugError, VirtioSlot};
 use virtio_gpu::{GpuFeatures, VirtioGpu};
 
-use super::{Board, PlugError};
-use crate::devices::{GraphicsCard, SoundCard, VirtioSlot};
-use crate::memory::Ram;
+use super::Board;
+use crate::devices::{GraphicsCard, SoundCard};
 
 impl Board {
     /// Adds a virtio-gpu [device](Self::graphics) with a display of `width` by `height` pixels.
@@ -13,7 +14,7 @@ impl Board {
     ///
     /// # Errors
     ///
-    /// As [`add`](Self::add).
+    /// As [`plug`](Self::plug).
     ///
     /// # Panics
     ///
@@ -49,7 +50,7 @@ impl Board {
     ///
     /// # Errors
     ///
-    /// As [`add`](Self::add).
+    /// As [`plug`](Self::plug).
     pub fn add_sound(&mut self, ram: &Ram) -> Result<(), PlugError> {
         self.plug(|socket| SoundCard::new(ram, socket))
     }
@@ -69,7 +70,7 @@ impl Board {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::board::BoardConfig;
+    use crate::BoardConfig;
     use guest_boot::kernel::allocate_ram;
     use pc_platform::PortIo;
     use vm_memory::{Bytes, GuestAddress};

@@ -9,13 +9,14 @@ mod tests;
 use std::io;
 
 use disk_image::MovableImage;
+use pc_chipset::{
+    Claimed, Claims, Context, Device, HostSide, PciFunction, Place, Saved, Section, StateError,
+};
 use pc_devices::{Ata, AtaState, SECTOR};
 use serde::{Deserialize, Serialize};
 
 use super::ide::{IdeTiming, ide_function};
 use super::image;
-use crate::board::{Claimed, Claims, Context, Device, HostSide, PciFunction, Place, Saved};
-use crate::section::{Section, StateError};
 #[cfg(feature = "boot")]
 #[expect(deprecated, reason = "programs of earlier releases use them")]
 pub use compat::{DiskError, DiskImage};

@@ -1,10 +1,8 @@
 //! The PCI header and channel enable registers of Intel's PIIX3 IDE function (82371SB, data sheet
 //! 290550, 2.3). Its channels use the legacy ports.
 
+use pc_chipset::{Claimed, Claims, Context, Device, Place, Saved, Section, StateError};
 use pci_config::{ConfigSpace, Header};
-
-use crate::board::{Claimed, Claims, Context, Device, Place, Saved};
-use crate::section::{Section, StateError};
 
 /// The timing registers. Drivers skip a channel whose enable bit is clear.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]

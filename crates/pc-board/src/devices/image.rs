@@ -4,10 +4,10 @@ use std::collections::HashSet;
 use std::io;
 
 use disk_image::{Access, BLOCK, Block, DiskImage, MovableImage, SECTOR};
+use pc_chipset::StateError;
 use serde_bytes::ByteBuf;
 
 use super::fingerprint;
-use crate::section::StateError;
 
 /// A hash of the base image, excluding sectors for which `is_written` holds. `None` for an image
 /// that is written in place.

@@ -9,17 +9,16 @@ use std::fmt;
 use std::sync::Arc;
 
 use e1000::{Compat, E1000, E1000Config};
+use pc_chipset::layout::{NETWORK_MEMORY, NETWORK_PORTS, NETWORK_SLOT};
+use pc_chipset::memory::Ram;
+use pc_chipset::{
+    BusMemory, Claims, Context, Device, HostSide, PciFunction, Place, Saved, Section, Socket,
+    StateError,
+};
 use pci_config::{Bdf, MsiMessage};
 use serde::{Deserialize, Serialize};
 use virtio_net::NetFeatures;
 use vm_memory::{Bytes, GuestAddress};
-
-use crate::board::{
-    Board, BusMemory, Claims, Context, Device, HostSide, PciFunction, Place, Saved, Socket,
-};
-use crate::layout::{NETWORK_MEMORY, NETWORK_PORTS, NETWORK_SLOT};
-use crate::memory::Ram;
-use crate::section::{Section, StateError};
 
 pub use adapter::{Adapter, e1000_function};
 use adapter::{NicModel, SavedCard};
@@ -172,6 +171,18 @@ impl Network {
         &self.card.adapter
     }
 
+    /// Replaces an e1000 with one that follows `compat`. Returns `false` for another NIC.
+    pub(crate) fn set_e1000_compat(&mut self, compat: Compat) -> bool {
+        let Adapter::E1000(nic) = &mut self.card.adapter else {
+            return false;
+        };
+        **nic = E1000::new(E1000Config {
+            compat,
+            ..nic.config()
+        });
+        true
+    }
+
     pub(crate) fn enable_readable_page(&mut self) {
         if let Adapter::E1000(nic) = &mut self.card.adapter {
             nic.set_readable_page(true);
@@ -213,25 +224,6 @@ impl Network {
             let now = board.now();
             self.card.receive(&self.memory, &mut self.cable, now);
         }
-    }
-}
-
-impl Board {
-    /// Replaces the [NIC](Self::network) with one that follows `compat`; the default is
-    /// [`Compat::Datasheet`]. Call before the guest starts. A snapshot includes the choice, and
-    /// restores it. Returns `false` if the NIC is not an e1000.
-    pub fn set_e1000_compat(&mut self, compat: Compat) -> bool {
-        let replace = |network: &mut Network| {
-            let Adapter::E1000(nic) = &mut network.card.adapter else {
-                return false;
-            };
-            **nic = E1000::new(E1000Config {
-                compat,
-                ..nic.config()
-            });
-            true
-        };
-        self.with_device(replace).unwrap_or(false)
     }
 }
 
@@ -347,7 +339,7 @@ fn stray(memory: &BusMemory, address: GuestAddress) {
 #[cfg(all(test, feature = "network"))]
 mod tests {
     use super::*;
-    use crate::{BoardConfig, UserNetwork};
+    use crate::{Board, BoardConfig, UserNetwork};
 
     fn board(adapter: AdapterKind) -> Board {
         let ram = Ram::from_ranges(&[(GuestAddress(0), 1 << 20)]).unwrap();

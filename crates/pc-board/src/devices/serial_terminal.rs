@@ -4,13 +4,13 @@ use std::fmt;
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use pc_chipset::{
+    Claimed, Claims, Console, Context, Device, HostSide, Place, Saved, Section, SerialPort,
+    StateError,
+};
 use virtio_console::Terminal;
 
-use super::com1::{Console, SerialPort};
-use crate::board::{Claimed, Claims, Context, Device, HostSide, Place, Saved};
-use crate::section::{Section, StateError};
-
-/// A further serial port, to be [added](crate::Board::add) to the board, whose other end is a
+/// A further serial port, to be [added](crate::Board::plug) to the board, whose other end is a
 /// [`Terminal`].
 pub struct SerialTerminal {
     port: SerialPort,
@@ -49,12 +49,12 @@ impl Device for SerialTerminal {
         self.port.name()
     }
 
-    fn read(&mut self, at: Place, data: &mut [u8], _: &mut Context<'_>) {
-        self.port.read(at.port(), data);
+    fn read(&mut self, at: Place, data: &mut [u8], board: &mut Context<'_>) {
+        self.port.read(at, data, board);
     }
 
-    fn write(&mut self, at: Place, data: &[u8], _: &mut Context<'_>) {
-        self.port.write(at.port(), data);
+    fn write(&mut self, at: Place, data: &[u8], board: &mut Context<'_>) {
+        self.port.write(at, data, board);
         let output = std::mem::take(&mut *self.output.bytes());
         if !output.is_empty() {
             self.user.show(&output);

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 
 use ac97::{Ac97, Ac97State};
-use pci_config::{BarKind, ConfigSpace, Header, InterruptPin, MsiMessage};
-
-use crate::board::{
-    BusMemory, Claimed, Claims, Context, Device, PciFunction, Place, Saved, Socket,
+use pc_chipset::memory::Ram;
+use pc_chipset::{
+    BusMemory, Claimed, Claims, Context, Device, PciFunction, Place, Saved, Section, Socket,
+    StateError,
 };
-use crate::memory::Ram;
-use crate::section::{Section, StateError};
+use pci_config::{BarKind, ConfigSpace, Header, InterruptPin, MsiMessage};
 
 /// An 82801AA, which Linux drives by `snd-intel8x0`. [`Board::add_sound`](crate::Board::add_sound)
 /// puts one on the board.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pc_chipset::{BusMemory, Claims, StateError, VirtioTransport};
 use pci_config::{ConfigSpace, InterruptPin, MsiMessage};
 use serde::{Deserialize, Serialize};
 use virtio_net::{Cable, NetFeatures, NetState, PairsState, VirtioNet};
@@ -9,9 +10,6 @@ use virtio_pci::VirtioPciState;
 use virtio_pci::virtqueue::Serve;
 
 use super::network::SriovRole;
-use super::virtio::Transport;
-use crate::board::{BusMemory, Claims};
-use crate::section::StateError;
 
 /// Exit counts by virtio register region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,7 +28,7 @@ pub struct VirtioExits {
 #[derive(Debug)]
 pub struct VirtioPci {
     net: VirtioNet,
-    transport: Transport,
+    transport: VirtioTransport,
     exits: VirtioExits,
 }
 
@@ -59,7 +57,7 @@ impl VirtioPci {
     ) -> (Self, ConfigSpace) {
         let net = VirtioNet::with_pairs(mac, offered, pairs);
         let identity = Serve::<C>::identity(&net);
-        let (transport, function) = Transport::new(identity, Arc::clone(memory), messages);
+        let (transport, function) = VirtioTransport::new(identity, Arc::clone(memory), messages);
         (Self::behind(transport, net), function)
     }
 
@@ -75,16 +73,19 @@ impl VirtioPci {
         let (identity, memory) = (Serve::<C>::identity(&net), Arc::clone(memory));
         let (transport, claims) = match role {
             SriovRole::Physical(count) => {
-                let (transport, mut function) = Transport::physical(identity, memory, count);
+                let (transport, mut function) = VirtioTransport::physical(identity, memory, count);
                 function.space_mut().set_interrupt_pin(InterruptPin::A);
                 (transport, Claims::physical_function(function))
             }
-            SriovRole::Virtual => (Transport::of_virtual(identity, memory), Claims::default()),
+            SriovRole::Virtual => (
+                VirtioTransport::of_virtual(identity, memory),
+                Claims::default(),
+            ),
         };
         (Self::behind(transport, net), claims)
     }
 
-    fn behind(transport: Transport, net: VirtioNet) -> Self {
+    fn behind(transport: VirtioTransport, net: VirtioNet) -> Self {
         let exits = VirtioExits::default();
         Self {
             net,

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::net::SocketAddrV4;
 
+use pc_chipset::{Section, StateError};
 use smoltcp::iface::{Interface, SocketHandle, SocketSet};
 use smoltcp::socket::tcp::{self, RecvError, State};
 use smoltcp::socket::udp;
@@ -21,7 +22,6 @@ use self::stack::{Connection, Stack};
 use super::router::{FrameQueues, ROUTER, ROUTER_MAC, instant, udp_socket};
 use super::{UserAddresses, dhcp};
 use crate::devices::Wire;
-use crate::section::{Section, StateError};
 
 /// Identifies one of the guest's TCP connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

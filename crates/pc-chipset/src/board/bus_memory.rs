@@ -5,6 +5,7 @@ use std::fmt;
 use std::iter::FusedIterator;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+#[cfg(feature = "virtio")]
 use virtqueue::{Config, Layout};
 use vm_memory::guest_memory::GuestMemorySliceIterator;
 use vm_memory::{
@@ -68,6 +69,7 @@ impl DmaWriteLog {
         self.lock().written.clear();
     }
 
+    #[cfg(feature = "virtio")]
     fn run_hook(&self, start: u64, length: u64) {
         if let Some(notice) = &self.lock().notice.0 {
             notice(start, length);
@@ -129,6 +131,7 @@ impl BusMemory {
     }
 
     /// The underlying RAM, unless an IOMMU translates accesses.
+    #[cfg(feature = "virtio")]
     pub(crate) fn plain(&self) -> Option<&Ram> {
         self.translated.is_none().then_some(&self.physical.ram)
     }
@@ -141,6 +144,7 @@ impl BusMemory {
 
     /// Runs the write hook for a virtqueue's device-writable areas, since ring accesses can bypass
     /// this type.
+    #[cfg(feature = "virtio")]
     pub(crate) fn before_ring_writes(&self, config: &Config) {
         let size = u64::from(config.size);
         let (start, length) = match config.layout {
@@ -156,8 +160,13 @@ impl BusMemory {
         self.physical.written.log_write(start, length);
     }
 
-    /// Zeroes ballooned pages and, unless they are pinned, releases them to the host.
-    pub(crate) fn give_back(&self, reclaimer: &mut PageReclaimer, start: u64, length: u64) {
+    /// Zeroes ballooned pages and, unless they are pinned, releases them to the host. `start` is
+    /// a guest-physical address.
+    ///
+    /// # Panics
+    ///
+    /// If the range is not RAM.
+    pub fn give_back(&self, reclaimer: &mut PageReclaimer, start: u64, length: u64) {
         self.log_write(start, length);
         let is_pinned = self.physical.written.lock().is_pinned;
         let cleared = match is_pinned {

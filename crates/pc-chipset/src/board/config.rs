@@ -14,11 +14,11 @@ use super::pci::Pci;
 use super::plug::Socket;
 use super::remapping::{IommuConfig, Remapping};
 use super::slots::Slots;
-use super::{Board, Claimed, Claims, Device, DeviceKind, DmaWriteLog, Exits};
+use super::{Board, Claimed, DeviceKind, DmaWriteLog, Exits};
 #[cfg(feature = "iommu")]
 use crate::devices::{AssignError, Assigned, AssignedConfig};
-use crate::devices::{AtaDisk, Com1, Console, Edu, Network, NetworkConfig, SouthBridge};
-use crate::layout::{ACPI_PM, EDU_IRQ, EDU_SLOT, LOW_RAM_END, NETWORK_IRQ, NETWORK_SLOT};
+use crate::devices::{Com1, Console, Edu};
+use crate::layout::{ACPI_PM, EDU_IRQ, EDU_SLOT, LOW_RAM_END};
 #[cfg(feature = "iommu")]
 use crate::layout::{ASSIGNED_IRQ, ASSIGNED_SLOT};
 use crate::memory::Ram;
@@ -40,7 +40,8 @@ impl Chipset {
     pub const M1: Self = Self::Acpi;
 }
 
-/// A board's configuration. More devices can be added later, for example with [`Board::add`].
+/// A board's configuration. Further devices are added with [`Board::plug`].
+#[non_exhaustive]
 pub struct BoardConfig {
     /// The set of built-in devices.
     pub chipset: Chipset,
@@ -53,17 +54,10 @@ pub struct BoardConfig {
     pub unix_seconds: i64,
     /// How long an instruction takes, in nanoseconds; not zero.
     pub ns_per_instruction: u64,
-    /// Enables the test devices for guests such as kvm-unit-tests; holds the RAM used for their
-    /// DMA.
-    pub test_device: Option<Ram>,
-    /// The bytes of a disk on the first ATA channel, if there is one.
-    pub disk: Option<Vec<u8>>,
     /// Files that firmware finds in `fw_cfg`, by name.
     pub firmware_files: Vec<(String, Vec<u8>)>,
     /// The sink for serial output.
     pub console: Console,
-    /// A network adapter, with [`Chipset::Acpi`].
-    pub network: Option<NetworkConfig>,
     /// Whether local APICs have x2APIC mode.
     pub x2apic: bool,
     /// An IOMMU for all DMA-capable devices. Requires [`Chipset::Acpi`].
@@ -81,11 +75,8 @@ impl BoardConfig {
             ram,
             unix_seconds: YEAR_2000,
             ns_per_instruction: 2,
-            test_device: None,
-            disk: None,
             firmware_files: Vec::new(),
             console,
-            network: None,
             x2apic: true,
             iommu: None,
         }
@@ -135,8 +126,8 @@ impl Board {
     ///
     /// # Errors
     ///
-    /// If the instruction time, vCPU count or an `fw_cfg` file name is invalid, or if a NIC, an
-    /// IOMMU or SMP is requested without [`Chipset::Acpi`].
+    /// If the instruction time, vCPU count or an `fw_cfg` file name is invalid, or if an IOMMU or
+    /// SMP is requested without [`Chipset::Acpi`].
     pub fn try_new(config: BoardConfig) -> Result<Self, BoardError> {
         let mut board = Self::bare(&config)?;
         let fw_cfg = fw_cfg(config.ram, config.processors, config.firmware_files)?;
@@ -158,23 +149,6 @@ impl Board {
             board.add_builtin(DeviceKind::AcpiPm, AcpiPm::new(ACPI_PM, TimerWidth::Bits32));
             board.add_builtin(DeviceKind::ResetControl, ResetControl::default());
         }
-        if let Some(network) = config.network {
-            let place = (slot(NETWORK_SLOT), NETWORK_IRQ);
-            board.add_builtin_pci(place, DeviceKind::Network, |socket| {
-                Network::new(network, socket)
-            });
-        }
-        if let Some(ram) = config.test_device {
-            board.pci.honour_low_address_bits();
-            board.add_builtin(DeviceKind::Test, TestDevice::new());
-            let place = (slot(EDU_SLOT), EDU_IRQ);
-            board.add_builtin_pci(place, DeviceKind::Test, |socket| {
-                Edu::new(socket.memory(&ram)).with_claims()
-            });
-        }
-        if let Some(disk) = config.disk {
-            board.attach_ata(disk.into());
-        }
         board.propagate();
         Ok(board)
     }
@@ -191,7 +165,6 @@ impl Board {
         let has_apics = chipset == Chipset::Acpi;
         for (wanted, name) in [
             (processors > 1, "several processors"),
-            (config.network.is_some(), "a network"),
             (config.iommu.is_some(), "an IOMMU"),
         ] {
             if wanted && !has_apics {
@@ -228,48 +201,18 @@ impl Board {
             .expect("devices of a PC do not overlap");
     }
 
-    fn add_builtin_pci<D: Device>(
-        &mut self,
-        place: (Bdf, u8),
-        kind: DeviceKind,
-        make: impl FnOnce(&Socket) -> (D, Claims),
-    ) {
-        let (device, claims) = make(&self.socket(place.0));
-        self.insert(Box::new(device), claims, Some(place), Some(kind))
-            .expect("the slot is free on a new board");
-    }
-
-    /// Adds the PCI IDE controller with the disks in `disk`.
+    /// Adds the devices that test guests such as kvm-unit-tests use: QEMU's `pc-testdev`, and its
+    /// `edu` PCI function with DMA access to `ram`.
     ///
     /// # Panics
     ///
-    /// If there is one already.
-    pub fn attach_ata(&mut self, disk: AtaDisk) {
-        assert!(
-            self.device::<AtaDisk>().is_none(),
-            "the controller has its disks already"
-        );
-        let [bridge, ide] = [0, 1].map(|function| place(SOUTH_BRIDGE_SLOT, function));
-        self.insert(
-            Box::new(SouthBridge),
-            SouthBridge.claims(),
-            Some((bridge, 0)),
-            None,
-        )
-        .expect("the place is the disk's");
-        self.add_builtin_pci((ide, 0), DeviceKind::Disk, |_| disk.with_claims());
-    }
-
-    /// Deprecated form of [`attach_ata`](Self::attach_ata).
-    ///
-    /// # Panics
-    ///
-    /// If there is one already.
-    #[cfg(feature = "boot")]
-    #[deprecated(since = "0.1.0", note = "use `attach_ata`")]
-    #[expect(deprecated, reason = "so is its argument")]
-    pub fn attach_disk(&mut self, disk: crate::DiskImage) {
-        self.attach_ata(AtaDisk::new(disk.0));
+    /// Without [`Chipset::Acpi`], and if the board has these devices already.
+    pub fn add_test_devices(&mut self, ram: &Ram) {
+        self.pci.honour_low_address_bits();
+        self.add_builtin(DeviceKind::Test, TestDevice::new());
+        let make = |socket: &Socket| Edu::new(socket.memory(ram)).with_claims();
+        self.put_at(slot(EDU_SLOT), EDU_IRQ, Some(DeviceKind::Test), make)
+            .expect("the board has PCI, and the slot is free");
     }
 
     /// Assigns a PCI function, backed by another process or by host hardware, to the guest.
@@ -291,17 +234,16 @@ impl Board {
         let place = slot(ASSIGNED_SLOT);
         let assigned = Assigned::new(config, &self.socket(place))?;
         self.written.pin();
-        self.add_builtin_pci((place, ASSIGNED_IRQ), DeviceKind::Assigned, |_| assigned);
+        self.put_at(place, ASSIGNED_IRQ, Some(DeviceKind::Assigned), |_| {
+            assigned
+        })
+        .expect("the slot is reserved for it");
         Ok(())
     }
 }
 
 fn slot(device: u8) -> Bdf {
-    place(device, 0)
-}
-
-fn place(device: u8, function: u8) -> Bdf {
-    Bdf::new(0, device, function).expect("a place on bus 0")
+    Bdf::new(0, device, 0).expect("a place on bus 0")
 }
 
 /// Builds the `fw_cfg` device with the vCPU count, the RAM size and `files`.
@@ -318,6 +260,5 @@ fn fw_cfg(ram: u64, processors: u8, files: Vec<(String, Vec<u8>)>) -> Result<FwC
     Ok(device)
 }
 
-const SOUTH_BRIDGE_SLOT: u8 = 1;
 /// In seconds since 1970.
 const YEAR_2000: i64 = 946_684_800;

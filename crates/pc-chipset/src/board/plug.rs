@@ -3,14 +3,12 @@
 use std::sync::Arc;
 
 use pci_config::Bdf;
-use virtio_balloon::{BalloonFeatures, VirtioBalloon};
 
 use super::pci::HOST_BRIDGE;
 use super::slot_device::SlotDeviceAdapter;
 use super::{
     Board, BusMemory, Chipset, Claims, Device, DeviceKind, DmaWriteLog, Remapping, SlotDevice,
 };
-use crate::devices::{MemoryBalloon, Network, NetworkConfig, VirtioSlot};
 use crate::layout::SLOT_IRQ;
 use crate::memory::Ram;
 
@@ -30,12 +28,13 @@ impl Socket {
     pub fn memory(&self, ram: &Ram) -> Arc<BusMemory> {
         Arc::new(match &self.remapping {
             Some(remapping) => remapping.memory_of(self.place),
-            None => self.plain_memory(ram),
+            None => self.untranslated_memory(ram),
         })
     }
 
     /// An untranslated view of memory, for devices that bypass the IOMMU.
-    pub(crate) fn plain_memory(&self, ram: &Ram) -> BusMemory {
+    #[must_use]
+    pub fn untranslated_memory(&self, ram: &Ram) -> BusMemory {
         BusMemory::new(ram.clone(), self.written.clone())
     }
 
@@ -51,6 +50,7 @@ impl Socket {
         self.processors
     }
 
+    #[cfg(feature = "iommu")]
     pub(crate) fn remapping(&self) -> Option<&Remapping> {
         self.remapping.as_ref()
     }
@@ -116,20 +116,31 @@ pub enum PlugError {
 }
 
 impl Board {
-    /// Adds a device at the address ranges in `claims`.
+    /// Adds the device that `make` builds. The [`Socket`] gives it access to memory, and a PCI
+    /// function takes the next free slot.
+    ///
+    /// A device implements [`Device`] and [`Claimed`](super::Claimed), which together provide
+    /// [`SlotDevice`].
     ///
     /// # Errors
     ///
-    /// If a range is already in use, or the PCI bus is full.
-    pub fn put(&mut self, device: impl Device, claims: Claims) -> Result<(), PlugError> {
-        self.put_with(|_| (device, claims))
+    /// If one of the device's address ranges is already in use, or the PCI bus is full.
+    pub fn plug<D: SlotDevice>(
+        &mut self,
+        make: impl FnOnce(&Socket) -> D,
+    ) -> Result<(), PlugError> {
+        self.put_with(|socket| {
+            let mut device = make(socket);
+            let claims = device.claims();
+            (SlotDeviceAdapter(device), claims)
+        })
     }
 
-    /// Like [`put`](Self::put), for a DMA-capable device, which `make` builds from its [`Socket`].
+    /// Like [`plug`](Self::plug), for a device whose address ranges the caller chooses.
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put).
+    /// As [`plug`](Self::plug).
     pub fn put_with<D: Device>(
         &mut self,
         make: impl FnOnce(&Socket) -> (D, Claims),
@@ -144,73 +155,57 @@ impl Board {
         Ok(())
     }
 
-    /// Adds a device that declares its own address ranges.
+    /// Adds a PCI function at a fixed address, with INTA# on interrupt `line`. Its accesses count
+    /// as `kind` in [`exits`](Self::exits).
     ///
     /// # Errors
     ///
-    /// As [`put`](Self::put).
-    pub fn add(&mut self, device: impl SlotDevice) -> Result<(), PlugError> {
-        self.plug(|_| device)
-    }
-
-    /// Adds a DMA-capable device, which `make` builds from its [`Socket`].
-    ///
-    /// # Errors
-    ///
-    /// As [`add`](Self::add).
-    pub fn plug<D: SlotDevice>(
+    /// If the board has no PCI, or the address or one of the device's ranges is in use.
+    pub fn put_at<D: Device>(
         &mut self,
-        make: impl FnOnce(&Socket) -> D,
+        place: Bdf,
+        line: u8,
+        kind: Option<DeviceKind>,
+        make: impl FnOnce(&Socket) -> (D, Claims),
     ) -> Result<(), PlugError> {
-        self.put_with(|socket| {
-            let mut device = make(socket);
-            let claims = device.claims();
-            (SlotDeviceAdapter(device), claims)
-        })
+        let (device, claims) = make(&self.socket(place));
+        self.insert(Box::new(device), claims, Some((place, line)), kind)
     }
 
-    /// Adds a network adapter, beside that of
-    /// [`BoardConfig::network`](super::BoardConfig::network).
+    /// Adds an SR-IOV device in the next free slot, and [enables ECAM](Self::enable_ecam), which the
+    /// guest needs to discover the VFs. `make` builds each function from its number. Function 0 is
+    /// the PF, and claims a [`Claims::physical_function`]. The VFs claim nothing.
     ///
     /// # Errors
     ///
-    /// As [`add`](Self::add).
-    pub fn add_network(&mut self, config: NetworkConfig) -> Result<(), PlugError> {
-        self.put_with(|socket| Network::new(config, socket))
-    }
-
-    /// Adds a virtio balloon with the `offered` features. The guest returns memory on
-    /// [request](Self::with_balloon) and through free page reporting. Returned pages are zeroed and
-    /// released to the host.
-    ///
-    /// # Errors
-    ///
-    /// As [`add`](Self::add).
-    pub fn add_balloon(&mut self, ram: &Ram, offered: BalloonFeatures) -> Result<(), PlugError> {
-        self.plug(|socket| {
-            // The driver passes guest-physical page numbers, which no IOMMU translates.
-            let memory = Arc::new(socket.plain_memory(ram));
-            VirtioSlot::over(MemoryBalloon::new(offered, Arc::clone(&memory)), memory)
-        })
-    }
-
-    /// The balloon, if there is one.
-    #[must_use]
-    pub fn balloon(&self) -> Option<&VirtioBalloon> {
-        let slot: &VirtioSlot<MemoryBalloon> = self.device()?;
-        Some(slot.device().device())
-    }
-
-    /// Calls `action` with the balloon, for example to [set its target](VirtioBalloon::set_target).
-    /// Returns `None` if there is no balloon.
-    pub fn with_balloon<A>(&mut self, action: impl FnOnce(&mut VirtioBalloon) -> A) -> Option<A> {
-        self.with_device(|slot: &mut VirtioSlot<MemoryBalloon>| {
-            action(slot.device_mut().device_mut())
-        })
+    /// If the board has no PCI or no free slot, or `virtual_functions` is not between 1 and
+    /// [`MAX_VIRTUAL_FUNCTIONS`](Self::MAX_VIRTUAL_FUNCTIONS). The error names the device `name`.
+    pub fn put_sriov<D: Device>(
+        &mut self,
+        name: &str,
+        virtual_functions: u8,
+        mut make: impl FnMut(u8, &Socket) -> (D, Claims),
+    ) -> Result<(), PlugError> {
+        if !(1..=Self::MAX_VIRTUAL_FUNCTIONS).contains(&virtual_functions) {
+            let functions = virtual_functions;
+            return Err(PlugError::VirtualFunctions { functions });
+        }
+        let device = || name.to_owned();
+        let physical = self.free_pci_address();
+        let physical = physical.ok_or_else(|| PlugError::Full { device: device() })?;
+        self.enable_ecam()
+            .map_err(|_| PlugError::NoPci { device: device() })?;
+        for number in 0..=virtual_functions {
+            let place = Bdf::from_requester_id(physical.requester_id() + u16::from(number));
+            self.put_at(place, SLOT_IRQ, None, |socket| make(number, socket))?;
+            self.slots.share((place, SLOT_IRQ), physical);
+        }
+        self.propagate();
+        Ok(())
     }
 
     /// The first free PCI slot.
-    pub(super) fn free_pci_address(&self) -> Option<Bdf> {
+    fn free_pci_address(&self) -> Option<Bdf> {
         (FIRST_SLOT..32)
             .filter_map(|device| Bdf::new(0, device, 0))
             .find(|&place| self.pci.bus.is_free(place))

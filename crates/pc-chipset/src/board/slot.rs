@@ -33,7 +33,8 @@ impl Claims {
     }
 
     /// An SR-IOV PF. Each of its VFs gets its own slot.
-    pub(crate) fn physical_function(function: PhysicalFunction) -> Self {
+    #[must_use]
+    pub fn physical_function(function: PhysicalFunction) -> Self {
         Self {
             function: Some(BoardFunction::Physical(Box::new(function))),
             ..Self::default()

@@ -27,11 +27,8 @@ fn board(chipset: Chipset) -> (Board, Shared) {
         ram: 128 << 20,
         unix_seconds: 1_000_000_000,
         ns_per_instruction: 10,
-        test_device: None,
-        disk: None,
         firmware_files: Vec::new(),
         console: Box::new(output.clone()),
-        network: None,
         x2apic: true,
         iommu: None,
     });
@@ -270,23 +267,21 @@ fn host_bridge_coexists_with_reset_register() {
 /// A board with an IOMMU and the `edu` device, and its RAM.
 fn board_with_iommu() -> (Board, Ram) {
     let ram = guest_boot::kernel::allocate_ram(1 << 20).unwrap();
-    let board = Board::new(BoardConfig {
+    let mut board = Board::new(BoardConfig {
         chipset: Chipset::Acpi,
         processors: 1,
         ram: 1 << 20,
         unix_seconds: 0,
         ns_per_instruction: 10,
-        test_device: Some(ram.clone()),
-        disk: None,
         firmware_files: Vec::new(),
         console: Box::new(io::sink()),
-        network: None,
         x2apic: true,
         iommu: Some(IommuConfig {
             capabilities: vtd::Capabilities::legacy(),
             ram: ram.clone(),
         }),
     });
+    board.add_test_devices(&ram);
     (board, ram)
 }
 
@@ -369,27 +364,6 @@ fn ioapic_interrupts_are_remapped() {
 }
 
 #[test]
-fn the_ide_function_has_its_enable_bits() {
-    let (mut board, _) = board(Chipset::Acpi);
-    board.attach_ata(vec![0; 512].into());
-    let mut timing = |value: Option<u16>| {
-        board.port_write(0xcf8, &0x8000_0940_u32.to_le_bytes());
-        if let Some(value) = value {
-            board.port_write(0xcfc, &value.to_le_bytes());
-        }
-        let mut data = [0; 4];
-        board.port_read(0xcfc, &mut data);
-        u32::from_le_bytes(data)
-    };
-    assert_eq!(
-        timing(None),
-        0x8000,
-        "the first channel, as firmware leaves it"
-    );
-    assert_eq!(timing(Some(0xa307)), 0xa307);
-}
-
-#[test]
 fn port_access_advances_clock() {
     let (mut board, _) = board(Chipset::Acpi);
     inb(&mut board, 0x80);
@@ -398,37 +372,6 @@ fn port_access_advances_clock() {
     board.set_port_time(0);
     inb(&mut board, 0x80);
     assert_eq!(board.now(), 2_000);
-}
-
-#[test]
-fn nics_get_disjoint_bars() {
-    use crate::{AdapterKind, NetworkConfig, UserNetwork};
-
-    let ram = guest_boot::kernel::allocate_ram(1 << 20).unwrap();
-    let (mut board, _) = board(Chipset::Acpi);
-    for last in 0..2 {
-        let network = NetworkConfig {
-            adapter: AdapterKind::E1000,
-            mac: [2, 0, 0, 0, 0, last],
-            ram: ram.clone(),
-            wire: Box::new(UserNetwork::new()),
-            service_ns: 0,
-            messages: true,
-            planted_dma: None,
-        };
-        board.add_network(network).unwrap();
-    }
-    let mut windows = [6_u32, 7].map(|slot| {
-        board.port_write(0xcf8, &(0x8000_0010 | slot << 11).to_le_bytes());
-        let mut window = [0; 4];
-        board.port_read(0xcfc, &mut window);
-        u32::from_le_bytes(window)
-    });
-    windows.sort_unstable();
-    assert!(
-        windows[0] > 0 && windows[1] - windows[0] >= 1 << 17,
-        "{windows:x?}"
-    );
 }
 
 /// Claims the given ports and optionally a PCI function.
@@ -466,7 +409,7 @@ fn failed_add_releases_resources() {
     for is_function in [false, true] {
         // The second range is the CMOS clock's; in the next, a range is given twice.
         for last in [(0x70, 1), (0x2e8, 2)] {
-            let refused = board.add(Listener(vec![(0x2e8, 8), last], is_function));
+            let refused = board.plug(|_| Listener(vec![(0x2e8, 8), last], is_function));
             assert!(
                 matches!(refused, Err(PlugError::Ports { .. })),
                 "{refused:?}"
@@ -475,7 +418,7 @@ fn failed_add_releases_resources() {
             assert_eq!(board.pci.bus.all.iter().count(), functions);
         }
     }
-    board.add(Listener(vec![(0x2e8, 8)], true)).unwrap();
+    board.plug(|_| Listener(vec![(0x2e8, 8)], true)).unwrap();
     assert_eq!(inb(&mut board, 0x2e8), 0x5a);
 }
 
@@ -497,7 +440,7 @@ fn invalid_config_is_rejected() {
 fn host_errors_are_reported_per_device() {
     let (mut board, _) = board(Chipset::Acpi);
     for port in [0x2e8, 0x3e8] {
-        board.add(Listener(vec![(port, 8)], false)).unwrap();
+        board.plug(|_| Listener(vec![(port, 8)], false)).unwrap();
     }
     assert!(board.take_failures().is_empty());
     let texts = board

@@ -54,7 +54,7 @@ impl Write for BlockingConsole {
     }
 }
 
-/// A PC serial port. COM1, the console, is built in; the others can be [added](crate::Board::add).
+/// A PC serial port. COM1, the console, is built in; the others can be [added](crate::Board::plug).
 pub struct SerialPort {
     resources: PortResources,
     serial: Serial<NoTrigger, NoEvents, BlockingConsole>,
@@ -146,13 +146,14 @@ impl SerialPort {
     }
 
     /// Queues input for the guest.
-    pub(crate) fn push_input(&mut self, bytes: &[u8]) {
+    pub fn push_input(&mut self, bytes: &[u8]) {
         self.input.extend(bytes);
         self.propagate();
     }
 
     /// Whether input is still queued.
-    pub(crate) fn has_input(&self) -> bool {
+    #[must_use]
+    pub fn has_input(&self) -> bool {
         !self.input.is_empty()
     }
 

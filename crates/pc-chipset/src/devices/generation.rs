@@ -28,7 +28,7 @@ impl GenerationId {
     #[must_use]
     pub fn new(id: [u8; 16], ram: &Ram, socket: &Socket) -> Self {
         let mut device = Self {
-            memory: socket.plain_memory(ram),
+            memory: socket.untranslated_memory(ram),
             status: 0,
             enabled: 0,
         };

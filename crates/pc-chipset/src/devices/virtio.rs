@@ -1,15 +1,5 @@
 //! Connects a virtio device to the board: register dispatch and queue processing.
 
-mod backed;
-mod balloon;
-mod console;
-mod disk;
-mod entropy;
-mod files;
-mod graphics;
-mod ports;
-mod scsi;
-mod share;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -29,20 +19,9 @@ use crate::board::{
 use crate::memory::Ram;
 use crate::section::{Section, StateError};
 
-pub use backed::{Backed, Backend};
-pub use balloon::{GuestPages, MemoryBalloon};
-pub use console::{ConsoleUser, VirtioTerminal};
-pub use disk::VirtioDisk;
-pub use entropy::{RandomNumbers, VirtioEntropy};
-pub use files::{VirtioDirectory, VirtioFiles};
-pub use graphics::{GraphicsCard, Monitor};
-pub use ports::{PortUsers, VirtioPorts};
-pub use scsi::VirtioScsiDisks;
-pub use share::VirtioShare;
-pub(super) use transport::Transport;
+pub use transport::VirtioTransport;
 
-/// A virtio device that a [`VirtioSlot`] puts on the board. [`Backed`] makes one of each device
-/// that implements [`Serve`](virtio_pci::virtqueue::Serve).
+/// A virtio device that a [`VirtioSlot`] puts on the board.
 pub trait VirtioFunction: VirtioDevice + 'static {
     /// The device's name in exit statistics, error messages and snapshots.
     fn name(&self) -> &str;
@@ -128,7 +107,7 @@ pub trait VirtioFunction: VirtioDevice + 'static {
 #[derive(Debug)]
 pub struct VirtioSlot<D> {
     device: D,
-    transport: Transport,
+    transport: VirtioTransport,
     /// The time of the next poll for host input.
     next_poll_ns: Option<u64>,
     /// Whether the queues were processed since the board last collected interrupts.
@@ -146,12 +125,13 @@ impl<D: VirtioFunction> VirtioSlot<D> {
     /// [`Board::plug`](crate::Board::plug).
     #[must_use]
     pub fn new(device: D, ram: &Ram, socket: &Socket) -> Self {
-        Self::over(device, socket.memory(ram))
+        Self::with_memory(device, socket.memory(ram))
     }
 
     /// Like [`new`](Self::new), with an explicit view of memory.
-    pub(crate) fn over(device: D, memory: Arc<BusMemory>) -> Self {
-        let (transport, _) = Transport::new(device.identity(), memory, true);
+    #[must_use]
+    pub fn with_memory(device: D, memory: Arc<BusMemory>) -> Self {
+        let (transport, _) = VirtioTransport::new(device.identity(), memory, true);
         Self {
             next_poll_ns: device.look_every(),
             device,

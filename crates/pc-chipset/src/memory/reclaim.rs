@@ -17,9 +17,10 @@ use vm_memory::{
 
 use super::{PAGE, clear, is_zero};
 
-/// Releases one VM's pages to the host.
+/// Releases one VM's pages to the host, through
+/// [`BusMemory::give_back`](crate::BusMemory::give_back).
 #[derive(Debug, Default)]
-pub(crate) struct PageReclaimer {
+pub struct PageReclaimer {
     /// Ranges of a forked VM that were replaced by anonymous mappings; sorted and coalesced.
     own: Vec<Range<u64>>,
 }

@@ -1,12 +1,12 @@
 use std::io;
 
+use pc_chipset::layout::PCI_CONFIGURATION;
+use pc_chipset::memory::Ram;
 use pc_platform::Mmio;
 
 use super::*;
 use crate::UserNetwork;
-use crate::board::{BoardConfig, SavedBoard};
-use crate::layout::PCI_CONFIGURATION;
-use crate::memory::Ram;
+use crate::{BoardConfig, SavedBoard};
 use guest_boot::kernel::allocate_ram;
 
 fn board(ram: &Ram, functions: u8) -> Result<Board, PlugError> {

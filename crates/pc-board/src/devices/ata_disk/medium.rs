@@ -5,12 +5,12 @@ use std::io;
 use std::iter;
 
 use disk_image::{Access, Disk, DiskImage, MovableImage};
+use pc_chipset::StateError;
 use pc_devices::{SECTOR, Sectors};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use crate::devices::image;
-use crate::section::StateError;
 
 #[derive(Debug)]
 pub(super) struct Medium {

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use e1000::{Compat, E1000, E1000Config, E1000State};
+use pc_chipset::{BusMemory, Claims, Place, StateError};
 use pci_config::{BarKind, ConfigSpace, Header, InterruptPin, Msi, MsiMessage};
 use serde::{Deserialize, Serialize};
 use virtio_net::{Cable as _, NetFeatures};
 
 use super::{AdapterKind, Cable, NetworkConfig, SriovRole};
-use crate::board::{BusMemory, Claims, Place};
 use crate::devices::virtio_net::{SavedVirtioNet, SavedVirtioPairs, VirtioPci};
-use crate::section::StateError;
 
 /// A network adapter, as it is on the board.
 #[derive(Debug)]

@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
+use pc_chipset::{Section, StateError};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-
-use crate::section::{Section, StateError};
 
 /// A NIC's network backend. Times are board time in nanoseconds.
 pub trait Wire {

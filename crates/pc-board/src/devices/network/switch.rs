@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use pc_chipset::{Section, StateError};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use virtual_lan::{Lan, Link};
 
 use super::Wire;
 use super::backend::BACKLOG_MAX;
-use crate::section::{Section, StateError};
 
 /// One function's port.
 pub(crate) struct Switch {

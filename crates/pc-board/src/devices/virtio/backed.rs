@@ -2,12 +2,9 @@
 
 use std::io;
 
+use pc_chipset::{BusMemory, BusRing, Section, StateError, VirtioFunction};
 use virtio_pci::virtqueue::{DeviceQueue, Notify, QueueError, Serve};
 use virtio_pci::{Identity, VirtioDevice};
-
-use super::VirtioFunction;
-use crate::board::{BusMemory, BusRing};
-use crate::section::{Section, StateError};
 
 /// A virtio device and its backend, such as a block device's image, or `()` if it needs none.
 #[derive(Debug)]

@@ -3,13 +3,12 @@
 use std::fmt;
 use std::sync::Arc;
 
+use pc_chipset::memory::PageReclaimer;
+use pc_chipset::{BusMemory, Section, StateError};
 use virtio_balloon::virtqueue::vm_memory::GuestAddress;
 use virtio_balloon::{BalloonFeatures, BalloonState, MemoryOwner, VirtioBalloon};
 
 use super::{Backed, Backend};
-use crate::board::BusMemory;
-use crate::memory::PageReclaimer;
-use crate::section::{Section, StateError};
 
 /// A balloon in the guest's memory. [`Board::add_balloon`](crate::Board::add_balloon) puts one on
 /// the board.

@@ -4,11 +4,10 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::io::Write;
 
+use pc_chipset::{Console, Section, StateError};
 use virtio_console::{ConsoleFeatures, ConsoleSize, ConsoleState, Terminal, VirtioConsole};
 
 use super::{Backed, Backend};
-use crate::devices::Console;
-use crate::section::{Section, StateError};
 
 /// A console that Linux calls `hvc0`.
 pub type VirtioTerminal = Backed<VirtioConsole, ConsoleUser>;

@@ -3,12 +3,12 @@
 use std::io;
 
 use disk_image::{Access, DiskImage, MovableImage};
+use pc_chipset::{Section, StateError};
 use serde::{Deserialize, Serialize};
 use virtio_blk::{BlkConfig, BlkCounters, BlkFeatures, BlkState, InvalidState, VirtioBlk};
 
 use super::{Backed, Backend};
 use crate::devices::image;
-use crate::section::{Section, StateError};
 
 /// A disk that Linux calls `/dev/vda`, or the next letter.
 pub type VirtioDisk = Backed<VirtioBlk, MovableImage>;
@@ -99,7 +99,7 @@ fn refusal(state: &Saved, access: Access, error: &InvalidState) -> StateError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::devices::VirtioFunction;
+    use pc_chipset::VirtioFunction;
 
     #[test]
     fn in_place_writes_are_not_saved() {

@@ -1,11 +1,11 @@
 //! The virtio entropy device.
 
+use pc_chipset::{Section, StateError};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use virtio_rng::{RngFeatures, RngState, Source, VirtioRng};
 
 use super::{Backed, Backend};
-use crate::section::{Section, StateError};
 
 /// An entropy device, from which Linux feeds its random numbers and `/dev/hwrng`.
 pub type VirtioEntropy = Backed<VirtioRng, RandomNumbers>;

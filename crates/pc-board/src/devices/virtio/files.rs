@@ -2,11 +2,11 @@
 
 use std::io;
 
+use pc_chipset::{Section, StateError};
 use virtio_fs::{Directory, DirectoryState, InvalidTag, ReadOnlyFolder, VirtioFs, VirtioFsState};
 use virtio_pci::VirtioDevice;
 
 use super::{Backed, Backend};
-use crate::section::{Section, StateError};
 
 /// A directory that Linux mounts by its tag: `mount -t virtiofs TAG /mnt`. It cannot be saved while
 /// the guest waits for a lock.

@@ -2,10 +2,10 @@
 
 use std::fmt;
 
+use pc_chipset::{Section, StateError};
 use virtio_gpu::{GpuState, VirtioGpu, Watcher};
 
 use super::{Backed, Backend};
-use crate::section::{Section, StateError};
 
 /// A card that Linux calls `/dev/dri/card0`. [`Board::add_graphics`](crate::Board::add_graphics)
 /// puts one on the board.

@@ -2,10 +2,10 @@
 
 use std::{fmt, io};
 
+use pc_chipset::{Section, StateError};
 use virtio_console::{Port, Ports, SerialState, Terminal, VirtioSerial};
 
 use super::{Backed, Backend};
-use crate::section::{Section, StateError};
 
 /// Ports that Linux has as `/dev/vport0p1`, and udev as `/dev/virtio-ports/NAME`.
 pub type VirtioPorts = Backed<VirtioSerial, PortUsers>;

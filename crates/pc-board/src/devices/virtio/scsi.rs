@@ -3,12 +3,12 @@
 use std::io;
 
 use disk_image::{Access, MovableImage};
+use pc_chipset::{Section, StateError};
 use serde::{Deserialize, Serialize};
 use virtio_scsi::{ScsiDisk, ScsiState, VirtioScsi};
 
 use super::{Backed, Backend};
 use crate::devices::image;
-use crate::section::{Section, StateError};
 
 /// Disks that Linux calls `/dev/sda` and so on.
 pub type VirtioScsiDisks = Backed<VirtioScsi, Vec<MovableImage>>;

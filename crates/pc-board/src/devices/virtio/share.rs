@@ -1,9 +1,9 @@
 //! A host directory shared through 9P.
 
+use pc_chipset::{Section, StateError};
 use virtio_9p::{Folder, FolderState, P9Counters, P9Features, P9State, TagTooLong, Virtio9p};
 
 use super::{Backed, Backend};
-use crate::section::{Section, StateError};
 
 /// A shared directory, which Linux mounts by its tag: `mount -t 9p -o
 /// trans=virtio,version=9p2000.L,cache=none TAG /mnt`.

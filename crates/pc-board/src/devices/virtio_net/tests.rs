@@ -1,11 +1,13 @@
 use std::collections::VecDeque;
+use std::io::sink;
 use std::sync::Arc;
 
-use virtqueue::{DriverQueue, Segment};
+use pc_chipset::memory::Ram;
+use pc_chipset::{Board, BoardConfig, SerialPort};
+use virtqueue::{DriverQueue, GuestRing, Segment};
 use vm_memory::GuestAddress;
 
 use super::*;
-use crate::board::{DmaWriteLog, RingMemory};
 use guest_boot::kernel::allocate_ram;
 
 const MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
@@ -27,8 +29,20 @@ fn device() -> VirtioPci {
 
 fn device_and_function() -> (VirtioPci, ConfigSpace) {
     let ram = allocate_ram(1 << 20).unwrap();
-    let memory = Arc::new(BusMemory::new(ram, DmaWriteLog::default()));
+    let (_, memory) = board_and_memory(BoardConfig::new(1 << 20, Box::new(sink())), &ram);
     VirtioPci::new::<TestBackend>(MAC, NetFeatures::ALL, 1, &memory, true)
+}
+
+/// A board, and the memory that its function 00:06.0 sees.
+fn board_and_memory(config: BoardConfig, ram: &Ram) -> (Board, Arc<BusMemory>) {
+    let mut board = Board::new(config);
+    let mut memory = None;
+    let plugged = board.plug(|socket| {
+        memory = Some(socket.memory(ram));
+        SerialPort::com2(Box::new(sink()))
+    });
+    plugged.unwrap();
+    (board, memory.unwrap())
 }
 
 /// An in-memory network backend.
@@ -117,9 +131,7 @@ fn send(device: &mut VirtioPci) {
         .queue(TRANSMIT)
         .expect("it runs")
         .config();
-    let ring = RingMemory::of(device.transport.memory())
-        .ring(&config)
-        .unwrap();
+    let ring = GuestRing::new(&config, Arc::clone(device.transport.memory()));
     let mut driver = DriverQueue::new(&config, ring, None).unwrap();
     let packet = Segment {
         address: GuestAddress(0x8000),
@@ -278,44 +290,38 @@ fn registers_survive_random_accesses() {
     }
 }
 
-/// Tests with three-level IOMMU tables that identity-map low memory for 00:03.0.
+/// Tests with three-level IOMMU tables that identity-map low memory for 00:06.0.
 #[cfg(feature = "iommu")]
 mod with_iommu {
-    use pci_config::Bdf;
+    use pc_chipset::{IommuConfig, Mmio, layout};
     use vm_memory::Bytes;
     use vtd::registers::{GCMD, IOTLB, IVT, RTADDR, SRTP, TE};
     use vtd::{Capabilities, SourceId};
 
     use super::*;
-    use crate::board::{IommuConfig, Remapping};
-    use guest_boot::kernel::Ram;
 
     const ROOT: u64 = 0x8_0000;
     const PAGES: u64 = 0x8_4000;
-    const SOURCE: SourceId = SourceId::new(0, 3, 0);
+    const SOURCE: SourceId = SourceId::new(0, 6, 0);
 
     struct Machine {
         device: VirtioPci,
-        remapping: Remapping,
+        board: Board,
         ram: Ram,
     }
 
     impl Machine {
         fn new() -> Self {
             let ram = allocate_ram(1 << 20).unwrap();
-            let config = IommuConfig {
+            let mut config = BoardConfig::new(1 << 20, Box::new(sink()));
+            config.iommu = Some(IommuConfig {
                 capabilities: Capabilities::legacy(),
                 ram: ram.clone(),
-            };
-            let remapping = Remapping::new(config, DmaWriteLog::default());
-            let memory = remapping.memory_of(Bdf::new(0, 3, 0).unwrap());
+            });
+            let (board, memory) = board_and_memory(config, &ram);
             let (device, _) =
-                VirtioPci::new::<TestBackend>(MAC, NetFeatures::ALL, 1, &Arc::new(memory), true);
-            let machine = Self {
-                device,
-                remapping,
-                ram,
-            };
+                VirtioPci::new::<TestBackend>(MAC, NetFeatures::ALL, 1, &memory, true);
+            let mut machine = Self { device, board, ram };
             let context = ROOT + 0x1000 + u64::from(SOURCE.devfn()) * 16;
             let words = [
                 (ROOT, 0x8_1001),
@@ -351,11 +357,11 @@ mod with_iommu {
             }
         }
 
-        fn command(&self, register: u64, bytes: &[u8]) {
-            self.remapping.write(register, bytes);
+        fn command(&mut self, register: u64, bytes: &[u8]) {
+            self.board.mmio_write(layout::IOMMU + register, bytes);
         }
 
-        fn invalidate(&self) {
+        fn invalidate(&mut self) {
             self.command(IOTLB, &(IVT | 1 << 60).to_le_bytes());
         }
 
@@ -404,7 +410,12 @@ mod with_iommu {
         machine.send(new, 4);
         assert_eq!((machine.used(old), machine.used(new)), (2, 3));
         assert_ne!(get(&mut machine.device, 0x14, 1) & 0x40, 0, "NEEDS_RESET");
-        let faults = machine.remapping.counters().0.faults_recorded;
+        let faults = machine
+            .board
+            .remapping_counters()
+            .unwrap()
+            .0
+            .faults_recorded;
         assert!(faults > 0);
     }
 

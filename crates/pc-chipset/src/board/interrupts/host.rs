@@ -148,7 +148,7 @@ mod tests {
     fn board() -> Board {
         let mut board = Board::new(BoardConfig::new(1 << 20, Box::new(io::sink())));
         board
-            .put(IrqDevice(false), Claims::ports(&[(0x444, 1)]))
+            .put_with(|_| (IrqDevice(false), Claims::ports(&[(0x444, 1)])))
             .unwrap();
         board
     }

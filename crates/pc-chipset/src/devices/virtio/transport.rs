@@ -8,24 +8,25 @@ use virtio_pci::{Identity, MakeRing, VirtioPci};
 
 use crate::board::{BusMemory, BusRing, RingMemory};
 
+/// The virtio PCI transport over a board's memory. [`VirtioSlot`](super::VirtioSlot) drives it for
+/// most devices. A device with its own timing or with SR-IOV drives it directly.
 #[derive(Debug)]
-pub(in crate::devices) struct Transport {
-    pub(in crate::devices) registers: VirtioPci<BusRing>,
+pub struct VirtioTransport {
+    /// The registers and the queues.
+    pub registers: VirtioPci<BusRing>,
     memory: Arc<BusMemory>,
 }
 
-impl Transport {
+impl VirtioTransport {
     /// Creates the transport and its configuration space. `messages` enables MSI-X.
-    pub(in crate::devices) fn new(
-        identity: Identity,
-        memory: Arc<BusMemory>,
-        messages: bool,
-    ) -> (Self, ConfigSpace) {
+    #[must_use]
+    pub fn new(identity: Identity, memory: Arc<BusMemory>, messages: bool) -> (Self, ConfigSpace) {
         Self::over(memory, |rings| VirtioPci::new(identity, messages, rings))
     }
 
     /// Creates the transport of an SR-IOV PF with `count` VFs.
-    pub(in crate::devices) fn physical(
+    #[must_use]
+    pub fn physical(
         identity: Identity,
         memory: Arc<BusMemory>,
         count: u16,
@@ -36,7 +37,8 @@ impl Transport {
     }
 
     /// Creates the transport of a VF, whose configuration space the PF owns.
-    pub(in crate::devices) fn of_virtual(identity: Identity, memory: Arc<BusMemory>) -> Self {
+    #[must_use]
+    pub fn of_virtual(identity: Identity, memory: Arc<BusMemory>) -> Self {
         let made = |rings| (VirtioPci::new_virtual(identity, rings), ());
         Self::over(memory, made).0
     }
@@ -55,14 +57,14 @@ impl Transport {
     }
 
     /// The function's DMA view of memory.
-    #[cfg(test)]
-    pub(in crate::devices) fn memory(&self) -> &Arc<BusMemory> {
+    #[must_use]
+    pub fn memory(&self) -> &Arc<BusMemory> {
         &self.memory
     }
 
     /// Calls `device` for each enabled queue in the bitmask `asked`, and records the interrupts
     /// due.
-    pub(in crate::devices) fn serve(
+    pub fn serve(
         &mut self,
         mut asked: u64,
         mut device: impl FnMut(u16, &mut DeviceQueue<BusRing>, &BusMemory) -> Result<Notify, QueueError>,

@@ -1,0 +1,30 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+pub mod cache;
+pub mod debian;
+mod error;
+pub mod ext4;
+mod guest;
+pub mod host;
+pub mod initramfs;
+pub mod kernel;
+mod libraries;
+pub mod new_file;
+pub mod output;
+mod packed;
+mod programs;
+mod skipped;
+
+pub use error::{Error, Result};
+pub use guest::{Flavour, Net};
+pub use packed::Packed;
+
+/// Helpers that `linux-guests` shares with this crate. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::debian::modules::name as module_name;
+    pub use crate::error::ErrorContext;
+    pub use crate::programs::{command, find as find_program};
+    pub use crate::skipped::SkippedFiles;
+}
