@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 use benches::{Call, Pages, time};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
+use machine::engines::Schedule;
 use machine::kernel::KernelImage;
-use machine::{Machine, MachineBuilder, Replay, Travel, Turns, greeting};
+use machine::replay::{Replay, Travel};
+use machine::{Machine, MachineBuilder, greeting};
 use rustix::time::ClockId;
 
 fn main() {
@@ -130,7 +132,7 @@ fn schedules(machine: MachineBuilder, count: u64) {
     let mut run = |seeds: std::ops::Range<u64>| {
         for seed in seeds {
             machine.go_back(&moment).expect("the moment");
-            machine.parts_mut().0.set_turns(Turns::Seeded(seed));
+            machine.parts_mut().0.set_turns(Schedule::Seeded(seed));
             machine.run_for(LENGTH);
         }
     };

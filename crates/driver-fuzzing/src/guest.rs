@@ -13,7 +13,10 @@ use base64::prelude::BASE64_STANDARD as BASE64;
 use flate2::read::GzDecoder;
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian};
-use machine::{Checkpoint, Machine, Section, StateError, Wire};
+use machine::Machine;
+use machine::devices::{Section, StateError};
+use machine::network::Wire;
+use machine::snapshot::Checkpoint;
 use race_finder::{Detectors, Finding, Kernel, RunOutcome, Symbols};
 
 use crate::fault;

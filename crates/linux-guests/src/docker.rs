@@ -37,8 +37,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, io};
 
 use linux_images::internal::ErrorContext;
-use machine::disk_image::{Access, DiskImage, Format, Options};
-use machine::{MovableImage, VirtioDirectory, VirtioDisk, VirtioShare, VirtioSlot};
+use machine::devices::disk_image::{Access, DiskImage, Format, Options};
+use machine::devices::{MovableImage, VirtioDirectory, VirtioDisk, VirtioShare, VirtioSlot};
 
 use crate::initramfs::quoted;
 use crate::{Error, Result, limits, new_file, share};
@@ -138,7 +138,7 @@ pub struct Daemon {
     /// Each share with its device and inode number, to detect a replaced directory.
     folders: Vec<(SharedFolder, (u64, u64))>,
     shares: usize,
-    servers: machine::virtio_fs::Guest,
+    servers: machine::devices::virtio_fs::Guest,
     disk: PathBuf,
     /// The bytes that the guest may add to the disk, if space was low at the start.
     space_limit: Option<u64>,
@@ -164,7 +164,7 @@ impl Daemon {
             api,
             folders: Vec::new(),
             shares: 0,
-            servers: machine::virtio_fs::Guest::default(),
+            servers: machine::devices::virtio_fs::Guest::default(),
             disk: settings.disk.clone(),
             space_limit: space::reserve_or_limit(&settings.disk),
         };

@@ -14,7 +14,9 @@ use gdbstub::conn::ConnectionExt;
 use gdbstub::stub::run_blocking::{BlockingEventLoop, Event, WaitForStopReasonError};
 use gdbstub::stub::{DisconnectReason, GdbStub, MultiThreadStopReason};
 use linux_images::internal::ErrorContext;
-use machine::{Board, DbtEngine, Replay, Stop, Travel};
+use machine::engines::DbtEngine;
+use machine::replay::{Replay, Travel};
+use machine::{Board, Stop};
 
 use target::{DebugTarget, Failure};
 

@@ -14,7 +14,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::Duration;
 
-use machine::{ConnectionId, Nat, NatRequest, Section, StateError, UserAddresses, Wire};
+use machine::devices::{Section, StateError};
+use machine::network::{ConnectionId, Nat, NatRequest, UserAddresses, Wire};
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 

@@ -6,7 +6,9 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use machine::{Machine, Nat, Progress, Section, StateError, Stop, Wire};
+use machine::devices::{Section, StateError};
+use machine::network::{Nat, Wire};
+use machine::{Machine, Progress, Stop};
 use mio::event::Event;
 use mio::net::TcpStream;
 use mio::{Registry, Token};

@@ -5,11 +5,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use linux_images::internal::ErrorContext;
+use machine::boot::{PciRoot, StartState, acpi_tables};
+use machine::iommu::Capabilities;
 use machine::kernel::Ram;
 use machine::kernel::{self, ElfEntry, Guest, KernelImage, Loader};
-use machine::{
-    AdapterKind, Board, Capabilities, Machine, Outcome, PciRoot, StartState, Stop, acpi_tables,
-};
+use machine::network::AdapterKind;
+use machine::{Board, Machine, Outcome, Stop};
 
 use crate::initramfs::{Addressing, RamDisk};
 use crate::{Error, Result};

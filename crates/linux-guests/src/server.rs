@@ -9,11 +9,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use linux_images::internal::ErrorContext;
-use machine::disk_image::{Access, DiskImage};
+use machine::boot::{PciRoot, acpi_tables};
+use machine::devices::disk_image::{Access, DiskImage};
+use machine::devices::{VirtioDisk, VirtioSlot};
+use machine::engines::IdleTime;
 use machine::kernel::{self, ElfEntry, Guest as Loaded, KernelImage, Loader};
-use machine::{
-    IdleTime, Machine, MachineBuilder, PciRoot, Running, VirtioDisk, VirtioSlot, Wire, acpi_tables,
-};
+use machine::network::Wire;
+use machine::{Machine, MachineBuilder, Running};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::Result;

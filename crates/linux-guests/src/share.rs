@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use linux_images::internal::ErrorContext;
-use machine::virtio_9p::{Folder, Owner};
-use machine::virtio_fs::Directory;
+use machine::devices::virtio_9p::{Folder, Owner};
+use machine::devices::virtio_fs::Directory;
 use rustix::process::{Resource, getegid, geteuid, getrlimit, setrlimit};
 
 use crate::{Result, cache};

@@ -145,7 +145,7 @@ impl_from_vm_error!(GuestError, LoadError);
 #[cfg(feature = "machine")]
 impl_from_vm_error!(
     machine::BuildError,
-    machine::MachineStateError,
+    machine::snapshot::MachineStateError,
     machine::Unfinished
 );
 

@@ -1,7 +1,9 @@
 //! The choices of guest kernel and NIC.
 
 #[cfg(feature = "machine")]
-use machine::{AdapterKind, virtio_net::NetFeatures};
+use machine::devices::virtio_net::NetFeatures;
+#[cfg(feature = "machine")]
+use machine::network::AdapterKind;
 
 /// The guests that need no file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

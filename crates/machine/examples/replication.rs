@@ -8,9 +8,11 @@ use std::error::Error;
 use std::time::Duration;
 
 use iced_x86::code_asm::*;
+use machine::boot::StartState;
 use machine::kernel::{ElfEntry, Guest, Loader, Ram, allocate_ram};
+use machine::replay::{LogSegment, Replicated, RunOutcome};
 use machine::vm_replay::Header;
-use machine::{LogSegment, Machine, Replicated, RunOutcome, StartState, greeting};
+use machine::{Machine, greeting};
 
 const ROUNDS: usize = 9;
 /// Instructions per round, and per log segment (about 10 ms).

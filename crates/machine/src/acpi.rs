@@ -7,8 +7,8 @@ use x86_dbt::cpuid::CRYSTAL_HZ;
 use x86_dbt::{Cpuid, Features, Vendor};
 
 /// Builds the tables for `processors` vCPUs and an optional IOMMU, as an image to load at
-/// [`ACPI_TABLES`](crate::layout::ACPI_TABLES). The RSDP comes first; the MP table is at
-/// [`MP_TABLE`](crate::layout::MP_TABLE).
+/// [`ACPI_TABLES`](crate::boot::layout::ACPI_TABLES). The RSDP comes first; the MP table is at
+/// [`MP_TABLE`](crate::boot::layout::MP_TABLE).
 #[must_use]
 pub fn acpi_tables(processors: u8, pci: PciRoot, iommu: Option<&Capabilities>) -> Vec<u8> {
     describe(processors, pci, iommu).bytes()

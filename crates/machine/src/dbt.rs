@@ -21,7 +21,7 @@ use x86_dbt::nested::SvmCounters;
 use x86_dbt::{Counters, Cpu, Cpuid, Features, Registers, Segment, State, TableRegister, Vendor};
 
 use crate::memory::for_each_chunk;
-use crate::processors::{SavedVcpu, Switch, Turns, VcpuSet, Workers};
+use crate::processors::{SavedVcpu, Schedule, Switch, VcpuSet, Workers};
 use crate::snapshot::MachineStateError;
 use crate::stop::{EngineError, Stop};
 use guest_boot::StartState;
@@ -247,9 +247,9 @@ impl DbtEngine {
     }
 
     /// Enables native execution: after `after` instructions (0: immediately), a CPU-bound guest
-    /// program moves to a sandboxed host process; see [`user_stubs`](crate::user_stubs). Time is
-    /// then no longer counted in instructions, so runs are not deterministic. Call before the first
-    /// run.
+    /// program moves to a sandboxed host process; see [`user_stubs`](crate::engines::user_stubs).
+    /// Time is then no longer counted in instructions, so runs are not deterministic. Call before
+    /// the first run.
     ///
     /// Guest memory must be [file-backed](guest_boot::kernel::allocate_shared_ram).
     ///
@@ -432,13 +432,13 @@ impl DbtEngine {
 
     /// Sets the time slice schedule for multiple vCPUs. Reproducing a run requires the same
     /// schedule.
-    pub fn set_turns(&mut self, turns: Turns) {
+    pub fn set_turns(&mut self, turns: Schedule) {
         self.processors.turns = turns;
     }
 
     /// The time slice schedule.
     #[must_use]
-    pub fn turns(&self) -> &Turns {
+    pub fn turns(&self) -> &Schedule {
         &self.processors.turns
     }
 

@@ -7,6 +7,7 @@
 
 mod acpi;
 mod choice;
+mod compat;
 mod dbt;
 mod engine;
 #[cfg_attr(not(feature = "kvm"), path = "kvm/absent.rs")]
@@ -23,85 +24,102 @@ mod recorded;
 pub mod snapshot;
 mod stop;
 
-pub use acpi::{acpi_tables, describe};
-pub use choice::{Decision, EngineChoice};
-pub use dbt::{
-    CpuModel, DbtCost, DbtEngine, DirectChecks, DirectCounters, DirectError, HotCode, IdleTime,
-    ThreadsError, V3Error,
-};
-pub use engine::{Engine, MachineEngine};
-#[cfg(feature = "kvm")]
-pub use kvm::ClusterCounters;
-pub use kvm::{Controllers, KvmEngine, KvmStateError};
-pub use lockstep::Lockstep;
+pub use choice::EngineChoice;
+#[doc(hidden)]
+pub use compat::*;
+pub use guest_boot::{greeting, kernel};
 pub use machine::{
-    BuildError, Machine, MachineBuilder, Pretranslator, Progress, Reason, Running, RunningError,
-    Unfinished,
+    BuildError, Machine, MachineBuilder, Progress, Reason, Running, RunningError, Unfinished,
 };
-#[cfg(feature = "network")]
-pub use machines::{ClusterCheckpoint, ClusterCheckpointError, Machines};
-pub use native_programs::prepare_memory;
-pub use probe::Probe;
-pub use processors::{Switch, Turns, TurnsError};
-#[cfg(feature = "replay")]
-pub use recorded::{
-    Back, Divergence, LogSegment, On, Output, Recording, Replay, ReplayOutcome, Replicated,
-    RunOutcome, SyncPoint, Travel, type_on_console,
-};
-#[cfg(feature = "replay")]
-#[expect(deprecated, reason = "released programs have them")]
-pub use recorded::{MachineCopy, Placed, StateCopy};
-// The names of earlier releases.
-pub use native_programs::user_stubs;
-#[cfg(feature = "replay")]
-pub use recorded::{LogSegment as Part, ReplayOutcome as Played, RunOutcome as Ran};
-pub use snapshot::{
-    Checkpoint, FileError, ForkPoint, MachineStateError, SavedMachine, SavedState, StoredMachine,
-};
-pub use stop::{EngineError, Stop};
+pub use pc_board::{Board, Outcome};
+pub use stop::Stop;
 #[cfg(feature = "replay")]
 pub use vm_replay;
-pub use vtd::iotlb::IotlbCounters;
-pub use vtd::{Capabilities, Counters, Features};
-pub use x86_dbt::mmu::PagingObserver;
 pub use {pc_board, vm_snapshot, x86_dbt};
 
-// The board and its devices.
-#[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `ImageMismatch`")]
-pub use pc_board::disk_image::OtherImage;
-pub use pc_board::disk_image::{ImageMismatch, MovableImage};
-pub use pc_board::memory::ResidentMemory;
-pub use pc_board::{
-    APIC_TIMER_HZ, Adapter, AdapterKind, AssignError, AssignedConfig, AssignedCounts,
-    AssignedDevice, AtaDisk, Board, BoardConfig, BoardError, BusMemory, BusRing, CONFIGURATION,
-    Chipset, Claims, Console, Context, DeviceFailure, DeviceKind as Device, DeviceMemory, DmaRange,
-    Exits, GenerationId, GraphicsCard, IommuConfig, MemoryBalloon, NetworkConfig, NoMemory,
-    Outcome, Place, PlugError, SaveError, SavedBoard, Section, SerialPort, SerialTerminal, Signal,
-    Signalling, SlotDevice, Socket, SoundCard, StateError, TSC_HZ, Tap, TapError, VirtioDirectory,
-    VirtioDisk, VirtioEntropy, VirtioExits, VirtioFiles, VirtioFunction, VirtioPci, VirtioPorts,
-    VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal, Waiting, Wire, e1000_function,
-    layout, virtio,
-};
-#[cfg(feature = "network")]
-pub use pc_board::{
-    AddressError, ConnectionId, FromGuest, Nat, NatRequest, UserAddresses, UserNetwork,
-    UserNetworkCounts, virtual_lan,
-};
-#[expect(deprecated, reason = "programs of earlier releases use them")]
-pub use pc_board::{DiskError, DiskImage};
-pub use pc_board::{
-    ac97, disk_image, pci_config, virtio_9p, virtio_balloon, virtio_console, virtio_fs, virtio_gpu,
-    virtio_net, virtio_pci, virtio_scsi,
-};
+/// What a kernel finds when it starts: registers, ACPI tables and the PC's address map.
+pub mod boot {
+    pub use guest_boot::{AcpiTables, DescriptorTable, PciRoot, Segment, StartState};
+    pub use pc_board::layout;
 
-pub use guest_boot::{AcpiTables, DescriptorTable, PciRoot, Segment, StartState, greeting, kernel};
+    pub use crate::acpi::{acpi_tables, describe};
+}
 
-// Former names. The enum is re-exported, because variants cannot be imported through an alias.
+/// Several machines with one virtual clock on a simulated network.
 #[cfg(feature = "network")]
-pub use machines::ClusterCheckpointError as CommonMomentError;
-#[cfg(feature = "network")]
-#[expect(deprecated, reason = "keeps the released name")]
-pub use machines::CommonMoment;
-#[expect(deprecated, reason = "keeps the released name")]
-pub use snapshot::Moment;
+pub mod cluster {
+    pub use pc_board::virtual_lan;
+
+    pub use crate::machines::{ClusterCheckpoint, ClusterCheckpointError, Machines};
+}
+
+/// The board's configuration and devices, and the traits for devices of your own.
+pub mod devices {
+    pub use pc_board::disk_image::{ImageMismatch, MovableImage};
+    pub use pc_board::{
+        APIC_TIMER_HZ, AtaDisk, BoardConfig, BoardError, BusMemory, BusRing, Chipset, Claimed,
+        Claims, Console, Context, Device, DeviceFailure, DeviceKind, Exits, GenerationId,
+        GraphicsCard, MemoryBalloon, PciFunction, Place, PlugError, SaveError, Saved, SavedBoard,
+        Section, SerialPort, SerialTerminal, Signal, SlotDevice, Socket, SoundCard, StateError,
+        TSC_HZ, VirtioDirectory, VirtioDisk, VirtioEntropy, VirtioFiles, VirtioFunction,
+        VirtioPorts, VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal, Waiting,
+    };
+    pub use pc_board::{
+        ac97, disk_image, pci_config, virtio, virtio_9p, virtio_balloon, virtio_console, virtio_fs,
+        virtio_gpu, virtio_net, virtio_pci, virtio_scsi,
+    };
+}
+
+/// The engines that run the vCPUs, the emulator and KVM, with their settings and counters.
+pub mod engines {
+    pub use native_programs::{prepare_memory, user_stubs};
+    pub use pc_board::memory::ResidentMemory;
+    pub use x86_dbt::mmu::PagingObserver;
+
+    pub use crate::choice::Decision;
+    pub use crate::dbt::{
+        CpuModel, DbtCost, DbtEngine, DirectChecks, DirectCounters, DirectError, HotCode, IdleTime,
+        ThreadsError, V3Error,
+    };
+    pub use crate::engine::{Engine, MachineEngine};
+    #[cfg(feature = "kvm")]
+    pub use crate::kvm::ClusterCounters;
+    pub use crate::kvm::{Controllers, KvmEngine, KvmStateError};
+    pub use crate::lockstep::Lockstep;
+    pub use crate::machine::Pretranslator;
+    pub use crate::probe::Probe;
+    pub use crate::processors::{Schedule, ScheduleError, Switch};
+    pub use crate::stop::EngineError;
+}
+
+/// The VT-d IOMMU, and the assignment of a PCI function to the guest.
+pub mod iommu {
+    pub use pc_board::{
+        AssignError, AssignedConfig, AssignedCounts, AssignedDevice, CONFIGURATION, DeviceMemory,
+        DmaRange, IommuConfig, NoMemory, Signalling,
+    };
+    pub use vtd::iotlb::IotlbCounters;
+    pub use vtd::{Capabilities, Counters, Features};
+}
+
+/// Network adapters and their backends.
+pub mod network {
+    pub use pc_board::{
+        Adapter, AdapterKind, NetworkConfig, Tap, TapError, VirtioExits, VirtioPci, Wire,
+        e1000_function,
+    };
+    #[cfg(feature = "network")]
+    pub use pc_board::{
+        AddressError, ConnectionId, FromGuest, Nat, NatRequest, UserAddresses, UserNetwork,
+        UserNetworkCounts,
+    };
+}
+
+/// Record and replay, reverse execution, and replication to a backup.
+#[cfg(feature = "replay")]
+pub mod replay {
+    pub use crate::recorded::{
+        Divergence, LogSegment, Output, Recording, Replay, ReplayOutcome, Replicated,
+        ReverseOutcome, RunOutcome, SyncPoint, Travel, WithMachine, type_on_console,
+    };
+}

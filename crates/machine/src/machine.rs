@@ -63,7 +63,8 @@ impl Machine {
     }
 
     /// Returns a builder for a machine that starts in state `start` with existing `ram`, from a
-    /// [`Loader`](crate::kernel::Loader) or a [snapshot](crate::SavedMachine::allocate_ram).
+    /// [`Loader`](crate::kernel::Loader) or a
+    /// [snapshot](crate::snapshot::SavedMachine::allocate_ram).
     #[must_use]
     pub fn loaded(ram: Ram, start: StartState) -> MachineBuilder {
         MachineBuilder::new(Guest::Loaded(ram, start))

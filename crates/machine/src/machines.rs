@@ -30,8 +30,9 @@ use node::{Node, StepReport};
 /// the network and its seed, not on the host or the thread count.
 ///
 /// ```
-/// use machine::{Machine, Machines, greeting};
-/// use machine::virtual_lan::{Lan, Link};
+/// use machine::cluster::Machines;
+/// use machine::{Machine, greeting};
+/// use machine::cluster::virtual_lan::{Lan, Link};
 ///
 /// let lan = Lan::new(2, Link::default(), 7);
 /// let mut machines = Machines::new(lan, 1, |number| {

@@ -15,7 +15,7 @@ use x86_dbt::{Cpu, ExitReason, InvalidState, NativeTime, Platform, SavedCpu, Sta
 
 pub(crate) use parallel::Workers;
 pub(crate) use round_robin::Round;
-pub use schedule::{Switch, Turns, TurnsError};
+pub use schedule::{Schedule, ScheduleError, Switch};
 
 /// The vCPUs of one machine; index 0 is the BSP.
 #[derive(Debug)]
@@ -28,8 +28,8 @@ pub(crate) struct VcpuSet {
     round: Option<Round>,
     /// A vCPU index, and the tick count at which that vCPU must stop.
     step_target: Option<(usize, u64)>,
-    pub(crate) turns: Turns,
-    /// The slice length for [`Turns::Even`], in instructions.
+    pub(crate) turns: Schedule,
+    /// The slice length for [`Schedule::Even`], in instructions.
     even: u64,
     /// The log of vCPU switches, if enabled.
     pub(crate) switches: Option<Vec<Switch>>,
@@ -91,7 +91,7 @@ impl VcpuSet {
             stopped: 0,
             round: None,
             step_target: None,
-            turns: Turns::Even,
+            turns: Schedule::Even,
             even: schedule::DEFAULT_SLICE,
             switches: None,
         }

@@ -20,13 +20,13 @@ use crate::dbt::DbtEngine;
 use crate::snapshot::{MachineStateError, SavedMachine};
 use crate::stop::Stop;
 
-pub use bound::On;
+pub use bound::WithMachine;
 #[expect(deprecated, reason = "released programs have them")]
 pub use copies::{MachineCopy, Placed, StateCopy};
 pub use output_queue::Output;
 pub use replay::{Replay, ReplayOutcome};
 pub use replicated::{Divergence, LogSegment, Replicated, RunOutcome, SyncPoint};
-pub use reverse::{Back, Travel};
+pub use reverse::{ReverseOutcome, Travel};
 use wire::{EventLog, RecordedWire};
 
 /// Logs a machine's external inputs. All of them must pass through it: keys, buttons, and frames
@@ -67,7 +67,7 @@ impl Recording {
         type_on_console(board, bytes);
     }
 
-    /// Sends input to [COM4](crate::SerialPort::com4), if present.
+    /// Sends input to [COM4](crate::devices::SerialPort::com4), if present.
     pub fn type_on_com4(&mut self, engine: &mut DbtEngine, board: &mut Board, bytes: &[u8]) {
         self.record_idle_time(engine, board);
         let event = Event::Input { port: COM4, bytes };

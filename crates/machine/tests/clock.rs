@@ -3,7 +3,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use machine::{IdleTime, Machine, MachineBuilder, Stop, Wire, greeting};
+use machine::engines::IdleTime;
+use machine::network::Wire;
+use machine::{Machine, MachineBuilder, Stop, greeting};
 use vm_memory::{Bytes, GuestAddress};
 
 const HOUR: Duration = Duration::from_secs(3600);

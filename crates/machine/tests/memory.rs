@@ -4,8 +4,10 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use machine::devices::Section;
+use machine::snapshot::SavedMachine;
 use machine::vm_snapshot::{Memory, Snapshot};
-use machine::{Machine, SavedMachine, Section, greeting};
+use machine::{Machine, greeting};
 use vm_memory::{Bytes, GuestAddress};
 
 struct Counting;

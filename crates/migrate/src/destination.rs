@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use linux_guests::output::say;
 use live_migration::linux::{Channel, DestinationVmm, End, GuestRam, Receiver};
 use live_migration::{Accepts, Config, Section};
-use machine::{Engine, HotCode, Pretranslator};
+use machine::engines::{Engine, HotCode, Pretranslator};
 
 use crate::engine::EngineArg;
 use crate::guest::Guest;

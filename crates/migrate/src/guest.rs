@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use linux_guests::output::say;
+use machine::boot::StartState;
+use machine::engines::{Engine, HotCode, IdleTime, Pretranslator};
 use machine::kernel::{self, Ram};
-use machine::{
-    Engine, HotCode, IdleTime, Machine, Pretranslator, Running, SavedState, StartState, UserNetwork,
-};
+use machine::network::UserNetwork;
+use machine::snapshot::SavedState;
+use machine::{Machine, Running};
 
 use crate::engine::EngineArg;
 use crate::network::HostLink;

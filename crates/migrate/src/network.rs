@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
-use machine::{Section, StateError, Tap, Wire};
+use machine::devices::{Section, StateError};
+use machine::network::{Tap, Wire};
 
 /// Network options for the guest.
 #[derive(Clone, Debug, Default, Args)]

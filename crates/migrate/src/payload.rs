@@ -3,8 +3,8 @@
 use anyhow::{Context, Result};
 use linux_guests::initramfs::{Addressing, HostFiles, RamDisk};
 use linux_guests::{Flavour, Net, debian};
+use machine::boot::{PciRoot, StartState, acpi_tables};
 use machine::kernel::{ElfEntry, Guest, Loader, Ram};
-use machine::{PciRoot, StartState, acpi_tables};
 
 use crate::network::Address;
 use crate::shape::GuestConfig;

@@ -6,9 +6,12 @@ use anyhow::{Result, bail};
 use clap::Args;
 use linux_guests::initramfs::SHARE;
 use live_migration::disks::Disks;
-use machine::disk_image::{Access, DiskImage, SECTOR};
+use machine::Board;
+use machine::devices::disk_image::{Access, DiskImage, SECTOR};
+use machine::devices::{
+    AtaDisk, MovableImage, VirtioDirectory, VirtioDisk, VirtioShare, VirtioSlot,
+};
 use machine::kernel::Ram;
-use machine::{AtaDisk, Board, MovableImage, VirtioDirectory, VirtioDisk, VirtioShare, VirtioSlot};
 
 /// Storage options, the same at source and destination. File names may differ.
 #[derive(Clone, Debug, Default, Args)]

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use machine::disk_image::{Access, DiskImage, SECTOR};
+use machine::devices::disk_image::{Access, DiskImage, SECTOR};
 
 use crate::process::{Line, MigrateProcess};
 use crate::storage::Storage;

@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use machine::Board;
-use machine::virtio_balloon::{Statistic, Statistics};
+use machine::devices::virtio_balloon::{Statistic, Statistics};
 use serde_json::{Map, Value, json};
 
 /// Balloon state that the VM's thread shares with the monitor threads.

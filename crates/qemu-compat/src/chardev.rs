@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use linux_guests::output;
-use machine::virtio_console::Terminal;
+use machine::devices::virtio_console::Terminal;
 use rustix::net::Shutdown;
 
 use super::chardev_config::{Backend, ChardevConfig, Socket};

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use linux_guests::Net;
-use machine::disk_image::{Access, Format};
+use machine::devices::disk_image::{Access, Format};
 
 use crate::{QemuSettings, Sandbox};
 

@@ -1,7 +1,8 @@
 //! `isa-debug-exit`: an I/O port through which test guests exit with a code.
 
 use anyhow::{Context as _, Result};
-use machine::{Claims, Context, Outcome, Place, SlotDevice};
+use machine::Outcome;
+use machine::devices::{Claims, Context, Place, SlotDevice};
 
 use super::properties::Properties;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use linux_guests::output::{self, complain};
-use machine::Wire;
+use machine::network::Wire;
 use rustix::net::{Shutdown, sockopt};
 
 use super::chardev_config::{Address, Socket};

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use linux_guests::size;
-use machine::disk_image::Access;
+use machine::devices::disk_image::Access;
 
 use super::chardev_config::{Backend, ChardevConfig};
 use super::monitor::MonitorMode;

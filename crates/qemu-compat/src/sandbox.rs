@@ -156,7 +156,7 @@ mod tests {
     use std::process::Command;
     use std::thread;
 
-    use machine::user_stubs::Stub;
+    use machine::engines::user_stubs::Stub;
     use rustix::thread::{sched_getaffinity, sched_setaffinity};
     use test_support::require;
 

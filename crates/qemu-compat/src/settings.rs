@@ -5,9 +5,11 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use linux_guests::outside::Outside;
+use machine::Board;
+use machine::devices::virtio_console::{Port, Terminal};
+use machine::devices::{VirtioPorts, VirtioSlot};
 use machine::kernel::Ram;
-use machine::virtio_console::{Port, Terminal};
-use machine::{Board, UserAddresses, VirtioPorts, VirtioSlot};
+use machine::network::UserAddresses;
 
 use crate::chardev_config::Backend;
 use crate::monitor::MonitorMode;

@@ -1,6 +1,6 @@
 //! Minimal VGA text-mode registers. Small kernels move the cursor before they set up a serial port.
 
-use machine::{Claims, Context, Place, SlotDevice};
+use machine::devices::{Claims, Context, Place, SlotDevice};
 
 /// VGA CRT controller registers that read back their values. The text buffer is ordinary RAM.
 #[derive(Debug, Default)]

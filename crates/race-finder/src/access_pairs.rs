@@ -8,7 +8,7 @@
 
 use std::collections::HashMap;
 
-use machine::Switch;
+use machine::engines::Switch;
 
 /// A recorded access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use machine::DbtEngine;
+use machine::engines::DbtEngine;
 use machine::x86_dbt::debug::{WatchKind, WatchedAddress, Watchpoint};
 use machine::x86_dbt::{Cpu, Registers};
 

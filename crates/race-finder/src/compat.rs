@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use machine::{Machine, MachineStateError};
+use machine::Machine;
+use machine::snapshot::MachineStateError;
 
 use crate::{Delay, Detectors, Kernel, Location, Reproducer, Search, Symbols};
 

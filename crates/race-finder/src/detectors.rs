@@ -11,9 +11,10 @@ mod sleeps;
 
 use std::sync::Arc;
 
+use machine::engines::DbtEngine;
 use machine::x86_dbt::ExitReason;
 use machine::x86_dbt::debug::StopReason;
-use machine::{DbtEngine, Machine, Progress, Stop};
+use machine::{Machine, Progress, Stop};
 
 use crate::access_pairs::Access;
 use crate::bounds::{AllocatorCalls, BoundsTracker, is_object};

@@ -12,7 +12,9 @@ mod trials;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use machine::{Checkpoint, Machine, MachineStateError, Turns};
+use machine::Machine;
+use machine::engines::Schedule;
+use machine::snapshot::{Checkpoint, MachineStateError};
 
 use crate::access_pairs::{PairPlanner, PairTest};
 use crate::detectors::{DetectorState, Detectors, RunOutcome, Sleep, WatchMode};
@@ -176,7 +178,7 @@ impl Search {
                     }
                     None => (CHECKPOINT_INTERVAL, WatchMode::Allocations),
                 };
-                let turns = Turns::Seeded(self.seed);
+                let turns = Schedule::Seeded(self.seed);
                 self.run(machine, program, turns, instructions, watch_mode)?
             }
         };
@@ -226,7 +228,7 @@ impl Search {
         &mut self,
         machine: &mut Machine,
         program: &mut dyn Program,
-        turns: Turns,
+        turns: Schedule,
         instructions: u64,
         watch_mode: WatchMode,
     ) -> Result<Option<Reproducer>, MachineStateError> {
@@ -306,7 +308,7 @@ impl Search {
     fn roll_back(
         &mut self,
         machine: &mut Machine,
-        turns: &Turns,
+        turns: &Schedule,
         watch_mode: WatchMode,
     ) -> Result<(), MachineStateError> {
         machine.go_back(&self.checkpoint)?;

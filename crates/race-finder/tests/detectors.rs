@@ -2,8 +2,9 @@
 //! instructions.
 
 use iced_x86::code_asm::*;
+use machine::Machine;
+use machine::boot::StartState;
 use machine::kernel::Ram;
-use machine::{Machine, StartState};
 use race_finder::{Certainty, Detectors, Fault, Finding, RunOutcome};
 use vm_memory::{Bytes, GuestAddress};
 

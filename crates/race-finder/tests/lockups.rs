@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use iced_x86::code_asm::*;
+use machine::Machine;
+use machine::boot::StartState;
 use machine::kernel::{allocate_ram, write_boot_tables};
-use machine::{Machine, StartState};
 use race_finder::{Certainty, Detectors, Fault, Finding, Kernel, RunOutcome};
 use vm_memory::{Bytes, GuestAddress};
 

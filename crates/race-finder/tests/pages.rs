@@ -1,7 +1,8 @@
 //! Tests the detection of accesses to freed pages and unmapped addresses.
 
 use iced_x86::code_asm::*;
-use machine::{Machine, StartState};
+use machine::Machine;
+use machine::boot::StartState;
 use race_finder::{Certainty, Detectors, Fault, Finding, RunOutcome};
 
 use crate::common::{CODE, MEMSET, MODULE, OBJECT, PAGES, assemble_at, kernel};

@@ -2,7 +2,8 @@
 
 use std::process::Command;
 
-use machine::{Machine, StartState};
+use machine::Machine;
+use machine::boot::StartState;
 use race_finder::{
     Certainty, Environment, Fault, Finding, Landmark, Location, PatchProblem, Report, SourceFile,
     SourceLine, Sources,

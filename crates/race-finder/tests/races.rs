@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use iced_x86::code_asm::*;
-use machine::{Machine, StartState, Turns};
+use machine::Machine;
+use machine::boot::StartState;
+use machine::engines::Schedule;
 use race_finder::{Detectors, Fault, Finding, RunOutcome, ScheduleOutcome, Search};
 use vm_memory::{Bytes, GuestAddress};
 
@@ -92,7 +94,7 @@ fn shrunk_failure_is_reproducible_and_minimal() {
         .shrink(&mut machine, &mut (), &found)
         .unwrap()
         .unwrap();
-    let Turns::Until(preemption_points) = shrunk.found.turns.clone() else {
+    let Schedule::Until(preemption_points) = shrunk.found.turns.clone() else {
         panic!("{shrunk:?}");
     };
     let run = |machine: &mut Machine,
@@ -100,7 +102,7 @@ fn shrunk_failure_is_reproducible_and_minimal() {
                preemption_points: Vec<(u8, u64)>|
      -> Option<(Finding, u64)> {
         let again = race_finder::Reproducer {
-            turns: Turns::Until(preemption_points),
+            turns: Schedule::Until(preemption_points),
             ..shrunk.found.clone()
         };
         search.prepare_replay(machine, &again).unwrap();

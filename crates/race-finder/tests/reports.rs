@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use iced_x86::code_asm::*;
-use machine::{Machine, StartState};
+use machine::Machine;
+use machine::boot::StartState;
 use race_finder::{Kernel, ScheduleOutcome, Search};
 use vm_memory::{Bytes, GuestAddress};
 

@@ -7,11 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use linux_guests::Net;
 use linux_guests::output::say;
+use machine::boot::{PciRoot, StartState};
+use machine::devices::{Chipset, GenerationId};
+use machine::engines::{Engine, Lockstep, MachineEngine};
 use machine::kernel::{self, Ram};
-use machine::{
-    AdapterKind, Board, Chipset, Engine, GenerationId, Lockstep, Machine, MachineEngine,
-    NetworkConfig, PciRoot, StartState, StoredMachine, Tap, UserNetwork, Wire,
-};
+use machine::network::{AdapterKind, NetworkConfig, Tap, UserNetwork, Wire};
+use machine::snapshot::StoredMachine;
+use machine::{Board, Machine};
 use virtio_net::NetFeatures;
 
 use crate::config::{Check, Config, Forward, IommuArg, MachineArg};
@@ -145,7 +147,7 @@ impl BaseVm<'_> {
     fn build<E: MachineEngine + 'static>(
         &self,
         engine: E,
-        console: machine::Console,
+        console: machine::devices::Console,
         network: Option<NetworkConfig>,
     ) -> anyhow::Result<(E, Board)> {
         let Self {
@@ -332,7 +334,7 @@ pub(crate) fn prepare(
 fn firmware_files(config: &Config) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let console = (
         "etc/sercon-port".to_owned(),
-        machine::layout::COM1.to_le_bytes().to_vec(),
+        machine::boot::layout::COM1.to_le_bytes().to_vec(),
     );
     let rom = config
         .payload
@@ -347,7 +349,8 @@ fn firmware_files(config: &Config) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let order = order.map(|order| ("bootorder".to_owned(), order.into_bytes()));
     let tables = config.has_firmware_tables().then(|| {
         let iommu = config.devices.iommu.map(IommuArg::capabilities);
-        machine::describe(config.processor.cpus, PciRoot::Shown, iommu.as_ref()).firmware_files()
+        machine::boot::describe(config.processor.cpus, PciRoot::Shown, iommu.as_ref())
+            .firmware_files()
     });
     let tables = tables.into_iter().flatten();
     let files = std::iter::once(console).chain(rom).chain(order);

@@ -26,7 +26,7 @@ use std::ffi::OsString;
 
 use clap::parser::ValueSource;
 use clap::{Command, FromArgMatches, Parser, ValueEnum};
-use machine::Turns;
+use machine::engines::Schedule;
 use qemu_compat::QemuSettings;
 
 pub(crate) use choices::{
@@ -154,7 +154,7 @@ impl Config {
             let streams = name(streams.to_possible_value());
             hardware.push(format!("--streams={streams}"));
         }
-        if self.processor.turns != Turns::Even {
+        if self.processor.turns != Schedule::Even {
             hardware.push(format!("--turns={}", self.processor.turns));
         }
         if let Some(iommu) = self.devices.iommu {

@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, bail};
 use linux_guests::new_file::NewFile;
 use linux_guests::output::{self, complain};
-use machine::Engine;
+use machine::engines::Engine;
 
 use crate::config::Config;
 use crate::invocation::warn;

@@ -1,14 +1,15 @@
 //! Opens and attaches the optional devices, except the NIC.
 
 use anyhow::{Context, bail};
-use machine::disk_image::{Backing, DiskImage, MovableImage, Options};
-use machine::kernel::Ram;
-use machine::virtio_balloon::BalloonFeatures;
-use machine::virtio_scsi::ScsiDisk;
-use machine::{
-    AtaDisk, Board, SerialPort, SerialTerminal, VirtioDisk, VirtioEntropy, VirtioScsiDisks,
-    VirtioSlot, VirtioTerminal,
+use machine::Board;
+use machine::devices::disk_image::{Backing, DiskImage, MovableImage, Options};
+use machine::devices::virtio_balloon::BalloonFeatures;
+use machine::devices::virtio_scsi::ScsiDisk;
+use machine::devices::{
+    AtaDisk, SerialPort, SerialTerminal, VirtioDisk, VirtioEntropy, VirtioScsiDisks, VirtioSlot,
+    VirtioTerminal,
 };
+use machine::kernel::Ram;
 use qemu_compat::{Chardev, DebugExit, VgaRegisters, VirtioSerial};
 
 use crate::config::{Bus, Check, Config, ConsoleArg, Resolution, StreamsArg};

@@ -1,7 +1,8 @@
 //! Reports host I/O errors on disk images and shared directories. The guest sees only a failed
 //! request.
 
-use machine::{Board, DeviceFailure, VirtioDirectory};
+use machine::Board;
+use machine::devices::{DeviceFailure, VirtioDirectory};
 
 use crate::config::{Bus, StorageArgs};
 use crate::invocation::inform_on_new_line;

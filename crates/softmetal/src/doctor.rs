@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 
 use cli_output::println;
 use linux_guests::{cache, debian, limits};
-use machine::Probe;
+use machine::engines::Probe;
 use vmm_sandbox::{Landlock, Sandbox};
 
 use crate::{native, sandbox};

@@ -1,6 +1,6 @@
 //! The embedded guest: 64-bit code that computes a checksum, prints the verdict, and powers off.
 
-use machine::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
+use machine::boot::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 
 /// Its approximate instruction count, in millions.
 pub(crate) const MILLIONS: u32 = 50;

@@ -4,12 +4,12 @@ use std::sync::OnceLock;
 
 use anyhow::bail;
 use linux_guests::output::{complain, say};
+use machine::EngineChoice;
+use machine::boot::StartState;
+use machine::devices::Chipset;
+use machine::engines::{Controllers, CpuModel, DbtEngine, Decision, Engine, KvmEngine, Probe};
 use machine::x86_dbt::cpuid::RandomSource;
 use machine::x86_dbt::vmm::ClusterPolicy;
-use machine::{
-    Chipset, Controllers, CpuModel, DbtEngine, Decision, Engine, EngineChoice, KvmEngine, Probe,
-    StartState,
-};
 use vm_memory::GuestMemoryMmap;
 
 use crate::config::{Config, CpuArg, CpuArgs, DirectArg, EngineArg};

@@ -9,7 +9,8 @@ use crossterm::terminal;
 pub(crate) use linux_guests::gdb::Left;
 use linux_guests::gdb::{self, Screen, Way};
 use linux_guests::output::say;
-use machine::{Engine, Replay, Travel};
+use machine::engines::Engine;
+use machine::replay::{Replay, Travel};
 
 use crate::config::Config;
 use crate::console::Console;

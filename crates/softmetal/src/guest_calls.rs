@@ -1,6 +1,6 @@
 //! Reads the arguments of a guest's system call, at which the emulator has stopped.
 
-use machine::DbtEngine;
+use machine::engines::DbtEngine;
 use machine::x86_dbt::Cpu;
 
 pub(crate) fn vcpu(engine: &mut DbtEngine, number: usize) -> &mut Cpu {

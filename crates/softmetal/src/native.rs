@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use linux_guests::output::say;
+use machine::engines::{DbtEngine, Engine, user_stubs};
 use machine::kernel::{self, LoadError, Ram};
-use machine::{DbtEngine, Engine, user_stubs};
 use rustix::process::{Resource, getrlimit};
 use vmm_sandbox::Landlock;
 

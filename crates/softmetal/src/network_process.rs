@@ -13,7 +13,8 @@ use std::{env, mem};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use linux_guests::outside::Outside;
-use machine::{Section, StateError, Wire};
+use machine::devices::{Section, StateError};
+use machine::network::Wire;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;

@@ -10,8 +10,10 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use linux_guests::output::say;
 use linux_guests::{Flavour, debian, host};
+use machine::boot::{PciRoot, StartState};
+use machine::devices::{Chipset, VirtioDirectory};
 use machine::kernel::{self, ElfEntry, Format, Guest, GuestError, KernelImage, LoadError, Loader};
-use machine::{Chipset, PciRoot, StartState, StoredMachine, VirtioDirectory};
+use machine::snapshot::StoredMachine;
 use sha2::{Digest, Sha256};
 
 use crate::config::{Config, GuestArg, IommuArg, Origin, PayloadArgs};
@@ -102,7 +104,7 @@ impl Payload {
                 machine::x86_dbt::Ram::prefer_huge_pages(&ram);
                 let acpi = (chipset == Chipset::Acpi).then(|| {
                     let capabilities = iommu.map(IommuArg::capabilities);
-                    let tables = machine::describe(processors, pci, capabilities.as_ref());
+                    let tables = machine::boot::describe(processors, pci, capabilities.as_ref());
                     if has_generation_id {
                         tables.with_generation_id().bytes()
                     } else {
@@ -124,7 +126,7 @@ impl Payload {
                     Some(screen) => loader.with_screen(screen),
                     None => loader,
                 };
-                machine::prepare_memory(&ram, &loader.places(&ram));
+                machine::engines::prepare_memory(&ram, &loader.places(&ram));
                 let start = loader.load(&ram).map_err(with_memory_advice)?;
                 Ok((ram, start))
             }

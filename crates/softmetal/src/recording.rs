@@ -9,8 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use linux_guests::new_file::NewFile;
 use linux_guests::output::say;
+use machine::engines::{DbtEngine, Engine};
+use machine::network::Wire;
+use machine::replay::{Recording, Replay, ReplayOutcome};
 use machine::vm_replay::{Ending, Header};
-use machine::{Board, DbtEngine, Engine, Played, Recording, Replay, Stop, Wire};
+use machine::{Board, Stop};
 
 use crate::config::{Config, NetworkArgs, StateArgs};
 use crate::gdb::{self, Left};
@@ -88,7 +91,7 @@ impl InputMode {
             (Self::Recorded(log), Engine::Dbt(engine)) => {
                 log.recording.type_in(engine, board, bytes);
             }
-            _ => machine::type_on_console(board, bytes),
+            _ => machine::replay::type_on_console(board, bytes),
         }
     }
 
@@ -234,7 +237,7 @@ fn play_all(session: &mut Session, state: &StateArgs) -> Result<(String, bool)> 
         };
         let played = replay.run_to(engine, &mut session.board, part)?;
         session.media.capture(&mut session.board);
-        if played != Played::Paused || engine.ticks() >= until {
+        if played != ReplayOutcome::Paused || engine.ticks() >= until {
             return Ok(verdict(played, replay, (begin, engine.ticks())));
         }
     }
@@ -248,14 +251,16 @@ fn ticks(session: &Session) -> Result<u64> {
 }
 
 /// Describes the result of a replay, and whether it matches the recording.
-fn verdict(played: Played, replay: &Replay, (begin, now): (u64, u64)) -> (String, bool) {
+fn verdict(played: ReplayOutcome, replay: &Replay, (begin, now): (u64, u64)) -> (String, bool) {
     let so_far = format!("played {now} instructions");
     match played {
-        Played::End { same: Some(true) } => (format!("{so_far} to the same final state"), true),
-        Played::End { same: Some(false) } => {
+        ReplayOutcome::End { same: Some(true) } => {
+            (format!("{so_far} to the same final state"), true)
+        }
+        ReplayOutcome::End { same: Some(false) } => {
             (format!("{so_far}, and the final state differs"), false)
         }
-        Played::End { same: None } => match replay.ending() {
+        ReplayOutcome::End { same: None } => match replay.ending() {
             Ending::Complete => (so_far, true),
             Ending::Cut if now > begin => (
                 format!("{so_far}; the recording was cut off there, and has no final state"),
@@ -267,11 +272,11 @@ fn verdict(played: Played, replay: &Replay, (begin, now): (u64, u64)) -> (String
             ),
             damaged => (format!("{so_far}, and no more: {damaged}"), false),
         },
-        Played::Stopped(stop) => (
+        ReplayOutcome::Stopped(stop) => (
             format!("the guest ended ({stop:?}) earlier than in the recording"),
             false,
         ),
-        Played::Diverged { ticks } => (
+        ReplayOutcome::Diverged { ticks } => (
             format!("the replay diverges from the recording near instruction {ticks}"),
             false,
         ),

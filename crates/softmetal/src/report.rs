@@ -8,7 +8,9 @@ mod translator;
 use std::time::Duration;
 
 use linux_guests::output::say;
-use machine::{Board, ClusterCounters, Counters, DbtCost, Engine, IotlbCounters};
+use machine::Board;
+use machine::engines::{ClusterCounters, DbtCost, Engine};
+use machine::iommu::{Counters, IotlbCounters};
 
 use crate::console::Console;
 use crate::invocation::inform;

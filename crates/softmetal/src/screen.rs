@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
 use machine::Board;
+use machine::devices::virtio_gpu;
 use machine::kernel::{Ram, Screen};
-use machine::virtio_gpu;
 use qemu_compat::write_png;
 
 use crate::config::{Config, DeviceArgs};

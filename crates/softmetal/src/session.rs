@@ -12,7 +12,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use machine::{Board, Engine, Outcome, Stop};
+use machine::engines::Engine;
+use machine::{Board, Outcome, Stop};
 use qemu_compat::HostResources;
 
 use crate::config::{Config, ConsoleArg, CpuArgs, StreamsArg};

@@ -6,10 +6,11 @@ use std::sync::atomic::AtomicBool;
 use anyhow::{Context, Result, bail};
 use linux_guests::initramfs::{SHARE, TOOLS};
 use linux_guests::{debian, share};
+use machine::Board;
+use machine::devices::virtio_9p::{Folder, Owner};
+use machine::devices::virtio_fs::{Directory, Guest, ReadOnlyFolder, View};
+use machine::devices::{VirtioDirectory, VirtioFiles, VirtioShare, VirtioSlot};
 use machine::kernel::Ram;
-use machine::virtio_9p::{Folder, Owner};
-use machine::virtio_fs::{Directory, Guest, ReadOnlyFolder, View};
-use machine::{Board, VirtioDirectory, VirtioFiles, VirtioShare, VirtioSlot};
 
 use crate::config::{Config, Mode, ShareProtocol};
 

@@ -11,9 +11,10 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::Parser;
 use linux_guests::new_file::NewFile;
 use linux_guests::output::say;
-use machine::{
-    Board, Engine, GenerationId, MachineStateError, SaveError, SavedMachine, Section, StoredMachine,
-};
+use machine::Board;
+use machine::devices::{GenerationId, SaveError, Section};
+use machine::engines::Engine;
+use machine::snapshot::{MachineStateError, SavedMachine, StoredMachine};
 
 use crate::config::{Config, StorageArgs};
 use crate::payload;

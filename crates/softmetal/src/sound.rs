@@ -5,7 +5,7 @@ mod speaker;
 
 use anyhow::Result;
 use machine::Board;
-use machine::ac97::Ac97;
+use machine::devices::ac97::Ac97;
 use pc_devices::I8254;
 
 use crate::config::DeviceArgs;

@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Result, bail};
 use linux_guests::initramfs::Streams;
+use machine::Board;
+use machine::devices::{SerialPort, VirtioSlot, VirtioTerminal};
 use machine::kernel::Ram;
-use machine::{Board, SerialPort, VirtioSlot, VirtioTerminal};
 
 use crate::config::{Config, ConsoleArg, StreamsArg};
 use crate::console::{Channel, Console};
@@ -96,7 +97,7 @@ pub(crate) fn attach(
     console: Option<&Console>,
     status: &GuestStatus,
 ) -> Result<()> {
-    let to = |line| -> machine::Console {
+    let to = |line| -> machine::devices::Console {
         match console {
             Some(console) => Box::new(console.line(line)),
             None => Box::new(io::sink()),
@@ -113,7 +114,7 @@ pub(crate) fn attach(
         board.add(SerialPort::com2(to(Channel::Output)))?;
         board.add(SerialPort::com3(to(Channel::Errors)))?;
     }
-    let reported: machine::Console = match console {
+    let reported: machine::devices::Console = match console {
         Some(_) => Box::new(status.clone()),
         None => Box::new(io::sink()),
     };
@@ -122,7 +123,7 @@ pub(crate) fn attach(
 }
 
 /// Creates a virtio console.
-pub(crate) fn terminal(config: &Config, output: machine::Console) -> VirtioTerminal {
+pub(crate) fn terminal(config: &Config, output: machine::devices::Console) -> VirtioTerminal {
     let terminal = VirtioTerminal::new(output);
     match config.has_late_interrupts() {
         true => terminal.with_late_interrupts(),

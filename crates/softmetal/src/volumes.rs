@@ -12,7 +12,7 @@ use std::os::unix::fs::FileTypeExt;
 use anyhow::{Result, bail};
 use linux_guests::debian::Files;
 use linux_guests::output::say;
-use machine::disk_image::{Access, DiskImage, Options, SECTOR};
+use machine::devices::disk_image::{Access, DiskImage, Options, SECTOR};
 
 use crate::config::{Bus, DiskConfig, RootArg, Tag};
 use file_system::FileSystem;

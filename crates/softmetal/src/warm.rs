@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use linux_guests::output::say;
-use machine::StoredMachine;
+use machine::snapshot::StoredMachine;
 
 use crate::config::{Config, Profile, StreamsArg};
 use crate::private_cache::PrivateCache;

@@ -9,7 +9,7 @@ use e1000::registers::*;
 use iced_x86::code_asm::*;
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian};
-use machine::layout::NETWORK_MEMORY;
+use machine::boot::layout::NETWORK_MEMORY;
 use test_support::require;
 
 use crate::common::{BOOT, RunOutput, TempFile, boot, kernel, print};

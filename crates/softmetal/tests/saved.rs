@@ -3,9 +3,10 @@
 
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian};
-use machine::disk_image::DiskImage;
+use machine::devices::disk_image::DiskImage;
+use machine::devices::{VirtioDisk, VirtioEntropy, VirtioSlot};
 use machine::kernel::KernelImage;
-use machine::{Machine, MachineBuilder, VirtioDisk, VirtioEntropy, VirtioSlot};
+use machine::{Machine, MachineBuilder};
 use test_support::require;
 
 /// Snapshots per run. `SAVED_POINTS` overrides it for longer tests.
@@ -103,7 +104,9 @@ fn long_snapshots_are_transparent_with_four_vcpus_and_an_e1000() {
     };
     let build = || {
         let builder = guest.builder().processors(4);
-        let machine = builder.adapter(machine::AdapterKind::E1000).build();
+        let machine = builder
+            .adapter(machine::network::AdapterKind::E1000)
+            .build();
         machine.unwrap()
     };
     compare(build, 0x2545_f491_4f6c_dd1d);

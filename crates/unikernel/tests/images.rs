@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use example_unikernels::image::Image;
 use example_unikernels::{allocators, graph, systems};
-use machine::disk_image::{Access, DiskImage};
-use machine::{Machine, MachineBuilder, VirtioDisk, VirtioSlot};
+use machine::devices::disk_image::{Access, DiskImage};
+use machine::devices::{VirtioDisk, VirtioSlot};
+use machine::{Machine, MachineBuilder};
 use shfs::{HostFile, Store};
 
 fn machine(image: &Image, command_line: &str) -> Machine {

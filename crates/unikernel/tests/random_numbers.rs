@@ -8,8 +8,9 @@ use example_unikernels::image::Image;
 use example_unikernels::on_demand::{Front, Policy};
 use example_unikernels::process;
 use example_unikernels::program::Program;
+use machine::Machine;
+use machine::boot::StartState;
 use machine::kernel::allocate_ram;
-use machine::{Machine, StartState};
 use test_support::require;
 
 const MEMORY: u64 = 64 << 20;

@@ -16,7 +16,9 @@ use example_unikernels::rates::rates;
 use example_unikernels::{kv, web};
 use linux_guests::initramfs::quoted;
 use linux_guests::outside::Outside;
-use machine::{Chipset, Engine, KvmEngine, Stop};
+use machine::Stop;
+use machine::devices::Chipset;
+use machine::engines::{Engine, KvmEngine};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Server {

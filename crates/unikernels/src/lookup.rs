@@ -9,7 +9,8 @@ use comfy_table::{Table, presets};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::server::with_disk;
 use linux_guests::{Flavour, debian};
-use machine::{Machine, VirtioDisk, VirtioSlot};
+use machine::Machine;
+use machine::devices::{VirtioDisk, VirtioSlot};
 use shfs::{HostFile, Store};
 
 use crate::image::Image;

@@ -11,8 +11,10 @@ use anyhow::{Context, Result};
 use comfy_table::{Table, presets};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
+use machine::boot::{PciRoot, acpi_tables};
+use machine::iommu::Capabilities;
 use machine::kernel::{self, ElfEntry, Guest, KernelImage, Loader};
-use machine::{Capabilities, Machine, MachineBuilder, PciRoot, acpi_tables};
+use machine::{Machine, MachineBuilder};
 use serde_json::json;
 use tempfile::NamedTempFile;
 

@@ -8,7 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use example_support::cli;
-use machine::{Machine, Section, greeting};
+use machine::devices::Section;
+use machine::{Machine, greeting};
 use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");

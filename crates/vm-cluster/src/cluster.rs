@@ -3,8 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use machine::virtual_lan::{Fault, Lan, SplitMix64};
-use machine::{ClusterCheckpoint, Machine, Machines};
+use machine::Machine;
+use machine::cluster::virtual_lan::{Fault, Lan, SplitMix64};
+use machine::cluster::{ClusterCheckpoint, Machines};
 
 use crate::clients::ClientHistory;
 use crate::disks::LossyDisk;
@@ -295,7 +296,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 mod tests {
     use std::collections::BTreeSet;
 
-    use machine::virtual_lan::Link;
+    use machine::cluster::virtual_lan::Link;
     use test_support::require;
 
     use super::*;

@@ -4,11 +4,12 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crash_disk::CrashDisk;
-use machine::disk_image::{BLOCK, Disk, DiskImage};
+use machine::Board;
+use machine::cluster::virtual_lan::SplitMix64;
+use machine::devices::disk_image::{BLOCK, Disk, DiskImage};
+use machine::devices::virtio::{Backed, Backend};
+use machine::devices::{PlugError, Section, StateError, VirtioSlot};
 use machine::kernel::Ram;
-use machine::virtio::{Backed, Backend};
-use machine::virtual_lan::SplitMix64;
-use machine::{Board, PlugError, Section, StateError, VirtioSlot};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use virtio_blk::{BlkConfig, BlkState, VirtioBlk};
@@ -113,7 +114,7 @@ pub const BLOCK_SECTORS: u32 = 8;
 
 #[cfg(test)]
 mod tests {
-    use machine::disk_image::SECTOR;
+    use machine::devices::disk_image::SECTOR;
 
     use super::*;
 

@@ -3,9 +3,11 @@
 use std::io;
 
 use linearizability::ReturnsBeforeInvoked;
+use machine::cluster::ClusterCheckpointError;
+use machine::cluster::virtual_lan::NoSuchPort;
 use machine::kernel::LoadError;
-use machine::virtual_lan::NoSuchPort;
-use machine::{BuildError, ClusterCheckpointError, MachineStateError, RunningError, Unfinished};
+use machine::snapshot::MachineStateError;
+use machine::{BuildError, RunningError, Unfinished};
 
 /// The result of building or running a cluster.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use linux_guests::gdb::{Left, Screen, Server, Way, debug};
 use linux_guests::output;
-use machine::Machines;
-use machine::virtual_lan::Fault;
+use machine::cluster::Machines;
+use machine::cluster::virtual_lan::Fault;
 
 use crate::error::{Error, ParseError, Result};
 

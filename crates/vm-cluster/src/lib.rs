@@ -19,7 +19,7 @@ pub use disks::BLOCK_SECTORS;
 pub use error::{Error, ParseError, Result};
 pub use gdb::GdbStop;
 pub use guests::{BEGIN_MARKER, Guests, Software};
-pub use machine::virtual_lan;
+pub use machine::cluster::virtual_lan;
 pub use report::html_report;
 pub use run::{LogLine, Run};
 pub use schedule::{NodeFault, Schedule, ScheduledFault};

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use machine::virtual_lan::Counters;
-use machine::{Machines, Stop};
+use machine::Stop;
+use machine::cluster::Machines;
+use machine::cluster::virtual_lan::Counters;
 
 use crate::clients::{ClientHistory, ClientOperation, Verdict};
 use crate::guests::{BEGIN_MARKER, END_MARKER};

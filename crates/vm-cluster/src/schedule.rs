@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use machine::virtual_lan::{Effect, Fault, Lan, Links, SplitMix64};
+use machine::cluster::virtual_lan::{Effect, Fault, Lan, Links, SplitMix64};
 
 use crate::error::{Error, ParseError, Result};
 

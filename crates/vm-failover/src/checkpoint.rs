@@ -5,8 +5,8 @@ use std::mem;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use machine::replay::{LogSegment, Output};
 use machine::vm_replay::{Pos, Progress};
-use machine::{LogSegment, Output};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
@@ -126,7 +126,8 @@ impl Checkpoint {
 
 #[cfg(test)]
 mod tests {
-    use machine::{StartState, kernel};
+    use machine::boot::StartState;
+    use machine::kernel;
 
     use super::*;
     use crate::network::{Cable, Hub};

@@ -12,10 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use live_migration::PageSet;
-use machine::disk_image::{Access, BLOCK, Disk, DiskImage, Format, SECTOR};
+use machine::Board;
+use machine::devices::disk_image::{Access, BLOCK, Disk, DiskImage, Format, SECTOR};
+use machine::devices::virtio::{Backed, Backend};
+use machine::devices::{PlugError, Section, StateError, VirtioSlot};
 use machine::kernel::Ram;
-use machine::virtio::{Backed, Backend};
-use machine::{Board, PlugError, Section, StateError, VirtioSlot};
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 use twox_hash::XxHash3_64;

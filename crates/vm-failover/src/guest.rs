@@ -4,13 +4,15 @@ use std::hash::Hasher;
 use std::time::Duration;
 
 use anyhow::Result;
-use machine::disk_image::{Disk, SECTOR};
+use machine::Machine;
+use machine::boot::StartState;
+use machine::devices::Section;
+use machine::devices::disk_image::{Disk, SECTOR};
+use machine::engines::IdleTime;
 use machine::kernel::Ram;
+use machine::replay::{Divergence, LogSegment, Output, Replicated, RunOutcome, SyncPoint};
+use machine::snapshot::{SavedMachine, SavedState};
 use machine::vm_replay::{Header, Progress};
-use machine::{
-    Divergence, IdleTime, LogSegment, Machine, Output, Replicated, RunOutcome, SavedMachine,
-    SavedState, Section, StartState, SyncPoint,
-};
 use twox_hash::XxHash3_64;
 use vm_memory::{Address, Bytes, GuestMemoryBackend, GuestMemoryRegion};
 

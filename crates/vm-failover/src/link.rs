@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 
-use machine::Section;
+use machine::devices::Section;
 use machine::vm_replay::{Ack, Progress};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use machine::Wire;
+use machine::network::Wire;
 
 /// Received frames, and when they arrived.
 #[derive(Debug, Default)]

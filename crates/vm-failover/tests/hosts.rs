@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use machine::{StartState, kernel};
+use machine::boot::StartState;
+use machine::kernel;
 use vm_failover::network::{Cable, Hub};
 use vm_failover::{Event, Faults, Host, Loaded, Observer, Pair};
 

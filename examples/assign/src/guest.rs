@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use linux_guests::scripted::{Console, Scripted};
+use machine::boot::StartState;
+use machine::engines::{Engine, IdleTime};
+use machine::iommu::{AssignedConfig, AssignedCounts, AssignedDevice, Capabilities, Features};
 use machine::kernel::{self, Ram};
-use machine::{
-    AssignedConfig, AssignedCounts, AssignedDevice, Capabilities, Engine, EngineChoice, Features,
-    IdleTime, Machine, Outcome, StartState, Stop,
-};
+use machine::{EngineChoice, Machine, Outcome, Stop};
 
 /// Configuration of a guest.
 #[derive(Clone, Debug)]

@@ -16,7 +16,9 @@ use comfy_table::Table;
 use example_assign::{DmaWay, Guest, Report, VfioPciDevice, VfioUserDevice, serve};
 use linux_guests::Net;
 use linux_guests::scripted::{self, Scripted};
-use machine::{AssignedDevice, EngineChoice, NoMemory, Tap, UserNetwork, Wire};
+use machine::EngineChoice;
+use machine::iommu::{AssignedDevice, NoMemory};
+use machine::network::{Tap, UserNetwork, Wire};
 
 /// Assigns a device to a guest: one in another process through vfio-user, or one of the host's
 /// through VFIO.
@@ -144,7 +146,7 @@ fn wire(tap: Option<&str>) -> Result<Box<dyn Wire>> {
 fn probe(socket: &Path) -> Result<()> {
     let mut device = VfioUserDevice::connect(socket, Guest::ram()?, DmaWay::Mapped)?;
     let mut id = [0; 4];
-    device.read(machine::CONFIGURATION, 0, &mut id, &NoMemory)?;
+    device.read(machine::iommu::CONFIGURATION, 0, &mut id, &NoMemory)?;
     let [a, b, c, d] = id;
     println!(
         "{:04x}:{:04x}",

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use e1000::{Compat, E1000, E1000Config};
-use machine::Wire;
+use machine::network::Wire;
 use pci_config::{ConfigSpace, InterruptPin, Msi};
 use vfio_user_protocol::linux::{ClientMemory, Function, Rejected};
 use vfio_user_protocol::{Device, IrqInfo, RegionInfo, irq, region};
@@ -146,7 +146,7 @@ fn config() -> E1000Config {
 }
 
 fn function() -> ConfigSpace {
-    let mut space = machine::e1000_function();
+    let mut space = machine::network::e1000_function();
     Msi::add(&mut space, 1).expect("room for a capability");
     space.set_interrupt_pin(InterruptPin::A);
     space

@@ -4,7 +4,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use machine::Wire;
+use machine::network::Wire;
 use vfio_user_protocol::linux::{DmaCounts, Session};
 
 use crate::nic::Nic;

@@ -11,7 +11,8 @@ use std::thread::{self, JoinHandle};
 
 use anyhow::Result;
 use example_assign::{DmaCounts, DmaWay, Guest, Nic, VfioUserDevice};
-use machine::{AssignedDevice, CONFIGURATION, NoMemory, Signalling, UserNetwork};
+use machine::iommu::{AssignedDevice, CONFIGURATION, NoMemory, Signalling};
+use machine::network::UserNetwork;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create};
 use vfio_user::Client;
@@ -245,7 +246,7 @@ fn our_client_uses_third_party_server() {
     assert_eq!(bytes, [0xfe, 0xfd, 0xfc, 0xfb]);
     device.poll(&mut vectors, &NoMemory).unwrap();
     assert_eq!(vectors, [0]);
-    let range = machine::DmaRange {
+    let range = machine::iommu::DmaRange {
         iova: 0x1000,
         address: 0x2000,
         size: 0x1000,
@@ -254,7 +255,7 @@ fn our_client_uses_third_party_server() {
     };
     device.map(&range).unwrap();
     device
-        .map(&machine::DmaRange {
+        .map(&machine::iommu::DmaRange {
             iova: 0x5000,
             ..range
         })

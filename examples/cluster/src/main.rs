@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use linux_guests::output;
-use machine::virtual_lan::{Lan, Link};
+use machine::cluster::virtual_lan::{Lan, Link};
 use vm_cluster::{Cluster, Guests, LogLine, Run, Scenario, Verdict};
 
 use args::{Args, Plan};

@@ -12,7 +12,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use linux_guests::output;
-use machine::{Machine, SavedMachine};
+use machine::Machine;
+use machine::snapshot::SavedMachine;
 use vm_cluster::Software;
 
 use site::Site;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use linux_guests::output;
-use machine::Machines;
-use machine::virtual_lan::{Lan, Link};
+use machine::cluster::Machines;
+use machine::cluster::virtual_lan::{Lan, Link};
 use vm_cluster::{Guests, Software};
 
 use independent::IndependentVms;

@@ -10,10 +10,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crash_disk::{CrashDisk, Recorded, Step};
-use machine::disk_image::{Disk, DiskImage, SECTOR};
-use machine::virtio::{Backed, Backend};
-use machine::virtual_lan::{Lan, Link, SplitMix64};
-use machine::{MachineBuilder, Machines, Section, StateError, VirtioSlot};
+use machine::MachineBuilder;
+use machine::cluster::Machines;
+use machine::cluster::virtual_lan::{Lan, Link, SplitMix64};
+use machine::devices::disk_image::{Disk, DiskImage, SECTOR};
+use machine::devices::virtio::{Backed, Backend};
+use machine::devices::{Section, StateError, VirtioSlot};
 use test_support::require;
 use virtio_blk::{BlkConfig, VirtioBlk};
 use vm_cluster::{BEGIN_MARKER, BLOCK_SECTORS, Guests, Software};

@@ -10,7 +10,7 @@ use chandy_lamport::{Directory, KeyGroups, Keyed, KeyedTree, Storage, Trees};
 use crash_disk::Step;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use linux_guests::{Packed, ext4};
-use machine::virtual_lan::SplitMix64;
+use machine::cluster::virtual_lan::SplitMix64;
 use test_support::require;
 use vm_cluster::Software;
 

@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
+use machine::engines::MachineEngine;
 use machine::kernel::KernelImage;
-use machine::{Machine, MachineBuilder, MachineEngine};
+use machine::{Machine, MachineBuilder};
 
 /// Printed by the nested guest before its measured commands.
 pub const BEGIN: &str = "measured: begin";

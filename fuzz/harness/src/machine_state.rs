@@ -8,12 +8,16 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use arbitrary::{Result, Unstructured};
-use machine::kernel::{self, ElfEntry, Guest, Loader};
-use machine::x86_dbt::{Clock, InterruptSource, Mmio, PortIo};
-use machine::{
-    AdapterKind, Capabilities, CpuModel, Machine, SavedState, UserNetwork, VirtioDisk,
-    VirtioEntropy, VirtioShare, VirtioSlot, VirtioTerminal, disk_image, greeting, virtio_9p,
+use machine::devices::{
+    VirtioDisk, VirtioEntropy, VirtioShare, VirtioSlot, VirtioTerminal, disk_image, virtio_9p,
 };
+use machine::engines::CpuModel;
+use machine::iommu::Capabilities;
+use machine::kernel::{self, ElfEntry, Guest, Loader};
+use machine::network::{AdapterKind, UserNetwork};
+use machine::snapshot::SavedState;
+use machine::x86_dbt::{Clock, InterruptSource, Mmio, PortIo};
+use machine::{Machine, greeting};
 use virtio_net::NetFeatures;
 
 use crate::Reached;

@@ -10,11 +10,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use linux_images::internal::ErrorContext;
+use machine::boot::StartState;
+use machine::devices::{Chipset, PlugError, VirtioDirectory, VirtioSlot};
+use machine::engines::{CpuModel, DbtEngine};
 use machine::kernel::{self, Ram};
-use machine::{
-    Board, Chipset, CpuModel, DbtEngine, ForkPoint, Machine, PlugError, SavedMachine, StartState,
-    Stop, VirtioDirectory, VirtioSlot,
-};
+use machine::snapshot::{ForkPoint, SavedMachine};
+use machine::{Board, Machine, Stop};
 
 use super::system::{System, is_on_tmpfs};
 use crate::output::say;

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use linux_images::internal::ErrorContext;
+use machine::devices::Section;
 use machine::kernel::KernelImage;
-use machine::{Machine, MachineBuilder, Section};
+use machine::{Machine, MachineBuilder};
 
 use crate::initramfs::{self, Addressing, RamDisk};
 use crate::new_file::NewFile;

@@ -10,9 +10,12 @@ use gdbstub::common::{Signal, Tid};
 use gdbstub::stub::MultiThreadStopReason;
 use gdbstub::target::ext::base::reverse_exec::ReplayLogPosition;
 use gdbstub::target::ext::breakpoints::WatchKind;
+use machine::engines::DbtEngine;
+use machine::replay::{Replay, ReplayOutcome, ReverseOutcome, Travel};
+use machine::snapshot::MachineStateError;
 use machine::x86_dbt::debug::{StopReason, WatchedAddress, Watchpoint};
 use machine::x86_dbt::{self, Cpu};
-use machine::{Back, Board, DbtEngine, MachineStateError, Outcome, Played, Replay, Stop, Travel};
+use machine::{Board, Outcome, Stop};
 
 use super::{Screen, Way};
 use crate::Error;
@@ -130,10 +133,10 @@ impl<'s> DebugTarget<'s> {
             }
             Resume::Back => {
                 Ok(match self.back_to_stop()? {
-                    Back::Stop(reason) => Some(self.stopped(reason)),
-                    Back::Begin => Some(BEGIN),
+                    ReverseOutcome::Stop(reason) => Some(self.stopped(reason)),
+                    ReverseOutcome::Begin => Some(BEGIN),
                     // The event loop handles the input that interrupted the search.
-                    Back::Enough => None,
+                    ReverseOutcome::Enough => None,
                 })
             }
         }
@@ -146,7 +149,7 @@ impl<'s> DebugTarget<'s> {
     }
 
     /// Runs backwards to a breakpoint or watchpoint, unless gdb interrupts or disconnects.
-    fn back_to_stop(&mut self) -> Result<Back, Failure> {
+    fn back_to_stop(&mut self) -> Result<ReverseOutcome, Failure> {
         let connection = Rc::clone(&self.connection);
         self.with_output_muted(|travel, engine, board| {
             travel.back_to_stop_unless(engine, board, &mut || has_pending_input(&connection))
@@ -170,10 +173,10 @@ impl<'s> DebugTarget<'s> {
         self.screen.print(&self.board.take_debug_output());
         self.furthest = self.furthest.max(self.engine.ticks());
         Ok(match (played?, stepping) {
-            (None, _) | (Some(Played::Paused), None) => None,
-            (Some(Played::Paused), Some(processor)) => Some(stepped_by(processor)),
-            (Some(Played::Break(reason)), _) => Some(self.stopped(reason)),
-            (Some(Played::Stopped(stop)), _) => {
+            (None, _) | (Some(ReplayOutcome::Paused), None) => None,
+            (Some(ReplayOutcome::Paused), Some(processor)) => Some(stepped_by(processor)),
+            (Some(ReplayOutcome::Break(reason)), _) => Some(self.stopped(reason)),
+            (Some(ReplayOutcome::Stopped(stop)), _) => {
                 self.ended = Some(stop);
                 Some(Stopped::Exited(match stop {
                     Stop::Outcome(Outcome::DebugExit(code)) => code.to_le_bytes()[0],
@@ -273,13 +276,13 @@ impl<'s> DebugTarget<'s> {
         let found = found?;
         self.go_to(now)?;
         Ok(match found {
-            Back::Stop(_) => Writer::Instruction {
+            ReverseOutcome::Stop(_) => Writer::Instruction {
                 processor,
                 rip,
                 ticks,
             },
-            Back::Begin => Writer::Nobody,
-            Back::Enough => Writer::Unknown,
+            ReverseOutcome::Begin => Writer::Nobody,
+            ReverseOutcome::Enough => Writer::Unknown,
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use machine::Checkpoint;
+use machine::snapshot::Checkpoint;
 use mio::net::TcpStream;
 use mio::{Registry, Token};
 

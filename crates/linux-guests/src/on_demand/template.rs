@@ -3,8 +3,10 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use machine::Machine;
+use machine::boot::StartState;
 use machine::kernel::allocate_ram;
-use machine::{ForkPoint, Machine, StartState};
+use machine::snapshot::ForkPoint;
 
 use crate::Result;
 use crate::realtime::{Network, RealtimeVm};

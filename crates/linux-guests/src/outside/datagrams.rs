@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
-use machine::Nat;
+use machine::network::Nat;
 use mio::net::UdpSocket;
 use mio::{Interest, Registry, Token};
 

@@ -6,7 +6,7 @@ use std::net::Shutdown;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use machine::{ConnectionId, FromGuest, Nat};
+use machine::network::{ConnectionId, FromGuest, Nat};
 use mio::event::Event;
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use machine::{FromGuest, Machine, Progress};
+use machine::network::FromGuest;
+use machine::{Machine, Progress};
 
 use super::{Description, with_disk};
 use crate::realtime::Network;

@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use linux_images::internal::ErrorContext;
+use machine::devices::{VirtioShare, VirtioSlot};
 use machine::kernel::KernelImage;
-use machine::{Machine, Stop, VirtioShare, VirtioSlot};
+use machine::{Machine, Stop};
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token};
 

@@ -6,9 +6,12 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use linux_images::internal::ErrorContext;
+use machine::Machine;
+use machine::boot::StartState;
+use machine::devices::Section;
 use machine::kernel::{KernelImage, allocate_ram};
+use machine::snapshot::ForkPoint;
 use machine::x86_dbt::vmm::warm_up;
-use machine::{ForkPoint, Machine, Section, StartState};
 use mio::Poll;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;

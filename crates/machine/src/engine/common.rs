@@ -10,8 +10,8 @@ use crate::dbt::{DbtEngine, HotCode, IdleTime};
 use crate::snapshot::{MachineStateError, SavedState};
 use crate::stop::{EngineError, Stop};
 
-/// A backend that executes a machine's vCPUs: [`DbtEngine`], or an [`Engine`](crate::Engine)
-/// selected at run time.
+/// A backend that executes a machine's vCPUs: [`DbtEngine`], or an
+/// [`Engine`](crate::engines::Engine) selected at run time.
 pub trait MachineEngine: private::Sealed + fmt::Debug {
     /// The engine's name in snapshots.
     fn name(&self) -> &'static str;

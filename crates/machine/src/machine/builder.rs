@@ -21,7 +21,7 @@ use crate::describe;
 use crate::engine::{Engine, MachineEngine};
 use crate::kvm::KvmStateError;
 use crate::memory;
-use crate::processors::Turns;
+use crate::processors::Schedule;
 use crate::stop::EngineError;
 use parts::{BoardParts, EngineConfig};
 
@@ -117,7 +117,7 @@ impl MachineBuilder {
                 has_vmx: false,
                 has_v3: false,
                 time: IdleTime::default(),
-                turns: Turns::default(),
+                turns: Schedule::default(),
                 choice: EngineChoice::Dbt,
                 has_iommu: false,
             },
@@ -258,7 +258,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
 
     /// Sets the time slice schedule for multiple vCPUs. Default: 5,000 instructions per slice.
     #[must_use]
-    pub fn turns(mut self, turns: Turns) -> Self {
+    pub fn turns(mut self, turns: Schedule) -> Self {
         self.processors.turns = turns;
         self
     }
@@ -285,8 +285,8 @@ impl<E: MachineEngine> MachineBuilder<E> {
         Self { output, ..self }
     }
 
-    /// Adds a virtio NIC with [user networking](crate::UserNetwork): DHCP, and a router at 10.0.2.2
-    /// with echo services.
+    /// Adds a virtio NIC with [user networking](crate::network::UserNetwork): DHCP, and a router at
+    /// 10.0.2.2 with echo services.
     #[cfg(feature = "network")]
     #[must_use]
     pub fn network(self) -> Self {
@@ -323,7 +323,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
     }
 
     /// Enables ECAM, which exposes PCI extended capabilities. A [loaded](Machine::loaded) guest
-    /// needs tables with [`AcpiTables::with_ecam`](crate::AcpiTables::with_ecam).
+    /// needs tables with [`AcpiTables::with_ecam`](crate::boot::AcpiTables::with_ecam).
     #[must_use]
     pub fn ecam(mut self) -> Self {
         self.board.has_ecam = true;
@@ -332,7 +332,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
 
     /// Adds a VM generation ID device, which makes a cloned guest reseed its RNG; see
     /// [`Machine::renew_generation`]. A [loaded](Machine::loaded) guest needs tables with
-    /// [`AcpiTables::with_generation_id`](crate::AcpiTables::with_generation_id).
+    /// [`AcpiTables::with_generation_id`](crate::boot::AcpiTables::with_generation_id).
     #[must_use]
     pub fn generation_id(mut self, id: [u8; 16]) -> Self {
         self.board.generation = Some(id);

@@ -24,7 +24,8 @@ use crate::stop::Stop;
 /// ```
 /// use std::time::Duration;
 ///
-/// use machine::{BuildError, IdleTime, Machine, Running, greeting};
+/// use machine::engines::IdleTime;
+/// use machine::{BuildError, Machine, Running, greeting};
 ///
 /// let running = Running::new(|| -> Result<_, BuildError> {
 ///     Machine::builder(greeting("hello; bye")).time(IdleTime::WithHost).build()

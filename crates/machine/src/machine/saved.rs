@@ -52,8 +52,8 @@ impl<E: MachineEngine> Machine<E> {
     }
 
     /// Like [`save_to`](Self::save_to), but stores memory contiguously, so that
-    /// [`ForkPoint::open`](crate::ForkPoint::open) can map it without reading it. `file` must be
-    /// empty; zero pages become holes.
+    /// [`ForkPoint::open`](crate::snapshot::ForkPoint::open) can map it without reading it. `file`
+    /// must be empty; zero pages become holes.
     ///
     /// ```
     /// use machine::{ForkPoint, Machine, Section, greeting};

@@ -14,7 +14,7 @@ pub(super) struct Node {
     pub(super) machine: Machine,
     pub(super) link: NodeLink,
     checkpoints: BTreeMap<u64, Checkpoint>,
-    /// Whether to record history for [`look_back`](crate::Machines::look_back).
+    /// Whether to record history for [`look_back`](crate::cluster::Machines::look_back).
     pub(super) records_history: bool,
     /// Replay data since the last non-network input.
     pub(super) history: Option<NodeHistory>,

@@ -1,8 +1,8 @@
 //! Round-robin scheduling of vCPUs on one thread.
 //!
 //! In each round, every runnable vCPU gets one time slice, in index order, of the length that
-//! [`Turns`] gives. HLT, PAUSE and device deadlines end a slice early. Switches happen only between
-//! instructions, so locked instructions are atomic and execution is deterministic.
+//! [`Schedule`] gives. HLT, PAUSE and device deadlines end a slice early. Switches happen only
+//! between instructions, so locked instructions are atomic and execution is deterministic.
 //!
 //! A slice interrupted by a debug stop resumes where it stopped, so debugging does not change the
 //! schedule.
@@ -10,7 +10,7 @@
 use pc_board::Board;
 use x86_dbt::{Clock, ExitReason};
 
-use super::{Activity, Switch, Turns, Vcpu, VcpuSet};
+use super::{Activity, Schedule, Switch, Vcpu, VcpuSet};
 
 /// A scheduling round in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ impl Vcpu {
         board: &mut Board,
         round: &mut Round,
         left: u64,
-        (turns, even): (&Turns, u64),
+        (turns, even): (&Schedule, u64),
     ) -> ExitReason {
         let end = match round.slice_limit {
             Some(end) => end,

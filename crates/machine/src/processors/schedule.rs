@@ -6,9 +6,10 @@ use std::str::FromStr;
 /// The time slice schedule for vCPUs that share a thread. HLT, PAUSE and device deadlines end a
 /// slice early.
 ///
-/// To find races, rerun a machine from a [`Checkpoint`](crate::Checkpoint) with other schedules.
+/// To find races, rerun a machine from a [`Checkpoint`](crate::snapshot::Checkpoint) with other
+/// schedules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Turns {
+pub enum Schedule {
     /// 5,000 instructions per slice; 50,000 in nondeterministic runs that track the host clock.
     #[default]
     Even,
@@ -34,9 +35,9 @@ pub struct Switch {
     pub is_forced: bool,
 }
 
-impl Turns {
+impl Schedule {
     /// Returns the tick at which a slice of vCPU `number` that starts at `ticks` ends. `even` is
-    /// the length for [`Turns::Even`].
+    /// the length for [`Schedule::Even`].
     pub(super) fn end(&self, number: usize, ticks: u64, even: u64) -> u64 {
         ticks
             + match self {
@@ -77,7 +78,7 @@ fn mix(mut seed: u64) -> u64 {
 
 /// Formats a seed as a number, preemption points as comma-separated `VCPU:INSTRUCTIONS`, and the
 /// even schedule as an empty string.
-impl fmt::Display for Turns {
+impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Even => Ok(()),
@@ -99,12 +100,12 @@ impl fmt::Display for Turns {
 /// The string is neither a seed nor a list of preemption points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("neither a number nor preemption points such as 0:1500,1:2000")]
-pub struct TurnsError;
+pub struct ScheduleError;
 
-impl FromStr for Turns {
-    type Err = TurnsError;
+impl FromStr for Schedule {
+    type Err = ScheduleError;
 
-    fn from_str(text: &str) -> Result<Self, TurnsError> {
+    fn from_str(text: &str) -> Result<Self, ScheduleError> {
         if text.is_empty() {
             return Ok(Self::Even);
         }
@@ -119,7 +120,7 @@ impl FromStr for Turns {
             Some((processor.parse().ok()?, ticks.parse().ok()?))
         };
         let points: Option<Vec<_>> = text.split(',').map(point).collect();
-        points.map(Self::Until).ok_or(TurnsError)
+        points.map(Self::Until).ok_or(ScheduleError)
     }
 }
 
@@ -145,10 +146,10 @@ mod tests {
     fn schedule_round_trips_through_text() {
         let points = vec![(0, 15), (1, 20), (0, 700)];
         for turns in [
-            Turns::Even,
-            Turns::Seeded(u64::MAX),
-            Turns::Until(vec![]),
-            Turns::Until(points),
+            Schedule::Even,
+            Schedule::Seeded(u64::MAX),
+            Schedule::Until(vec![]),
+            Schedule::Until(points),
         ] {
             assert_eq!(turns.to_string().parse(), Ok(turns));
         }
@@ -159,7 +160,7 @@ mod tests {
 
     #[test]
     fn switch_points_apply_per_vcpu() {
-        let turns = Turns::Until(vec![(0, 15), (1, 20), (0, 700)]);
+        let turns = Schedule::Until(vec![(0, 15), (1, 20), (0, 700)]);
         let ends = [(0, 0), (0, 15), (1, 0), (0, 700)]
             .map(|(number, at)| turns.end(number, at, DEFAULT_SLICE));
         assert_eq!(ends, [15, 700, 20, 700 + MAX_SLICE]);
@@ -168,8 +169,9 @@ mod tests {
     #[test]
     fn seeds_vary_slice_lengths() {
         let lengths = |seed| {
-            (0..500)
-                .map(move |at| Turns::Seeded(seed).end(1, at * 10_000, DEFAULT_SLICE) - at * 10_000)
+            (0..500).map(move |at| {
+                Schedule::Seeded(seed).end(1, at * 10_000, DEFAULT_SLICE) - at * 10_000
+            })
         };
         let is_power = |seed| lengths(seed).all(u64::is_power_of_two);
         let powers = (0..200).filter(|&seed| is_power(seed)).count();
@@ -179,7 +181,7 @@ mod tests {
             assert!(shortest < Some(200) && longest > Some(9_000), "{seed}");
         }
         // Some seed makes one vCPU slow and the other fast.
-        let both = |seed| [0, 1].map(|number| Turns::Seeded(seed).end(number, 0, DEFAULT_SLICE));
+        let both = |seed| [0, 1].map(|number| Schedule::Seeded(seed).end(number, 0, DEFAULT_SLICE));
         assert!(
             (0..200)
                 .any(|seed| both(seed)[0] < MAX_SLOW_SLICE && both(seed)[1] == 1 << MAX_SLICE_LOG2)

@@ -6,8 +6,8 @@ use vm_replay::Progress;
 use x86_dbt::debug::StopReason;
 
 use super::{
-    Back, Divergence, LogSegment, Output, Recording, Replay, ReplayOutcome, Replicated, RunOutcome,
-    SyncPoint, Travel,
+    Divergence, LogSegment, Output, Recording, Replay, ReplayOutcome, Replicated, ReverseOutcome,
+    RunOutcome, SyncPoint, Travel,
 };
 use crate::machine::Machine;
 use crate::snapshot::MachineStateError;
@@ -16,22 +16,22 @@ use crate::stop::Stop;
 /// A [`Recording`], [`Replay`], [`Travel`] or [`Replicated`] bound to its machine. Methods forward
 /// to the wrapped value.
 #[derive(Debug)]
-pub struct On<'a, T> {
+pub struct WithMachine<'a, T> {
     run: &'a mut T,
     machine: &'a mut Machine,
 }
 
 impl Recording {
     /// Binds the recording to its machine.
-    pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> On<'a, Self> {
-        On { run: self, machine }
+    pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> WithMachine<'a, Self> {
+        WithMachine { run: self, machine }
     }
 }
 
 impl Replay {
     /// Binds the replay to its machine.
-    pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> On<'a, Self> {
-        On { run: self, machine }
+    pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> WithMachine<'a, Self> {
+        WithMachine { run: self, machine }
     }
 
     /// Enables reverse execution, back to the current state of `machine`.
@@ -48,19 +48,19 @@ impl Replay {
 
 impl Travel {
     /// Binds reverse execution to its machine.
-    pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> On<'a, Self> {
-        On { run: self, machine }
+    pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> WithMachine<'a, Self> {
+        WithMachine { run: self, machine }
     }
 }
 
 impl Replicated {
     /// Binds this replica to its machine.
-    pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> On<'a, Self> {
-        On { run: self, machine }
+    pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> WithMachine<'a, Self> {
+        WithMachine { run: self, machine }
     }
 }
 
-impl On<'_, Recording> {
+impl WithMachine<'_, Recording> {
     /// See [`Recording::run`].
     pub fn run(&mut self, limit: Duration) -> Stop {
         let (engine, board) = self.machine.parts_mut();
@@ -108,7 +108,7 @@ impl On<'_, Recording> {
     }
 }
 
-impl On<'_, Replay> {
+impl WithMachine<'_, Replay> {
     /// See [`Replay::run_to`].
     ///
     /// # Errors
@@ -122,7 +122,7 @@ impl On<'_, Replay> {
 
 /// Errors are those of [`Travel::new`].
 #[expect(clippy::missing_errors_doc, reason = "said once for all of them")]
-impl On<'_, Travel> {
+impl WithMachine<'_, Travel> {
     /// See [`Travel::run_to`].
     pub fn run_to(&mut self, ticks: u64) -> Result<ReplayOutcome, MachineStateError> {
         let (engine, board) = self.machine.parts_mut();
@@ -167,13 +167,13 @@ impl On<'_, Travel> {
     pub fn back_to_stop_unless(
         &mut self,
         should_cancel: &mut dyn FnMut() -> bool,
-    ) -> Result<Back, MachineStateError> {
+    ) -> Result<ReverseOutcome, MachineStateError> {
         let (engine, board) = self.machine.parts_mut();
         self.run.back_to_stop_unless(engine, board, should_cancel)
     }
 }
 
-impl On<'_, Replicated> {
+impl WithMachine<'_, Replicated> {
     /// See [`Replicated::run`].
     pub fn run(&mut self, ticks: u64, max_sleep: Duration) -> RunOutcome {
         let (engine, board) = self.machine.parts_mut();

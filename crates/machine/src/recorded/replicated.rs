@@ -35,7 +35,7 @@ pub struct Replicated {
 }
 
 /// The log position at which a backup joins. Store it with the snapshot, for example in its
-/// [file](crate::SavedMachine::write).
+/// [file](crate::snapshot::SavedMachine::write).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SyncPoint {
     header: Header,

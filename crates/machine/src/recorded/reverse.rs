@@ -26,7 +26,7 @@ pub struct Travel {
 
 /// The result of a backward search for a debug stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Back {
+pub enum ReverseOutcome {
     /// The machine is before the instruction that triggers this stop.
     Stop(StopReason),
     /// No stop was found; the machine is at the start of the history.
@@ -213,8 +213,8 @@ impl Travel {
     ) -> Result<Option<StopReason>, MachineStateError> {
         let back = self.back_to_stop_unless(engine, board, &mut || false)?;
         Ok(match back {
-            Back::Stop(reason) => Some(reason),
-            Back::Begin | Back::Enough => None,
+            ReverseOutcome::Stop(reason) => Some(reason),
+            ReverseOutcome::Begin | ReverseOutcome::Enough => None,
         })
     }
 
@@ -228,14 +228,14 @@ impl Travel {
         engine: &mut DbtEngine,
         board: &mut Board,
         should_cancel: &mut dyn FnMut() -> bool,
-    ) -> Result<Back, MachineStateError> {
+    ) -> Result<ReverseOutcome, MachineStateError> {
         let mut end = engine.ticks();
         loop {
             let kept = self.timeline.kept();
             let before = kept.filter(|(pos, _)| pos.ticks < end).last();
             let Some((from, &number)) = before else {
                 self.go_to(engine, board, self.begin())?;
-                return Ok(Back::Begin);
+                return Ok(ReverseOutcome::Begin);
             };
             self.restore(engine, board, number, from)?;
             let mut found = None;
@@ -246,7 +246,7 @@ impl Travel {
                     ReplayOutcome::Paused if engine.ticks() < end => {
                         if should_cancel() {
                             self.go_to(engine, board, end)?;
-                            return Ok(Back::Enough);
+                            return Ok(ReverseOutcome::Enough);
                         }
                         continue;
                     }
@@ -269,7 +269,7 @@ impl Travel {
             if let Some((ticks, reason, processor)) = found {
                 self.go_to(engine, board, ticks)?;
                 engine.processors.set_stopped(processor);
-                return Ok(Back::Stop(reason));
+                return Ok(ReverseOutcome::Stop(reason));
             }
             end = from.ticks;
         }

@@ -172,9 +172,9 @@ impl Board {
         self.insert(Box::new(device), claims, Some((place, line)), kind)
     }
 
-    /// Adds an SR-IOV device in the next free slot, and [enables ECAM](Self::enable_ecam), which the
-    /// guest needs to discover the VFs. `make` builds each function from its number. Function 0 is
-    /// the PF, and claims a [`Claims::physical_function`]. The VFs claim nothing.
+    /// Adds an SR-IOV device in the next free slot, and [enables ECAM](Self::enable_ecam), which
+    /// the guest needs to discover the VFs. `make` builds each function from its number. Function 0
+    /// is the PF, and claims a [`Claims::physical_function`]. The VFs claim nothing.
     ///
     /// # Errors
     ///

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use machine::disk_image::Access;
+use machine::devices::disk_image::Access;
 
 use super::Parser;
 use crate::properties::Properties;

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use anyhow::{Context, Result, bail};
 use linux_guests::Net;
-use machine::UserAddresses;
+use machine::network::UserAddresses;
 
 use super::Parser;
 use crate::netdev::SocketNetdev;

@@ -3,7 +3,7 @@ mod tools;
 use std::path::Path;
 
 use linux_guests::Net;
-use machine::disk_image::{Access, Format};
+use machine::devices::disk_image::{Access, Format};
 
 use super::*;
 use crate::chardev_config::{Address, Socket};

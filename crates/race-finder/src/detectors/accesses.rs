@@ -1,6 +1,6 @@
 //! Checks accesses to watched memory for use-after-free and out-of-bounds errors.
 
-use machine::DbtEngine;
+use machine::engines::DbtEngine;
 use machine::x86_dbt::Cpu;
 
 use super::{Detectors, FULL_STACK_WORDS};

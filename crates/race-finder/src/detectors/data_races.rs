@@ -1,7 +1,7 @@
 //! Detects data races. One vCPU is preempted right before it accesses some memory. If a second vCPU
 //! can access the same memory in the meantime, the two accesses are unordered.
 
-use machine::DbtEngine;
+use machine::engines::DbtEngine;
 use machine::x86_dbt::Cpu;
 use machine::x86_dbt::debug::{WatchKind, WatchedAddress, Watchpoint};
 

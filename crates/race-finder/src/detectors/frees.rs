@@ -1,6 +1,6 @@
 //! Handles the kernel calls that free slab objects, free pages or unmap addresses.
 
-use machine::DbtEngine;
+use machine::engines::DbtEngine;
 use machine::x86_dbt::Cpu;
 
 use super::Detectors;

@@ -1,7 +1,7 @@
 //! Handles calls to hooked kernel functions. These functions free memory, or report a fault that
 //! the kernel itself has found.
 
-use machine::DbtEngine;
+use machine::engines::DbtEngine;
 use machine::x86_dbt::{Cpu, Registers};
 
 use super::{Detectors, FULL_STACK_WORDS};

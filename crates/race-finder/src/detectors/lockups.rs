@@ -5,9 +5,10 @@
 //! context can therefore be released only by a vCPU that is running kernel code. If every other
 //! vCPU is in user mode, asleep or also spinning, the wait never ends.
 
+use machine::engines::DbtEngine;
 use machine::x86_dbt::debug::StopReason;
 use machine::x86_dbt::{Cpu, Registers};
-use machine::{DbtEngine, Machine, Progress};
+use machine::{Machine, Progress};
 
 use super::loops::SpinLoop;
 use super::{Detectors, FULL_STACK_WORDS, RunOutcome};

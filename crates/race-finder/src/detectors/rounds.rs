@@ -1,7 +1,8 @@
 //! Runs one scheduling round at a time, for searches with their own breakpoints and watchpoints.
 
+use machine::Machine;
+use machine::engines::DbtEngine;
 use machine::x86_dbt::debug::StopReason;
-use machine::{DbtEngine, Machine};
 
 use super::{Detectors, RunOutcome};
 

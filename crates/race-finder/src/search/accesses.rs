@@ -1,6 +1,8 @@
 //! Schedules that interleave two conflicting memory accesses.
 
-use machine::{Machine, MachineStateError, Turns};
+use machine::Machine;
+use machine::engines::Schedule;
+use machine::snapshot::MachineStateError;
 
 use super::{Plan, Program, Reproducer, Search};
 use crate::access_pairs::PairTest;
@@ -14,7 +16,7 @@ impl Search {
         program: &mut dyn Program,
     ) -> Result<Option<Reproducer>, MachineStateError> {
         machine.parts_mut().0.note_switches(true);
-        let turns = Turns::Seeded(self.seed);
+        let turns = Schedule::Seeded(self.seed);
         let found = self.run(
             machine,
             program,
@@ -65,14 +67,14 @@ impl Search {
         let found = self.run(
             machine,
             program,
-            Turns::Until(late),
+            Schedule::Until(late),
             instructions + FOLLOW_UP_INSTRUCTIONS,
             WatchMode::FreedOnly,
         )?;
         if found.is_some() || !self.detects_data_races {
             return Ok(found);
         }
-        let turns = Turns::Until(preemption_points.clone());
+        let turns = Schedule::Until(preemption_points.clone());
         let mut found = self.run(machine, program, turns, instructions, watch_mode)?;
         // The second vCPU may have undone its change by the end of its time slice, so run again and
         // preempt it right after its access.
@@ -85,7 +87,7 @@ impl Search {
             let nearer = self.run(
                 machine,
                 program,
-                Turns::Until(preemption_points),
+                Schedule::Until(preemption_points),
                 instructions,
                 watch_mode,
             )?;

@@ -1,7 +1,8 @@
 //! Finds the write that probably caused an oops. The oops itself shows only the stack of the
 //! faulting vCPU.
 
-use machine::{Machine, MachineStateError};
+use machine::Machine;
+use machine::snapshot::MachineStateError;
 
 use super::{Program, Reproducer, Search};
 use crate::access_pairs::Access;

@@ -1,8 +1,10 @@
 //! Converts the vCPU switches that trigger a fault into code locations where a delay has the same
 //! effect.
 
+use machine::Machine;
+use machine::engines::Schedule;
+use machine::snapshot::MachineStateError;
 use machine::x86_dbt::debug::StopReason;
-use machine::{Machine, MachineStateError, Turns};
 
 use super::accesses::FOLLOW_UP_INSTRUCTIONS;
 use super::{Delay, MinimalReproducer, Program, Reproducer, Search};
@@ -27,7 +29,7 @@ impl Search {
         shrunk: &MinimalReproducer,
     ) -> Result<Vec<Delay>, MachineStateError> {
         let mut delays = self.injected_sleeps.clone();
-        let Turns::Until(preemption_points) = &shrunk.found.turns else {
+        let Schedule::Until(preemption_points) = &shrunk.found.turns else {
             return Ok(delays);
         };
         // The last two preemption points of each vCPU only end the run.
@@ -110,7 +112,7 @@ impl Search {
             // Small steps first, to stay in the same iteration of the program's loop.
             let distance = (2 * good + 1).min(u64::midpoint(good, bad));
             let (turns, limit) = (
-                Turns::Until(later(distance)),
+                Schedule::Until(later(distance)),
                 found.instructions + FOLLOW_UP_INSTRUCTIONS,
             );
             let again = self.run(machine, program, turns, limit, found.watch_mode())?;
@@ -136,7 +138,7 @@ impl Search {
         );
         self.roll_back(
             machine,
-            &Turns::Until(preemption_points),
+            &Schedule::Until(preemption_points),
             WatchMode::FreedOnly,
         )?;
         let end = machine.engine().ticks() + SCHEDULE_LENGTH_MAX;

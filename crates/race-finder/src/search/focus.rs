@@ -1,7 +1,9 @@
 //! Concentrates schedules on given positions in the code, to test the fix of a race.
 
+use machine::Machine;
+use machine::engines::Schedule;
+use machine::snapshot::MachineStateError;
 use machine::x86_dbt::debug::StopReason;
-use machine::{Machine, MachineStateError, Turns};
 
 use super::accesses::{FOLLOW_UP_INSTRUCTIONS, RECORDED_INSTRUCTIONS};
 use super::{Plan, Program, Reproducer, Search};
@@ -59,7 +61,7 @@ impl Search {
         machine: &mut Machine,
         program: &mut dyn Program,
     ) -> Result<Option<Reproducer>, MachineStateError> {
-        let turns = Turns::Seeded(self.seed);
+        let turns = Schedule::Seeded(self.seed);
         self.roll_back(machine, &turns, WatchMode::FreedOnly)?;
         program.forget();
         let breakpoints: Vec<_> = self.focus.iter().flat_map(Focus::addresses).collect();
@@ -139,7 +141,7 @@ impl Search {
         plan: Preemption,
     ) -> Result<Option<Reproducer>, MachineStateError> {
         self.focus[plan.focus].preemptions += 1;
-        let turns = Turns::Until(plan.preemption_points);
+        let turns = Schedule::Until(plan.preemption_points);
         self.run(
             machine,
             program,

@@ -7,8 +7,10 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
+use machine::Machine;
+use machine::engines::{DbtEngine, Schedule};
+use machine::snapshot::MachineStateError;
 use machine::x86_dbt::debug::{StopReason, WatchKind, WatchedAddress, Watchpoint};
-use machine::{DbtEngine, Machine, MachineStateError, Turns};
 
 use super::focus::Focus;
 use super::{Delay, Program, Reproducer, Search};
@@ -171,7 +173,7 @@ impl Search {
             let all = self.detectors.instructions.addresses();
             self.trials.begin_pass(self.seed, focus, all);
         }
-        let turns = Turns::Seeded(self.trials.seed);
+        let turns = Schedule::Seeded(self.trials.seed);
         let (arrival, left) = self.send_tasks_to_sleep(machine, program, &turns)?;
         let mut found = match left {
             Some(left) => self.run(machine, program, turns.clone(), left, WatchMode::FreedOnly)?,
@@ -208,7 +210,7 @@ impl Search {
         &mut self,
         machine: &mut Machine,
         program: &mut dyn Program,
-        turns: &Turns,
+        turns: &Schedule,
     ) -> Result<(u64, Option<u64>), MachineStateError> {
         self.roll_back(machine, turns, WatchMode::FreedOnly)?;
         program.forget();

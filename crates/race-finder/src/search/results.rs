@@ -2,8 +2,9 @@
 
 use std::fmt::Write;
 
+use machine::Machine;
+use machine::engines::{Schedule, Switch};
 use machine::x86_dbt::{Cpu, Registers};
-use machine::{Machine, Switch, Turns};
 
 use crate::detectors::{self, FULL_STACK_WORDS, WatchMode};
 use crate::finding::{Fault, Finding};
@@ -45,7 +46,7 @@ pub struct Reproducer {
     /// The detected fault, with its call stacks.
     pub finding: Finding,
     /// The vCPU schedule that triggers the fault.
-    pub turns: Turns,
+    pub turns: Schedule,
     /// Number of instructions until the fault.
     pub instructions: u64,
 }

@@ -1,6 +1,8 @@
 //! Finds the switches between vCPUs that are necessary for a finding.
 
-use machine::{Machine, MachineStateError, Switch, Turns};
+use machine::Machine;
+use machine::engines::{Schedule, Switch};
+use machine::snapshot::MachineStateError;
 
 use super::{MinimalReproducer, Program, Reproducer, Search};
 use crate::shrink::shrink;
@@ -31,7 +33,7 @@ impl Search {
         let mut reproduces = |preemption_points: Vec<(u8, u64)>| match self.run(
             machine,
             program,
-            Turns::Until(preemption_points),
+            Schedule::Until(preemption_points),
             limit,
             watch_mode,
         ) {
@@ -69,7 +71,7 @@ impl Search {
             reproduces(with(&remaining));
         }
         // Control run: a fault that also occurs with even time slices may not be a race.
-        let usual = self.run(machine, program, Turns::Even, limit, watch_mode)?;
+        let usual = self.run(machine, program, Schedule::Even, limit, watch_mode)?;
         let is_usual = self.injected_sleeps.is_empty()
             && usual.is_some_and(|again| again.finding.key(&self.kernel) == key);
         if let Some(error) = failed {
@@ -108,15 +110,15 @@ impl Search {
 }
 
 /// Ends the current round as soon as each vCPU has had its time slice.
-fn end_schedule_now(machine: &mut Machine, turns: Turns) -> Turns {
-    let Turns::Until(mut preemption_points) = turns else {
+fn end_schedule_now(machine: &mut Machine, turns: Schedule) -> Schedule {
+    let Schedule::Until(mut preemption_points) = turns else {
         return turns;
     };
     let processors = machine.parts_mut().0.all_processors();
     for (number, cpu) in (0..).zip(processors) {
         preemption_points.extend([(number, cpu.ticks()), (number, cpu.ticks() + 1)]);
     }
-    Turns::Until(preemption_points)
+    Schedule::Until(preemption_points)
 }
 
 /// Pairs each preemption with the next switch away from a different vCPU.

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use linux_guests::initramfs::Streams;
-use machine::Capabilities;
+use machine::iommu::Capabilities;
 
 /// Values of `--check`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

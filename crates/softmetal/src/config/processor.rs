@@ -1,7 +1,8 @@
 //! vCPUs, memory and time.
 
 use clap::Args;
-use machine::{Board, Turns};
+use machine::Board;
+use machine::engines::Schedule;
 
 use super::values::{DirectArg, Threshold, memory, threshold};
 use super::{Check, CpuArg, EngineArg, MachineArg};
@@ -77,7 +78,7 @@ pub(crate) struct CpuArgs {
         default_value = "",
         hide_default_value = true
     )]
-    pub(crate) turns: Turns,
+    pub(crate) turns: Schedule,
     /// How often the emulator interprets a block before translating it; "never" interprets
     /// everything.
     #[arg(long, value_name = "TIMES", default_value = "16", value_parser = threshold)]

@@ -1,6 +1,6 @@
 //! Properties of a run that follow from several options.
 
-use machine::disk_image::Access;
+use machine::devices::disk_image::Access;
 
 use super::{Config, ConsoleArg, GuestArg};
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use machine::virtio_gpu::VirtioGpu;
+use machine::devices::virtio_gpu::VirtioGpu;
 
 /// A display size in pixels, written `1024x768`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use linux_guests::initramfs::{Caller, numeric_user};
 use linux_guests::{limits, share};
-use machine::virtio_9p::Owner;
+use machine::devices::virtio_9p::Owner;
 
 use super::{Config, Profile};
 

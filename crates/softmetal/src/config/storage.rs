@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use linux_guests::initramfs::Overlay;
-use machine::virtio_9p::Owner;
+use machine::devices::virtio_9p::Owner;
 
 use super::DiskConfig;
 use super::values::{RootArg, disk, root};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use linux_guests::size;
-use machine::disk_image::Access;
+use machine::devices::disk_image::Access;
 use qemu_compat::{Bus, DiskConfig, disk_format};
 
 use crate::os_text;
@@ -208,7 +208,7 @@ const MEMORY_MAX: u64 = 64 << 10;
 mod tests {
     use std::os::unix::ffi::OsStrExt;
 
-    use machine::disk_image::Format;
+    use machine::devices::disk_image::Format;
 
     use super::*;
 

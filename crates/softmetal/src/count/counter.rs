@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
 use count_all::marker;
-use machine::DbtEngine;
+use machine::engines::DbtEngine;
 use machine::x86_dbt::debug::StopReason;
 use machine::x86_dbt::profile::InstructionCounts;
 use machine::x86_dbt::{Registers, Vector};

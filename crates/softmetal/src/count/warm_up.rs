@@ -131,7 +131,7 @@ pub(super) fn section_name(benchmark: &str) -> String {
 
 pub(super) const ARGUMENT: &str = "--profile-time=1";
 /// In ticks of the time-stamp counter.
-const SECOND: u64 = machine::TSC_HZ;
+const SECOND: u64 = machine::devices::TSC_HZ;
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,8 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use linux_guests::Packed;
 use linux_guests::initramfs::quoted;
-use machine::{Engine, Machine};
+use machine::Machine;
+use machine::engines::Engine;
 use race_finder::Kernel;
 
 use super::{pairs::Pairs, recordings};

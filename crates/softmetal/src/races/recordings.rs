@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use linux_guests::new_file::NewFile;
+use machine::Machine;
+use machine::engines::Engine;
+use machine::replay::Recording;
 use machine::vm_replay::Header;
-use machine::{Engine, Machine, Recording};
 use race_finder::{MinimalReproducer, Search};
 
 use crate::config::Config;

@@ -3,7 +3,7 @@
 use comfy_table::{Table, presets};
 use e1000::registers;
 use linux_guests::output::say;
-use machine::{Adapter, VirtioPci};
+use machine::network::{Adapter, VirtioPci};
 
 use super::{grouped, ratio, rows};
 

@@ -1,6 +1,6 @@
 //! The translator's counters.
 
-use machine::DbtCost;
+use machine::engines::DbtCost;
 
 use super::rows::Rows;
 

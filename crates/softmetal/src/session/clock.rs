@@ -4,7 +4,8 @@
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use linux_guests::initramfs::Streams;
-use machine::{Board, Engine};
+use machine::Board;
+use machine::engines::Engine;
 
 use super::{Session, shares};
 use crate::config::Config;

@@ -1,6 +1,6 @@
 //! Names the option that helps when a program in the guest has hit a limit of the VM.
 
-use machine::Engine;
+use machine::engines::Engine;
 
 use super::Session;
 use crate::config::Config;

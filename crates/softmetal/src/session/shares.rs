@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use machine::virtio_fs::Directory;
-use machine::{Board, Stop, VirtioDirectory, VirtioFiles, VirtioShare, VirtioSlot};
+use machine::devices::virtio_fs::Directory;
+use machine::devices::{VirtioDirectory, VirtioFiles, VirtioShare, VirtioSlot};
+use machine::{Board, Stop};
 
 use super::{SLICE, Session};
 use crate::invocation::warn;

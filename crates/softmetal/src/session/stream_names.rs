@@ -5,7 +5,7 @@
 //! A counted program's streams are regular files. Opening one again by name gives it a second file
 //! offset, and may truncate it, so that two writers overwrite each other's output.
 
-use machine::DbtEngine;
+use machine::engines::DbtEngine;
 use machine::x86_dbt::Cpu;
 use machine::x86_dbt::debug::StopReason;
 use syscalls::Sysno;

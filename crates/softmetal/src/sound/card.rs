@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use hound::{SampleFormat, WavSpec, WavWriter};
-use machine::ac97::Played;
+use machine::devices::ac97::Played;
 
 use super::SILENCE_MAX;
 

@@ -1,6 +1,6 @@
 //! Partition tables: GPT (UEFI 2.10, 5.3) and MBR.
 
-use machine::disk_image::{DiskImage, SECTOR};
+use machine::devices::disk_image::{DiskImage, SECTOR};
 
 /// An entry of a partition table.
 #[derive(Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ const ENTRIES_MAX: usize = 1024;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use machine::disk_image::Access;
+    use machine::devices::disk_image::Access;
     use std::io::Write;
 
     fn partitions(sectors: &[(usize, &[u8])]) -> Vec<Partition> {

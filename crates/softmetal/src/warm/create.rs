@@ -9,7 +9,8 @@ use std::{fmt, io, thread};
 
 use anyhow::{Result, bail, ensure};
 use linux_guests::output::{self, say};
-use machine::{Engine, Stop};
+use machine::Stop;
+use machine::engines::Engine;
 use rustix::process::{Resource, getrlimit};
 use tempfile::NamedTempFile;
 

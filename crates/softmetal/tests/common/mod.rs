@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use iced_x86::code_asm::*;
-use machine::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
+use machine::boot::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 use tempfile::TempDir;
 use test_support::skip;
 
@@ -106,8 +106,8 @@ pub(crate) fn compile(given: &TempFile, options: &[&str]) -> Option<PathBuf> {
 /// Where small guests are loaded.
 pub(crate) const LOAD_ADDRESS: u32 = 0x10_0000;
 
-/// An ELF image of one segment at [`LOAD_ADDRESS`]: `header` as its first bytes, and `code`, which is
-/// entered. It runs `distance` above where it is loaded.
+/// An ELF image of one segment at [`LOAD_ADDRESS`]: `header` as its first bytes, and `code`, which
+/// is entered. It runs `distance` above where it is loaded.
 pub(crate) fn elf(wide: bool, header: &[u32], code: &[u8], distance: u32) -> Vec<u8> {
     let start = if wide { 120 } else { 84 };
     let contents: Vec<u8> = header.iter().flat_map(|word| word.to_le_bytes()).collect();

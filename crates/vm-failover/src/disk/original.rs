@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use machine::disk_image::{BLOCK, DiskImage};
+use machine::devices::disk_image::{BLOCK, DiskImage};
 
 use super::{SECTORS_PER_BLOCK, bytes_within_disk};
 

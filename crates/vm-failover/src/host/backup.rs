@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use live_migration::linux::GuestRam;
+use machine::replay::{Divergence, Output};
+use machine::snapshot::SavedState;
 use machine::vm_replay::{Ack, Backup, BackupRole, Outbox, Primary, Progress};
-use machine::{Board, Divergence, Output, SavedState, kernel};
+use machine::{Board, kernel};
 use serde_bytes::ByteBuf;
 
 use super::gate::{OutputGate, PendingOutput};

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use live_migration::PageSet;
 use live_migration::linux::GuestRam;
-use machine::LogSegment;
-use machine::disk_image::Disk;
+use machine::devices::disk_image::Disk;
+use machine::replay::LogSegment;
 use machine::vm_replay::Pos;
 
 use super::Host;

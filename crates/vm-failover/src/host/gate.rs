@@ -4,8 +4,8 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use machine::replay::{LogSegment, Output};
 use machine::vm_replay::{Ack, Outbox, Pos, Primary, PrimaryRole};
-use machine::{LogSegment, Output};
 
 use super::{Host, nanos};
 use crate::event::Traffic;

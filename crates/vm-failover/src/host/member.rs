@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use machine::RunOutcome;
+use machine::replay::RunOutcome;
 use machine::vm_replay::{Ack, Backup, Outbox, Primary, Progress};
 use raft_log::NodeId;
 
@@ -153,7 +153,7 @@ impl Member {
         let _ = self.events.send(Input::Machine(self.incarnation, report));
     }
 
-    fn replay_segment(&mut self, segment: &LogPart) -> Result<(), machine::Divergence> {
+    fn replay_segment(&mut self, segment: &LogPart) -> Result<(), machine::replay::Divergence> {
         // The segment is already committed, so its receipt needs no acknowledgement.
         let _ = self.backup.received(segment.log);
         let outputs = self.guest.replay(segment)?;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use machine::LogSegment;
+use machine::replay::LogSegment;
 
 use super::Host;
 use super::gate::OutputGate;

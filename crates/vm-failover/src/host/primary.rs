@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use machine::RunOutcome;
+use machine::replay::RunOutcome;
 use machine::vm_replay::{Primary, PrimaryRole};
 
 use super::backup_connection::BackupConnection;

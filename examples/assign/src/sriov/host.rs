@@ -5,7 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use linux_guests::initramfs::{self, Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian};
-use machine::{Capabilities, Machine, NetworkConfig, UserNetwork};
+use machine::Machine;
+use machine::iommu::Capabilities;
+use machine::network::{NetworkConfig, UserNetwork};
 
 /// The booted host.
 pub(super) struct Host {

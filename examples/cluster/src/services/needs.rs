@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use linux_guests::output::complain;
-use machine::virtual_lan::{Lan, Link};
+use machine::cluster::virtual_lan::{Lan, Link};
 use vm_cluster::{Cluster, Guests, Run, Schedule, Software};
 
 /// In the order of the machines in `needs.sh`.

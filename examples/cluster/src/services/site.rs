@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use machine::virtual_lan::{Lan, Link};
-use machine::{Machine, Machines, SavedMachine, greeting};
+use machine::cluster::Machines;
+use machine::cluster::virtual_lan::{Lan, Link};
+use machine::snapshot::SavedMachine;
+use machine::{Machine, greeting};
 use vm_cluster::{Guests, Software};
 use vm_memory::{Bytes, GuestAddress};
 

@@ -9,9 +9,10 @@ use anyhow::{Context, Result, ensure};
 use chandy_lamport::{
     ChannelEnd, Edge, Envelope, Input, Options, Output, Process, Protocol, SnapshotId,
 };
+use machine::cluster::virtual_lan::SplitMix64;
+use machine::devices::{Section, StateError};
 use machine::snapshot::Checkpoint;
-use machine::virtual_lan::SplitMix64;
-use machine::{Machine, MachineBuilder, Section, StateError};
+use machine::{Machine, MachineBuilder};
 
 type Frame = Vec<u8>;
 
@@ -242,7 +243,7 @@ struct FrameQueues {
     incoming: VecDeque<Frame>,
 }
 
-impl machine::Wire for LinkBackend {
+impl machine::network::Wire for LinkBackend {
     fn send(&mut self, frame: &[u8], _: u64) {
         self.0.borrow_mut().sent.push(frame.to_vec());
     }

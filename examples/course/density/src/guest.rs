@@ -3,9 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use machine::boot::StartState;
+use machine::devices::virtio_balloon::Statistic;
+use machine::engines::ResidentMemory;
 use machine::kernel::allocate_ram;
-use machine::virtio_balloon::Statistic;
-use machine::{Machine, Progress, ResidentMemory, StartState};
+use machine::{Machine, Progress};
 
 use crate::budget::Budget;
 use crate::warm::{RESERVE, TemplateVm};

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use machine::ResidentMemory;
+use machine::engines::ResidentMemory;
 
 use crate::budget::Budget;
 use crate::guest::Guest;

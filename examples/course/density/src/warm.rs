@@ -4,8 +4,9 @@
 use anyhow::{Context, Result, ensure};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
-use machine::virtio_balloon::Statistic;
-use machine::{ForkPoint, Machine};
+use machine::Machine;
+use machine::devices::virtio_balloon::Statistic;
+use machine::snapshot::ForkPoint;
 
 /// A machine that can be forked.
 pub(crate) struct TemplateVm {

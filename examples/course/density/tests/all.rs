@@ -5,10 +5,12 @@ use std::time::Duration;
 use example_support::cli::{ends_with, succeed};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
+use machine::Machine;
+use machine::boot::StartState;
+use machine::devices::virtio_balloon::{Statistic, VirtioBalloon};
 use machine::kernel::allocate_ram;
-use machine::virtio_balloon::{Statistic, VirtioBalloon};
+use machine::replay::{Recording, Replay, ReplayOutcome};
 use machine::vm_replay::Header;
-use machine::{Machine, Recording, Replay, ReplayOutcome, StartState};
 use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_density");

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use linux_guests::ext4;
-use machine::disk_image::{Access, BLOCK, DiskImage, Format};
+use machine::devices::disk_image::{Access, BLOCK, DiskImage, Format};
 
 /// Checks a disk, and locks it against other writers until the returned image is dropped.
 pub(crate) fn open(file: &Path) -> Result<DiskImage> {

@@ -118,7 +118,7 @@ pub(crate) fn run(sample: &Sample, together: bool, rounds: u32) -> Result<Cost> 
 
 /// The code that handles exits.
 struct Monitor {
-    engine: ::machine::DbtEngine,
+    engine: ::machine::engines::DbtEngine,
     /// Addresses of instructions that have caused exits.
     exiting: HashSet<u64>,
     clusters: HashMap<u64, Cluster>,

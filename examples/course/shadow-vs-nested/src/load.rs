@@ -4,8 +4,10 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use guest_paging::vm_memory::{Bytes, GuestAddress};
+use machine::boot::{PciRoot, StartState};
+use machine::engines::IdleTime;
 use machine::kernel::{self, ElfEntry, KernelImage, Ram};
-use machine::{IdleTime, Machine, MachineBuilder, PciRoot, StartState};
+use machine::{Machine, MachineBuilder};
 
 use crate::Args;
 
@@ -57,7 +59,7 @@ impl<'a> Linux<'a> {
             initrd: self.initrd.as_deref(),
             command_line: &self.args.cmdline,
             entry: ElfEntry::Auto,
-            acpi: Some(&machine::acpi_tables(1, PciRoot::Hidden, None)),
+            acpi: Some(&machine::boot::acpi_tables(1, PciRoot::Hidden, None)),
         };
         let mut start = kernel::load(&ram, &guest)?;
         if let Entry::Bits32(elf) = &self.entry {

@@ -14,7 +14,7 @@ use guest_paging::tlb::{Invpcid, Tag, Tlb};
 use guest_paging::vm_memory::{GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::{self, Access, AccessKind, Context, PagingMode, Privilege};
 use guest_paging::{Exchange, Gpa, Gva, Observer, PinnedMemory, Reference, TableMemory, Unbacked};
-use machine::{IdleTime, PagingObserver};
+use machine::engines::{IdleTime, PagingObserver};
 
 use crate::load::Linux;
 use crate::machine as model;

@@ -1,8 +1,10 @@
 //! Counts the exits of a KVM guest for each network round trip, one by one and with nearby exits
 //! handled together.
 
+use ::machine::Machine;
+use ::machine::devices::{Chipset, DeviceKind};
+use ::machine::engines::{Engine, KvmEngine};
 use ::machine::x86_dbt::vmm::ClusterPolicy;
-use ::machine::{Chipset, Device, Engine, KvmEngine, Machine};
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use comfy_table::{Table, presets};
@@ -105,7 +107,7 @@ fn counters(machine: &Machine<Engine>) -> Option<[u64; 3]> {
     let adapter = machine
         .board()
         .exits()
-        .filter(|(kind, _)| *kind == Device::Network);
+        .filter(|(kind, _)| *kind == DeviceKind::Network);
     let adapter = adapter.map(|(_, exits)| exits.reads + exits.writes).sum();
     Some([adapter, counters.exits, counters.saved])
 }

@@ -6,8 +6,9 @@ use example_support::cli::{self, ends_with, succeed};
 use guest_paging::shadow::Config;
 use linux_guests::debian::{self, Files};
 use linux_guests::{Flavour, initramfs};
+use machine::replay::Replay;
 use machine::x86_dbt::mmu::ShadowError;
-use machine::{Machine, Replay, greeting};
+use machine::{Machine, greeting};
 use test_support::require;
 
 use crate::PROGRAM;

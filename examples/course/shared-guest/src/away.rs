@@ -7,7 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::thread;
 
 use anyhow::{Context, Result, bail};
-use machine::{Chipset, CpuModel, DbtEngine, StartState, Waiting};
+use machine::boot::StartState;
+use machine::devices::{Chipset, Waiting};
+use machine::engines::{CpuModel, DbtEngine};
 
 use crate::code::SharedCode;
 use crate::cost::Cost;

@@ -4,9 +4,11 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use iced_x86::IcedError;
 use iced_x86::code_asm::*;
-use machine::StartState;
+use machine::boot::StartState;
+use machine::boot::layout::{
+    ACPI_PM, ACPI_PM_CONTROL, BOOT_GDT, BOOT_PAGE_TABLES, LAPIC, S5_SLEEP_TYPE,
+};
 use machine::kernel::{Ram, write_boot_tables};
-use machine::layout::{ACPI_PM, ACPI_PM_CONTROL, BOOT_GDT, BOOT_PAGE_TABLES, LAPIC, S5_SLEEP_TYPE};
 use vm_memory::{Bytes, GuestAddress};
 
 /// The kind of sharing between vCPUs.

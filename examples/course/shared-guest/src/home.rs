@@ -10,8 +10,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use machine::boot::StartState;
+use machine::devices::Waiting;
 use machine::kernel::Ram;
-use machine::{Machine, Outcome, StartState, Waiting};
+use machine::{Machine, Outcome};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 
 use anyhow::{Context, Result, bail};
-use machine::{Signal, Waiting};
+use machine::devices::{Signal, Waiting};
 use rustix::net::{RecvFlags, recv};
 use serde::{Deserialize, Serialize};
 

@@ -4,8 +4,8 @@ use anyhow::{Context, Result};
 use linux_guests::Flavour;
 use linux_guests::debian::{self, Files};
 use linux_guests::initramfs::{self, Addressing};
+use machine::boot::{PciRoot, StartState, acpi_tables};
 use machine::kernel::{ElfEntry, Guest, KernelImage, Loader, Ram};
-use machine::{PciRoot, StartState, acpi_tables};
 
 /// The kernel, and an initramfs that runs the given commands.
 pub(crate) struct Linux {

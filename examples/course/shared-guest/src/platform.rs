@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 
 use anyhow::Error;
+use machine::Board;
+use machine::devices::Waiting;
 use machine::x86_dbt::{Clock, InterruptSource, Mmio, PortIo};
-use machine::{Board, Waiting};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! A vCPU that a process runs, and its scheduling.
 
+use machine::devices::{Signal, Waiting};
 use machine::x86_dbt::{Cpu, ExitReason, Platform};
-use machine::{Signal, Waiting};
 
 /// Instructions per time slice. Between slices the process reads messages from the other one.
 const TURN: u64 = 5_000;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use linux_guests::Net;
 use linux_guests::scripted::{Scripted, Setup};
-use machine::{Adapter, Board};
+use machine::Board;
+use machine::network::Adapter;
 
 /// Counters of the adapter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -7,7 +7,9 @@ use anyhow::{Context, Result, ensure};
 use comfy_table::{CellAlignment, Table, presets};
 use example_support::bars;
 use example_support::under_kvm::{self, Outer};
-use machine::{Chipset, Engine, KvmEngine, Machine};
+use machine::Machine;
+use machine::devices::Chipset;
+use machine::engines::{Engine, KvmEngine};
 
 use crate::guest;
 use crate::prices::EventCosts;
@@ -99,7 +101,7 @@ fn translated(commands: &str) -> Result<Costs> {
         machine.cost(),
         machine.processor().profile().system_calls() - calls,
     );
-    let since = |of: fn(&machine::DbtCost) -> u64| (of(&after) - of(&before)) as f64;
+    let since = |of: fn(&machine::engines::DbtCost) -> u64| (of(&after) - of(&before)) as f64;
     let prices = EventCosts::measure()?;
     Ok(CAUSES.map(|(cause, _)| match cause {
         Cause::Devices => (

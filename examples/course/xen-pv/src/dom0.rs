@@ -3,10 +3,11 @@
 use anyhow::{Context, Result, bail};
 use linux_guests::initramfs::{Addressing, READY, RamDisk};
 use linux_guests::{Flavour, debian};
+use machine::boot::{PciRoot, acpi_tables};
 use machine::kernel::{self, ElfEntry, Guest, KernelImage, Loader, Ram};
 use machine::x86_dbt::debug::StopReason;
 use machine::x86_dbt::{Cpu, Registers, Vector};
-use machine::{Machine, Outcome, PciRoot, Progress, Stop, acpi_tables};
+use machine::{Machine, Outcome, Progress, Stop};
 
 /// A machine that runs Xen.
 pub(crate) struct Dom0(Machine);

@@ -14,7 +14,7 @@ use crate::dbt::{CpuModel, DbtEngine, IdleTime};
 use crate::engine::Engine;
 use crate::kvm::{KvmEngine, KvmStateError};
 use crate::machine::output::ConsoleLog;
-use crate::processors::Turns;
+use crate::processors::Schedule;
 
 type DeviceHook = Box<dyn FnOnce(&mut Board, &Ram) -> Result<(), PlugError>>;
 type ConfigHook = Box<dyn FnOnce(&mut BoardConfig)>;
@@ -43,7 +43,7 @@ pub(super) struct EngineConfig {
     pub(super) has_vmx: bool,
     pub(super) has_v3: bool,
     pub(super) time: IdleTime,
-    pub(super) turns: Turns,
+    pub(super) turns: Schedule,
     pub(super) choice: EngineChoice,
     pub(super) has_iommu: bool,
 }

@@ -3,9 +3,12 @@
 
 use std::time::{Duration, Instant};
 
+use ::machine::Board;
+use ::machine::boot::StartState;
+use ::machine::devices::{BoardConfig, Chipset};
+use ::machine::engines::{CpuModel, DbtEngine};
 use ::machine::kernel::{Ram, allocate_ram, write_boot_tables};
 use ::machine::x86_dbt::{Clock, InterruptSource, Mmio, PortIo, Registers};
-use ::machine::{Board, BoardConfig, Chipset, CpuModel, DbtEngine, StartState};
 use anyhow::{Result, ensure};
 use guest_paging::Gva;
 use guest_paging::shadow::{Config, SyncPolicy};
