@@ -40,3 +40,11 @@ pub mod state {
     pub use crate::phy::PhyState;
     pub use crate::transmit::TransmitState;
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/guide.md")]
+struct Guide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/reference.md")]
+struct Reference;

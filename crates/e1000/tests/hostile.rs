@@ -1,5 +1,5 @@
 //! Tests with invalid rings, descriptors, register accesses and saved states. They cover the
-//! README's threat model.
+//! threat model in `doc/reference.md`.
 
 use crate::common::{
     EOP, Machine, RING_SIZE, RS, RX_RING, TSE, TX_RING, context, data, frame, legacy, tcp,

@@ -33,3 +33,7 @@ pub use walk::{RESTARTS_MAX, WalkError};
 #[doc(hidden)]
 #[deprecated(since = "0.1.1", note = "use `RegionHint`")]
 pub use crate::compat::Place;
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/guide.md")]
+struct Guide;

@@ -54,3 +54,11 @@ pub use server::QueueServer;
 pub use state::QueueState;
 pub use virtio_device::{Identity, Serve, VirtioDevice};
 pub use vm_memory;
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/guide.md")]
+struct Guide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/reference.md")]
+struct Reference;

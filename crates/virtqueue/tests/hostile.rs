@@ -1,4 +1,5 @@
-//! Tests with a malicious driver, device or saved state. They cover the README's threat model.
+//! Tests with a malicious driver, device or saved state. They cover the threat model in
+//! `doc/reference.md`.
 
 use crate::common::{
     AVAIL, BUFFERS, DESCRIPTORS, DEVICE_AREA, DRIVER_AREA, INDIRECT, MEMORY_BYTES, NEXT, TABLES,

@@ -49,3 +49,7 @@ pub use state::{InvalidState, UnitState};
 pub use translate::{Request, Translation};
 pub use unit::{Counters, Unit};
 pub use vm_memory;
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/guide.md")]
+struct Guide;

@@ -115,3 +115,11 @@ pub mod vmm {
     pub use crate::exec::vmm::Interruptibility;
     pub use crate::warm_up::{grow_thread_heap, warm_up};
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/guide.md")]
+struct Guide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/reference.md")]
+struct Reference;
