@@ -163,6 +163,21 @@ fn directory_satisfies_storage_contract() {
     }
 }
 
+/// A job on another host of an NFS server holds only the lock on the file.
+#[test]
+fn job_on_another_host_excludes_and_is_excluded() {
+    let directory = tempfile::tempdir().unwrap();
+    let storage = Directory::open(directory.path()).unwrap();
+    let other_host = || durable_files::FileLock::try_acquire(&directory.path().join(".job.lock"));
+    let lock = storage.lock_for_job().unwrap();
+    other_host().unwrap_err();
+    assert!(storage.names().unwrap().is_empty());
+    drop(lock);
+    let _held = other_host().unwrap();
+    let error = storage.lock_for_job().unwrap_err().to_string();
+    assert!(error.contains("in use by another job"), "{error}");
+}
+
 #[test]
 fn missing_directory_is_an_error() {
     let directory = tempfile::tempdir().unwrap();

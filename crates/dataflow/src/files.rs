@@ -91,21 +91,10 @@ impl FileOutput {
 /// Syncs the directory that contains a new file. Snapshots refer to the file's contents, so its
 /// directory entry must survive a power failure.
 fn sync_dir_entry(path: &Path) -> io::Result<()> {
-    let directory = path
-        .parent()
-        .filter(|directory| !directory.as_os_str().is_empty());
-    let directory = File::open(directory.unwrap_or_else(|| Path::new(".")));
-    match directory.and_then(|directory| directory.sync_all()) {
-        // Not every directory can be opened or synchronized.
-        Err(error)
-            if !matches!(
-                error.kind(),
-                ErrorKind::PermissionDenied | ErrorKind::InvalidInput
-            ) =>
-        {
-            Err(error)
-        }
-        _ => Ok(()),
+    match durable_files::sync_parent(path) {
+        // A user may be allowed to write a file in a directory, but not to open the directory.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        synced => synced,
     }
 }
 

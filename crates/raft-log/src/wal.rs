@@ -136,10 +136,11 @@ impl<S: Storage> Wal<S> {
     ///
     /// [`WalError::Exists`] if a log already exists, or `WalError::Storage` if the storage fails.
     pub fn create(
-        storage: S,
+        mut storage: S,
         segment_bytes: u64,
         state: &PersistentState,
     ) -> Result<Self, WalError> {
+        storage.lock_for_wal()?;
         let leftovers = match recover(&storage) {
             Ok(_) => return Err(WalError::Exists),
             Err(WalError::Empty) => segment::segment_numbers(&storage)?,
@@ -173,7 +174,8 @@ impl<S: Storage> Wal<S> {
     ///
     /// Returns a [`WalError`], in particular [`Empty`](WalError::Empty) if there is no log, and
     /// [`Unreadable`](WalError::Unreadable) if the server's vote may be lost.
-    pub fn open(storage: S, segment_bytes: u64) -> Result<(Self, Recovery), WalError> {
+    pub fn open(mut storage: S, segment_bytes: u64) -> Result<(Self, Recovery), WalError> {
+        storage.lock_for_wal()?;
         let recovered = recover(&storage)?;
         let unreadable = |damage: &Damage| matches!(damage, Damage::Segment(_));
         // An unreadable last segment may hold a vote. Starting without it could mean voting twice

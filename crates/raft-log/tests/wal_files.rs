@@ -3,7 +3,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use raft_log::wal::{Damage, Files, Recovery, Wal, WalError};
+use durable_files::FileLock;
+use raft_log::wal::{Damage, Files, Recovery, Storage, StorageError, Wal, WalError};
 use raft_log::{Entry, Membership, Payload, PersistentState, Position, Write};
 
 const FIRST_POSITION: Position = Position { term: 1, index: 1 };
@@ -39,6 +40,51 @@ fn unrelated_files_are_preserved() {
     assert_eq!(Recovery::read(&files), Err(WalError::Empty));
     Wal::create(files, 1 << 16, &PersistentState::joining()).expect("no log yet");
     assert!(directory.path().join("notes.log").exists());
+}
+
+/// Takes the lock as another process does, through a descriptor of its own.
+fn lock_as_other_process(directory: &Path) -> std::io::Result<FileLock> {
+    FileLock::try_acquire(&directory.join("raft-log.lock"))
+}
+
+#[test]
+fn second_process_can_read_the_log_but_not_write_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let entry = create_log(directory.path());
+    let files = || Files::new(directory.path());
+    let other = lock_as_other_process(directory.path()).unwrap();
+    let error = Wal::open(files(), 1 << 16).unwrap_err();
+    assert_eq!(error, StorageError::IN_USE.into());
+    assert!(error.to_string().contains("another writer"), "{error}");
+    let created = Wal::create(files(), 1 << 16, &PersistentState::joining());
+    assert_eq!(created.unwrap_err(), error);
+    assert_eq!(Recovery::read(&files()).unwrap().boot.entries, [entry]);
+    assert_eq!(files().list().unwrap().len(), 2, "one segment, and no lock");
+
+    drop(other);
+    let _wal = Wal::open(files(), 1 << 16).unwrap();
+    lock_as_other_process(directory.path()).unwrap_err();
+}
+
+#[test]
+fn reopening_in_one_process_ends_the_older_wal() {
+    let directory = tempfile::tempdir().unwrap();
+    let (files, boot) = (|| Files::new(directory.path()), PersistentState::joining());
+    let commit = |wal: &mut Wal<Files>| wal.append(Write::default()).and_then(|()| wal.sync());
+    let mut old = Wal::create(files(), 1 << 16, &boot).unwrap();
+    let refused = Wal::create(files(), 1 << 16, &boot);
+    assert_eq!(refused.unwrap_err(), WalError::Exists);
+    commit(&mut old).unwrap();
+
+    let (mut new, _) = Wal::open(files(), 1 << 16).unwrap();
+    assert_eq!(commit(&mut old), Err(StorageError::IN_USE.into()));
+    drop(old);
+    commit(&mut new).unwrap();
+    let (mut new, _) = Wal::open(new.into_storage(), 1 << 16).unwrap();
+    commit(&mut new).unwrap();
+    lock_as_other_process(directory.path()).unwrap_err();
+    drop(new);
+    lock_as_other_process(directory.path()).unwrap();
 }
 
 #[test]

@@ -5,11 +5,11 @@
 //! functions.
 
 use std::fmt;
-use std::fs::File;
 use std::io::{self, Read, Write};
-use std::path::{self, Path};
+use std::path::Path;
 use std::sync::Arc;
 
+use durable_files::NewFile;
 use raft_log::Position;
 use raft_log::snapshot_files::SnapshotFile;
 use serde::Serialize;
@@ -55,17 +55,12 @@ impl PinnedSnapshot {
 
     /// Replaces the file `path` by a backup, atomically and durably.
     pub(crate) fn write_backup_file(&self, path: &Path) -> io::Result<()> {
-        let write = |path: path::PathBuf| {
-            let directory = path.parent().unwrap_or(&path);
-            let mut file = tempfile::NamedTempFile::new_in(directory)?;
-            self.write_backup(&mut file)?;
-            file.as_file().sync_all()?;
-            file.persist(&path)?;
-            File::open(directory)?.sync_all()
+        let write = || {
+            let new = NewFile::create_private(path)?;
+            self.write_backup(&mut new.file())?;
+            new.keep().map(drop)
         };
-        path::absolute(path)
-            .and_then(write)
-            .map_err(concerning(path.display()))
+        write().map_err(concerning(path.display()))
     }
 }
 

@@ -1,15 +1,19 @@
 //! Where a node keeps its log and its snapshots.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::{self, Path, PathBuf};
 
+use durable_files::DirLock;
 use raft_log::wal::Files;
 pub use raft_log::wal::{Storage, StorageError};
-use rustix::fs::{FlockOperation, flock, fstatvfs};
+use rustix::fs::fstatvfs;
 
 use crate::GroupId;
 use crate::error::concerning;
+
+/// The lock file in the subdirectory `log`, where the application has no files.
+const LOCK_FILE: &str = "raft-node.lock";
 
 /// Two sets of named files. Several threads open each set at once, but write different files.
 pub trait Disk: Send + Sync + 'static {
@@ -27,7 +31,9 @@ pub trait Disk: Send + Sync + 'static {
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    locked: File,
+    /// The subdirectory `log`, for asking about free space.
+    log: File,
+    _lock: DirLock,
 }
 
 impl DataDir {
@@ -38,37 +44,25 @@ impl DataDir {
     /// If it cannot be created, or another node uses it.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let open = |path: PathBuf| {
-            create_durably(&path.join("log"))?;
-            create_durably(&path.join("snapshots"))?;
-            let locked = File::open(path.join("log"))?;
-            match flock(&locked, FlockOperation::NonBlockingLockExclusive) {
-                Err(rustix::io::Errno::WOULDBLOCK) => Err(io::Error::new(
+            let log = path.join("log");
+            durable_files::create_dir_all(&log)?;
+            durable_files::create_dir_all(&path.join("snapshots"))?;
+            match DirLock::try_acquire(&log, LOCK_FILE) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(io::Error::new(
                     io::ErrorKind::ResourceBusy,
                     "another node uses this directory: stop it first",
                 )),
-                result => result.map(|()| Self { path, locked }).map_err(Into::into),
+                locked => Ok(Self {
+                    _lock: locked?,
+                    log: File::open(log)?,
+                    path,
+                }),
             }
         };
         path::absolute(&path)
             .and_then(open)
             .map_err(concerning(path.as_ref().display()))
     }
-}
-
-impl Drop for DataDir {
-    fn drop(&mut self) {
-        // A child process shares the lock between its fork and its exec.
-        let _closed_anyway = flock(&self.locked, FlockOperation::Unlock);
-    }
-}
-
-fn create_durably(directory: &Path) -> io::Result<()> {
-    if let Some(parent) = directory.parent().filter(|_| !directory.is_dir()) {
-        create_durably(parent)?;
-        fs::create_dir_all(directory)?;
-        File::open(parent)?.sync_all()?;
-    }
-    Ok(())
 }
 
 impl Disk for DataDir {
@@ -82,7 +76,7 @@ impl Disk for DataDir {
 
     fn free_bytes(&self) -> u64 {
         // Some file systems report no size at all.
-        let known = fstatvfs(&self.locked).ok().filter(|disk| disk.f_blocks > 0);
+        let known = fstatvfs(&self.log).ok().filter(|disk| disk.f_blocks > 0);
         known.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 }
@@ -122,6 +116,10 @@ impl Prefixed {
 }
 
 impl Storage for Prefixed {
+    fn lock_for_wal(&mut self) -> Result<(), StorageError> {
+        self.storage.lock_for_wal()
+    }
+
     fn list(&self) -> Result<Vec<String>, StorageError> {
         let all = self.storage.list()?;
         Ok(all

@@ -178,7 +178,7 @@ impl<'a> SnapshotReader<'a> {
     ///
     /// If no directory follows, or one of its files exists or cannot be written.
     pub fn read_directory(&mut self, directory: &Path) -> io::Result<()> {
-        fs::create_dir_all(directory).map_err(concerning(directory.display()))?;
+        durable_files::create_dir_all(directory).map_err(concerning(directory.display()))?;
         while !self.take_tag(END_OF_DIRECTORY)? {
             let is_file = self.take_tag(FILE)?;
             if !is_file && !self.take_tag(SUBDIRECTORY)? {
@@ -200,7 +200,7 @@ impl<'a> SnapshotReader<'a> {
                 self.read_directory(&path)?;
             }
         }
-        File::open(directory)?.sync_all()
+        durable_files::sync_dir(directory)
     }
 
     fn take_tag(&mut self, tag: u8) -> io::Result<bool> {

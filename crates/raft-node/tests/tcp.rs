@@ -6,6 +6,7 @@ use std::sync::{Arc, Barrier, Mutex};
 use std::time::Duration;
 use std::{fs, io};
 
+use durable_files::FileLock;
 use raft_node::tls::Tls;
 use raft_node::{
     Client, Config, Context, DataDir, Inbox, Node, SnapshotReader, SnapshotWriter, StateMachine,
@@ -172,6 +173,18 @@ async fn strangers_are_refused_with_the_cause() {
         assert_error(client.query(1, &String::new()).await, cause);
     }
     assert_error(DataDir::open(root.path().join("1")), "another node");
+}
+
+/// A node on another host of an NFS server holds only the lock on the file.
+#[test]
+fn node_on_another_host_excludes_and_is_excluded() {
+    let root = tempfile::tempdir().unwrap();
+    let other_host = || FileLock::try_acquire(&root.path().join("log/raft-node.lock"));
+    let disk = DataDir::open(&root).unwrap();
+    other_host().unwrap_err();
+    drop(disk);
+    let _held = other_host().unwrap();
+    assert_error(DataDir::open(&root), "another node");
 }
 
 #[tokio::test]

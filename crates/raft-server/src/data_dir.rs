@@ -10,13 +10,14 @@
 //! - `online-backup`: marks an online backup, on which no server may start.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, Result, bail, ensure};
-use raft_log::wal::{Files, Kind, Recovery, State, Wal, WalError};
+use durable_files::NewFile;
+use raft_log::wal::{Files, Kind, Recovery, State, StorageError, Wal, WalError};
 use raft_log::{HardState, Membership, NodeId, Payload, PersistentState, Write};
 
 use crate::error::Error;
@@ -75,7 +76,7 @@ pub(crate) fn open_or_create<P: Program>(
     if *members != Membership::default() {
         members.validate().context("invalid initial members")?;
     }
-    create_dir_durably(&dir.join("log")).with_context(|| dir.display().to_string())?;
+    durable_files::create_dir_all(&dir.join("log")).with_context(|| dir.display().to_string())?;
     let identity = identity::read(dir, cluster, id)?;
     let mut store = open_state(&dir.join(DATABASE), id)?;
     let (mut wal, recovery) = open_log(&dir.join("log"), identity.is_some(), members)?;
@@ -109,7 +110,7 @@ pub(crate) fn open_or_create<P: Program>(
             P::NAME
         );
     }
-    create_dir_durably(&dir.join(SNAPSHOTS))?;
+    durable_files::create_dir_all(&dir.join(SNAPSHOTS))?;
     boot.applied = reconcile_store(&mut store, &boot, dir).context(
         "cannot rebuild the state from the snapshot (if it is damaged, remove this server from the \
          cluster, and add it again with an empty data directory)",
@@ -168,24 +169,6 @@ pub(crate) fn reset_log(
     Ok(())
 }
 
-/// Like [`fs::create_dir_all`], but syncs the parent of each new directory.
-pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
-    if dir.is_dir() {
-        return Ok(());
-    }
-    let parent = match dir.parent() {
-        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
-        Some(parent) => parent,
-        None => return fs::create_dir(dir),
-    };
-    create_dir_durably(parent)?;
-    match fs::create_dir(dir) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
-    }
-    File::open(parent)?.sync_all()
-}
-
 /// Another server holds the lock on the data directory.
 #[derive(Debug, thiserror::Error)]
 #[error("another server uses {0}")]
@@ -230,6 +213,8 @@ fn open_log(
              from the cluster, and add a server with a new ID and an empty data directory",
             dir.display()
         ),
+        // A server that is ending may release its database before its log.
+        Err(WalError::Storage(StorageError::IN_USE)) => bail!(Locked(dir.display().to_string())),
         opened => opened.with_context(|| dir.display().to_string()),
     }
 }
@@ -254,12 +239,10 @@ fn reconcile_store<P: Program>(
 
 /// Replaces a file atomically, and syncs both the file and its directory.
 pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
-    let (temporary, target): (PathBuf, PathBuf) = (dir.join("new"), dir.join(name));
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(temporary, target)?;
-    Ok(File::open(dir)?.sync_all()?)
+    let new = NewFile::create_at(dir.join("new"), &dir.join(name))?;
+    new.file().write_all(bytes)?;
+    new.keep()?;
+    Ok(())
 }
 
 /// Length of a WAL record's header.

@@ -174,7 +174,7 @@ impl<P: Program> RecoverySource<P> {
         if fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()) {
             bail!("{} is not empty: choose a new directory", dir.display());
         }
-        data_dir::create_dir_durably(dir)
+        durable_files::create_dir_all(dir)
             .with_context(|| format!("cannot create {}", dir.display()))?;
         let mut store = self.replay(&dir.join(data_dir::DATABASE))?;
         let last = store.applied();
@@ -196,7 +196,7 @@ pub(crate) fn write_snapshot(
     write: &mut dyn FnMut(&mut dyn io::Write) -> Result<()>,
 ) -> Result<Arc<[u8]>> {
     let snapshot_dir = dir.join(data_dir::SNAPSHOTS);
-    data_dir::create_dir_durably(&snapshot_dir)?;
+    durable_files::create_dir_all(&snapshot_dir)?;
     let mut storage = Files::new(&snapshot_dir);
     let mut writer = SnapshotWriter::new(&mut storage, random()?, last, inline_max);
     write(&mut writer)?;
@@ -211,7 +211,7 @@ pub(crate) fn write_log(
     last: Position,
     data: Arc<[u8]>,
 ) -> Result<()> {
-    data_dir::create_dir_durably(&dir.join("log"))?;
+    durable_files::create_dir_all(&dir.join("log"))?;
     let members = Arc::new(Membership::of([id]));
     let boot = PersistentState {
         hard_state: HardState {

@@ -3,7 +3,6 @@
 
 mod original;
 
-use std::fs::File;
 use std::hash::{Hash, Hasher};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
@@ -11,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
+use durable_files::{parent_dir, sync_parent};
 use live_migration::PageSet;
 use machine::Board;
 use machine::devices::disk_image::{Access, BLOCK, Disk, DiskImage, Format, SECTOR};
@@ -83,7 +83,7 @@ impl ReplicatedDisk {
         );
         let mut state = disk.lock();
         state.is_primary = false;
-        state.original = Some(UndoLog::new(parent_directory(file))?);
+        state.original = Some(UndoLog::new(parent_dir(file))?);
         drop(state);
         Ok(disk)
     }
@@ -355,8 +355,7 @@ impl IncomingDisk {
             DiskImage::open(file, Access::Write)?;
         }
         let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let temporary =
-            NamedTempFile::with_prefix_in(format!("{name}.copy-"), parent_directory(file));
+        let temporary = NamedTempFile::with_prefix_in(format!("{name}.copy-"), parent_dir(file));
         let temporary = temporary.with_context(context)?;
         ensure!(
             (1..=SECTORS_MAX).contains(&sectors),
@@ -383,16 +382,7 @@ impl IncomingDisk {
         // Sync before the rename, so that a crash leaves either the old file or the complete copy.
         self.copy.lock().image.flush().with_context(context)?;
         self.temporary.persist(&self.file).with_context(context)?;
-        sync_parent_dir(&self.file).with_context(context)
-    }
-}
-
-/// Makes a file's directory entry durable, by syncing its parent directory.
-fn sync_parent_dir(file: &Path) -> io::Result<()> {
-    match File::open(parent_directory(file))?.sync_all() {
-        // Some file systems do not support fsync on a directory.
-        Err(error) if error.kind() != ErrorKind::InvalidInput => Err(error),
-        _ => Ok(()),
+        sync_parent(&self.file).with_context(context)
     }
 }
 
@@ -408,13 +398,6 @@ fn bytes_within_disk(image: &DiskImage, first: u64, length: usize) -> usize {
     let remaining = image.sectors().saturating_sub(first * SECTORS_PER_BLOCK);
     let remaining = usize::try_from(remaining).unwrap_or(usize::MAX);
     length.min(remaining.saturating_mul(SECTOR))
-}
-
-fn parent_directory(file: &Path) -> &Path {
-    let directory = file
-        .parent()
-        .filter(|directory| *directory != Path::new(""));
-    directory.unwrap_or_else(|| Path::new("."))
 }
 
 /// Sectors per block.

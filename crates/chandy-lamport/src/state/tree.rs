@@ -8,11 +8,11 @@ use core::hash::Hash;
 use core::marker::PhantomData;
 use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering};
-use std::fs::{self, File};
-use std::io;
+use std::fs;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use durable_files::FileLock;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, UserKey};
 use schema_codec::Encoder;
 use serde::Serialize;
@@ -40,7 +40,7 @@ pub struct Trees {
     /// Number of trees created so far.
     count: Arc<AtomicU64>,
     /// Prevents other processes from using the directory.
-    _lock: Arc<File>,
+    _lock: Arc<FileLock>,
 }
 
 /// An on-disk map for a range of key groups. It uses the same snapshot format as
@@ -100,14 +100,9 @@ impl Trees {
     /// # Errors
     ///
     /// If the directory cannot be created or emptied, or another process is using it.
-    #[clippy::msrv = "1.90"] // fjall's
     pub fn open(directory: impl AsRef<Path>, cache_bytes: u64) -> Result<Self, TreeError> {
         fs::create_dir_all(&directory)?;
-        let mut options = File::options();
-        // An existing file with this name may belong to another program, so its contents are kept.
-        let options = options.write(true).create(true).truncate(false);
-        let lock = options.open(directory.as_ref().join("lock"))?;
-        lock.try_lock().map_err(io::Error::from)?;
+        let lock = FileLock::try_acquire(&directory.as_ref().join("lock"))?;
         let path = directory.as_ref().join(TREES_DIRECTORY);
         if path.try_exists()? {
             // Remove trees left by a process that was killed.

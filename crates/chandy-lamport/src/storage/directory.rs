@@ -1,21 +1,29 @@
 //! Snapshot storage in a local directory.
 
-#[cfg(unix)]
-mod lock;
-
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{format, thread};
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use durable_files::{DirLock, NewFile};
+
 use crate::Storage;
 use crate::name::TEMPORARY_PREFIX;
+use crate::storage::StorageLock;
+
+const LOCK_FILE: &str = ".job.lock";
+/// Number of attempts to take the lock. Retries are needed because a killed job holds the lock
+/// until the kernel has freed the job's memory.
+const LOCK_ATTEMPTS: u32 = 25;
+const LOCK_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Snapshot storage in a local directory. Each file is written under a temporary name, synced and
-/// renamed; then the directory is synced.
+/// renamed; then the directory is synced. A job locks the file `.job.lock`, which is not listed.
 ///
 /// ```
 /// use chandy_lamport::{Directory, Storage};
@@ -38,24 +46,8 @@ impl Directory {
     ///
     /// If the directory cannot be created or its parents cannot be synced.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let missing = path.ancestors().take_while(|directory| !directory.exists());
-        let missing = missing.count();
-        fs::create_dir_all(path)?;
-        // A new directory survives a crash only after its parent is synced.
-        for directory in path.ancestors().skip(1).take(missing) {
-            let is_current_directory = directory.as_os_str().is_empty();
-            File::open(if is_current_directory {
-                Path::new(".")
-            } else {
-                directory
-            })?
-            .sync_all()?;
-        }
+        durable_files::create_dir_all(path)?;
         Ok(Self(path.into()))
-    }
-
-    fn sync_directory(&self) -> io::Result<()> {
-        File::open(&self.0)?.sync_all()
     }
 }
 
@@ -64,15 +56,9 @@ impl Storage for Directory {
 
     fn put(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let temporary = self.0.join([TEMPORARY_PREFIX, name].concat());
-        let written = write(&temporary, bytes)
-            .and_then(|()| fs::rename(&temporary, self.0.join(name)))
-            .and_then(|()| self.sync_directory());
-        if written.is_err() {
-            // Ignore a failed cleanup and report the original error. The temporary file may not
-            // even exist.
-            _ = fs::remove_file(&temporary);
-        }
-        written
+        let new = NewFile::create_at(temporary, &self.0.join(name))?;
+        new.file().write_all(bytes)?;
+        new.keep().map(drop)
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
@@ -92,6 +78,7 @@ impl Storage for Directory {
             }
             let name = entry.file_name();
             let name = Path::new(&name).file_name().and_then(OsStr::to_str);
+            let name = name.filter(|&name| name != LOCK_FILE);
             names.extend(name.map(ToString::to_string));
         }
         Ok(names)
@@ -104,14 +91,18 @@ impl Storage for Directory {
         }
     }
 
-    #[cfg(unix)]
-    fn lock_for_job(&self) -> io::Result<crate::storage::StorageLock> {
-        lock::acquire(&self.0)
+    #[cfg(any(unix, windows))]
+    fn lock_for_job(&self) -> io::Result<StorageLock> {
+        for _ in 0..LOCK_ATTEMPTS {
+            match DirLock::try_acquire(&self.0, LOCK_FILE) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    thread::sleep(LOCK_BACKOFF);
+                }
+                locked => return locked.map(StorageLock::new),
+            }
+        }
+        let path = self.0.display();
+        let text = format!("{path} is in use by another job: stop it, or use another directory");
+        Err(io::Error::new(io::ErrorKind::WouldBlock, text))
     }
-}
-
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::create(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
 }

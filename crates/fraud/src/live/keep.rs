@@ -51,7 +51,10 @@ pub(crate) fn open_snapshots(folder: &Path) -> Result<Directory> {
 }
 
 fn has_snapshots(folder: &Path) -> bool {
-    fs::read_dir(folder.join("snapshots")).is_ok_and(|mut files| files.next().is_some())
+    let path = folder.join("snapshots");
+    // Unlike the file system, the storage does not list its lock file.
+    let names = || Directory::open(&path)?.names();
+    path.is_dir() && names().is_ok_and(|names| !names.is_empty())
 }
 
 const MARKER: &str = "continues";

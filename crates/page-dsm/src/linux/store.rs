@@ -3,10 +3,11 @@
 //! A snapshot is complete once every node's file exists. Snapshots are incremental, so each depends
 //! on all earlier snapshots.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use durable_files::NewFile;
 use serde_bytes::ByteBuf;
 use twox_hash::XxHash3_64;
 
@@ -33,11 +34,9 @@ pub(super) fn save(
 /// cannot leave a partial file.
 fn write_atomically(directory: &Path, node: u8, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = directory.join(format!("{node}.unfinished"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(temporary, path)?;
-    File::open(directory)?.sync_all()
+    let new = NewFile::create_at(temporary, path)?;
+    new.file().write_all(bytes)?;
+    new.keep().map(drop)
 }
 
 /// Returns the number of the last complete snapshot, or 0 if there is none.

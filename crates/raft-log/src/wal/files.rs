@@ -1,5 +1,7 @@
 //! WAL storage in a directory of the file system.
 
+mod lock;
+
 use std::fs::{self, File, OpenOptions};
 use std::io::{Error, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::panic::resume_unwind;
@@ -11,11 +13,15 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use super::{Storage, StorageError};
+use lock::{LOCK_FILE, Writer};
 
 /// WAL storage in a directory.
 ///
-/// Files are synced with `fdatasync`. The first sync of a file also syncs the directory. The caller
-/// must ensure that no other process uses the directory.
+/// Files are synced with `fdatasync`. The first sync of a file also syncs the directory.
+///
+/// A [`Wal`](super::Wal) locks the file `raft-log.lock` in the directory, so a second process gets
+/// [`StorageError::IN_USE`]. The same process may reopen the log, after which the older `Wal` gets
+/// that error. Reading, as [`Recovery::read`](super::Recovery::read) does, takes no lock.
 ///
 /// ```
 /// use raft_log::wal::{Files, Wal, WalError};
@@ -40,6 +46,8 @@ pub struct Files {
     directory: PathBuf,
     /// Cached descriptors of recently written files.
     open: BTreeMap<String, OpenFile>,
+    /// Present once the directory is locked.
+    writer: Option<Writer>,
 }
 
 #[derive(Debug)]
@@ -62,20 +70,31 @@ impl Files {
         Self {
             directory: directory.to_path_buf(),
             open: BTreeMap::new(),
+            writer: None,
         }
     }
 
     fn sync_dir(&self) -> Result<(), StorageError> {
-        Ok(File::open(&self.directory)?.sync_all()?)
+        Ok(durable_files::sync_dir(&self.directory)?)
+    }
+
+    fn begin_change(&self) -> Result<(), StorageError> {
+        self.writer.as_ref().map_or(Ok(()), Writer::begin_change)
     }
 }
 
 impl Storage for Files {
+    fn lock_for_wal(&mut self) -> Result<(), StorageError> {
+        self.writer = Some(Writer::new(&self.directory)?);
+        Ok(())
+    }
+
     fn list(&self) -> Result<Vec<String>, StorageError> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
             names.push(entry?.file_name().to_string_lossy().into_owned());
         }
+        names.retain(|name| name != LOCK_FILE);
         Ok(names)
     }
 
@@ -90,6 +109,7 @@ impl Storage for Files {
     }
 
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
+        self.begin_change()?;
         if !self.open.contains_key(name) {
             if self.open.len() >= OPEN_FILES_MAX {
                 // Files with unsynced data stay open: a new descriptor might not report the error
@@ -156,12 +176,14 @@ impl Storage for Files {
     }
 
     fn remove(&mut self, name: &str) -> Result<(), StorageError> {
+        self.begin_change()?;
         self.open.remove(name);
         fs::remove_file(self.directory.join(name))?;
         self.sync_dir()
     }
 
     fn rename(&mut self, name: &str, new: &str) -> Result<(), StorageError> {
+        self.begin_change()?;
         self.open.remove(name);
         fs::rename(self.directory.join(name), self.directory.join(new))?;
         self.sync_dir()

@@ -3,6 +3,7 @@
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::fmt;
 
 /// A flat collection of named files. A write is durable only after [`sync`](Self::sync) has
 /// returned.
@@ -80,6 +81,16 @@ pub trait Storage {
         self.sync(new)?;
         self.remove(name)
     }
+
+    /// Excludes other writers of the log until the storage is dropped. A [`Wal`](super::Wal) calls
+    /// this before it reads the log. The default implementation locks nothing.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::IN_USE`] if there is another writer.
+    fn lock_for_wal(&mut self) -> Result<(), StorageError> {
+        Ok(())
+    }
 }
 
 /// An error reported by the disk.
@@ -92,9 +103,24 @@ pub enum StorageError {
     #[error("no space is left")]
     NoSpace,
     /// Any other error, such as EIO.
-    #[error("the disk failed with error {code}")]
+    #[error(fmt = describe_failure)]
     Failed {
         /// The operating system's error number, or 0 if there is none.
         code: i32,
     },
+}
+
+/// `-EBUSY`. The operating system's error numbers are positive.
+const IN_USE_CODE: i32 = -16;
+
+impl StorageError {
+    /// Another process has opened the log, or this process has reopened it.
+    pub const IN_USE: Self = Self::Failed { code: IN_USE_CODE };
+}
+
+fn describe_failure(code: &i32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    match *code {
+        IN_USE_CODE => f.write_str("another writer has opened this log: stop it first"),
+        code => write!(f, "the disk failed with error {code}"),
+    }
 }

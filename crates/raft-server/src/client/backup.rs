@@ -1,6 +1,6 @@
 //! Downloads the state of a running cluster.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{self, Path};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -38,7 +38,7 @@ impl<P: Program> Client<P> {
         );
         let target = path::absolute(dir)?;
         let parent = target.parent().unwrap_or(&target);
-        let mut staging = data_dir::create_dir_durably(parent)
+        let mut staging = durable_files::create_dir_all(parent)
             .and_then(|()| tempfile::TempDir::with_prefix_in("unfinished-backup-", parent))
             .with_context(|| format!("cannot create {}", dir.display()))?;
         data_dir::write_durably(staging.path(), data_dir::BACKUP, b"")?;
@@ -61,7 +61,7 @@ impl<P: Program> Client<P> {
         fs::rename(&staging, &target)
             .with_context(|| format!("cannot create {}", dir.display()))?;
         staging.disable_cleanup(true);
-        File::open(parent)?.sync_all()?;
+        durable_files::sync_dir(parent)?;
         Ok(last)
     }
 

@@ -4,8 +4,9 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
+use durable_files::NewFile;
+
 use crate::files::checkpoint::Storage;
-use crate::files::local_files::sync_directory;
 
 /// A directory for checkpoints, for example on a network file system.
 ///
@@ -32,7 +33,7 @@ impl Directory {
     /// If the directory cannot be created.
     pub fn new(path: impl Into<PathBuf>) -> io::Result<Self> {
         let path = path.into();
-        fs::create_dir_all(&path)?;
+        durable_files::create_dir_all(&path)?;
         Ok(Self(path))
     }
 }
@@ -40,13 +41,10 @@ impl Directory {
 impl Storage for Directory {
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let path = self.0.join(name);
-        let directory = path.parent().unwrap_or(&self.0);
-        fs::create_dir_all(directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        file.write_all(bytes)?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        sync_directory(directory)
+        durable_files::create_dir_all(path.parent().unwrap_or(&self.0))?;
+        let new = NewFile::create_private(&path)?;
+        new.file().write_all(bytes)?;
+        new.keep().map(drop)
     }
 
     fn read(&self, name: &str) -> io::Result<Vec<u8>> {

@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use durable_files::sync_dir;
 use twox_hash::XxHash3_64;
 
 use crate::files::file_system::{
@@ -92,7 +93,7 @@ impl FileSystem for LocalFiles {
         if fs::symlink_metadata(&save.destination).is_ok() {
             return Err(destination_exists());
         }
-        fs::create_dir_all(staging_directory(save))
+        durable_files::create_dir_all(&staging_directory(save))
     }
 
     fn create_attempt(&self, save: &Save, attempt: &str) -> io::Result<Box<dyn AttemptFile>> {
@@ -110,7 +111,7 @@ impl FileSystem for LocalFiles {
             fs::rename(staging.join(attempt), dataset.join(name))?;
         }
         File::create(dataset.join(SUCCESS_MARKER))?.sync_all()?;
-        sync_directory(&dataset)?;
+        sync_dir(&dataset)?;
         // If two saves race, the second one fails, because a rename cannot replace a non-empty
         // directory.
         fs::rename(&dataset, &save.destination).map_err(|error| match error.kind() {
@@ -119,7 +120,7 @@ impl FileSystem for LocalFiles {
         })?;
         // Cleanup is best effort: the dataset is already published, and readers skip hidden files.
         let _ = self.abort_save(save);
-        staging.parent().map_or(Ok(()), sync_directory)
+        staging.parent().map_or(Ok(()), sync_dir)
     }
 
     fn abort_save(&self, save: &Save) -> io::Result<()> {
@@ -131,15 +132,6 @@ impl FileSystem for LocalFiles {
 /// system and the final rename is atomic.
 fn staging_directory(save: &Save) -> PathBuf {
     Path::new(&save.destination).with_file_name(format!(".rdd-staging-{}", save.id))
-}
-
-pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
-    // Windows cannot open a directory as a file.
-    if cfg!(unix) {
-        File::open(path)?.sync_all()
-    } else {
-        Ok(())
-    }
 }
 
 impl AttemptFile for File {

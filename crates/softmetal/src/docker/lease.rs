@@ -12,6 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
+use durable_files::DirLock;
 use linux_guests::docker::SharedFolder;
 use linux_guests::limits;
 use linux_guests::output::say;
@@ -126,8 +127,8 @@ pub(super) struct Plan {
 }
 
 /// Builds the snapshot in this process, where the user sees progress. Then starts the background
-/// process, which inherits the lock as its standard input.
-fn start(store: &Store, options: &Options, lock: File) -> Result<Child> {
+/// process, which inherits the locked directory as its standard input.
+fn start(store: &Store, options: &Options, lock: DirLock) -> Result<Child> {
     let machine = store.machine(options.system(limits::memory())?)?;
     let options = options.clone();
     let plan = serde_json::to_string(&Plan { machine, options }).context("--store")?;
@@ -138,7 +139,7 @@ fn start(store: &Store, options: &Options, lock: File) -> Result<Child> {
         .arg(&store.parent);
     command
         .current_dir("/")
-        .stdin(lock)
+        .stdin(lock.into_directory())
         .stdout(log.try_clone()?)
         .stderr(log);
     let started = command.spawn().map_err(limits::explained);

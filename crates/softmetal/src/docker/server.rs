@@ -37,6 +37,7 @@ struct Leases {
 pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
     // Detach from the terminal, so that SIGINT and SIGHUP reach only the command.
     let _ = rustix::process::setsid();
+    let lock = store.lock_against_other_hosts()?;
     let (events, received) = mpsc::channel();
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM])?;
     let ends = events.clone();
@@ -75,6 +76,7 @@ pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
         std::mem::forget(client);
     }
     // The process's files are closed in no particular order, and the lock must be free first.
+    drop(lock);
     let _ = rustix::fs::flock(io::stdin(), rustix::fs::FlockOperation::Unlock);
     result
 }

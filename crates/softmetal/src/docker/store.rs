@@ -1,16 +1,15 @@
 //! The directory with a daemon's snapshot, disk and sockets.
 
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use durable_files::{DirLock, FileLock};
 use linux_guests::docker::{self, System};
 use linux_guests::output::say;
 use linux_guests::{cache, new_file};
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 use rustix::process::geteuid;
 use sha2::{Digest, Sha256};
 
@@ -85,13 +84,22 @@ impl Store {
     }
 
     /// Takes the lock for running the VM, unless another process holds it.
-    pub(super) fn try_lock(&self) -> Result<Option<File>> {
-        let named = || format!("cannot lock {}", self.dir.display());
-        let dir = File::open(&self.dir).with_context(named)?;
-        match flock(&dir, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::WOULDBLOCK) => Ok(None),
-            locked => locked.map(|()| Some(dir)).with_context(named),
+    pub(super) fn try_lock(&self) -> Result<Option<DirLock>> {
+        match DirLock::try_acquire(&self.dir, LOCK) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),
+            locked => locked
+                .map(Some)
+                .with_context(|| format!("cannot lock {}", self.dir.display())),
         }
+    }
+
+    /// Completes the lock of a process that has inherited the locked directory. Only a process on
+    /// another host can have taken the file in between.
+    pub(super) fn lock_against_other_hosts(&self) -> Result<FileLock> {
+        FileLock::try_acquire(&self.dir.join(LOCK)).with_context(|| {
+            let name = self.dir.display();
+            format!("cannot lock {name}; if another host uses it, choose another with --store")
+        })
     }
 
     /// Returns the snapshot for this executable and VM size, and builds it if needed. The caller
@@ -153,7 +161,8 @@ impl Store {
         let mut own = vec![self.socket(), self.control(), self.log()];
         own.extend([MACHINES, CLIENT, NEW_DISK, RESERVE].map(|name| self.dir.join(name)));
         if !keep_images {
-            own.extend([self.disk(), self.dir.join(format_version::FILE)]);
+            // The lock file goes last, since another host can lock a new one at once.
+            own.extend([DISK, format_version::FILE, LOCK].map(|name| self.dir.join(name)));
         }
         for path in own {
             let removed = match path.is_dir() {
@@ -171,6 +180,7 @@ impl Store {
     }
 }
 
+const LOCK: &str = "lock";
 const MACHINES: &str = "machines";
 const CLIENT: &str = "client";
 const DISK: &str = "images.ext4";

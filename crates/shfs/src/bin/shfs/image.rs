@@ -1,7 +1,7 @@
 //! Volume images in files of the host: locking, and replacing an old image by a new one.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::fs::{self, OpenOptions};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process;
 
@@ -120,17 +120,7 @@ impl NewImage {
         if let Some(beside) = &self.beside {
             fs::rename(beside, &self.path)?;
             self.beside = None;
-            let folder = self
-                .path
-                .parent()
-                .filter(|folder| !folder.as_os_str().is_empty());
-            // Makes the new name durable too, if the directory supports it.
-            match File::open(folder.unwrap_or_else(|| Path::new(".")))
-                .and_then(|folder| folder.sync_all())
-            {
-                Err(error) if error.kind() != ErrorKind::InvalidInput => return Err(error.into()),
-                _ => {}
-            }
+            durable_files::sync_parent(&self.path)?;
         }
         Ok(())
     }

@@ -1,0 +1,142 @@
+//! Atomic, durable file replacement.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind};
+#[cfg(unix)]
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{self, Path, PathBuf};
+
+use crate::directory::{parent_dir, sync_parent};
+
+/// A temporary file that atomically replaces its target once complete. Dropping it earlier deletes
+/// it.
+#[derive(Debug)]
+pub struct NewFile {
+    file: File,
+    path: PathBuf,
+    temporary: Temporary,
+}
+
+/// Deletes the file on drop. It is `None` for a pipe or device, which is written directly.
+#[derive(Debug)]
+struct Temporary(Option<PathBuf>);
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        if let Some(path) = &self.0 {
+            // The caller already has the error that made it give up.
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+impl NewFile {
+    /// Starts writing a replacement for `path`, which a user may have chosen: symbolic links are
+    /// followed, a private file stays private, and a pipe or device is written directly.
+    ///
+    /// # Errors
+    ///
+    /// If its directory cannot be written.
+    pub fn create(path: &Path) -> io::Result<Self> {
+        let path = link_target(path);
+        let old = fs::metadata(&path).ok();
+        if old.as_ref().is_some_and(|old| !old.is_file()) {
+            return Ok(Self {
+                file: File::options().write(true).open(&path)?,
+                path,
+                temporary: Temporary(None),
+            });
+        }
+        let mut options = File::options();
+        // A sandbox may deny `chmod`, so the umask still applies.
+        #[cfg(unix)]
+        options.mode(old.map_or(0o666, |old| old.permissions().mode() & 0o666));
+        let prefix = path.file_name().unwrap_or_default();
+        Self::with_random_name(&path, prefix.to_owned(), &mut options)
+    }
+
+    /// Starts writing a replacement for `path` that only this user can read. Its temporary name is
+    /// hidden.
+    ///
+    /// # Errors
+    ///
+    /// If its directory cannot be written.
+    pub fn create_private(path: &Path) -> io::Result<Self> {
+        let mut options = File::options();
+        #[cfg(unix)]
+        options.mode(0o600);
+        Self::with_random_name(path, OsString::new(), &mut options)
+    }
+
+    /// Starts writing a replacement for `path` at `temporary`, which no other writer may use. A
+    /// fixed name lets the next run overwrite or remove what a crash has left.
+    ///
+    /// # Errors
+    ///
+    /// If `temporary` cannot be written.
+    pub fn create_at(temporary: PathBuf, path: &Path) -> io::Result<Self> {
+        Ok(Self {
+            file: File::create(&temporary)?,
+            path: path.to_owned(),
+            temporary: Temporary(Some(temporary)),
+        })
+    }
+
+    fn with_random_name(
+        path: &Path,
+        prefix: OsString,
+        options: &mut fs::OpenOptions,
+    ) -> io::Result<Self> {
+        // The current directory may change before the rename.
+        let path = path::absolute(path)?;
+        let mut name = prefix;
+        name.push(format!(
+            ".new-{:012x}",
+            RandomState::new().hash_one(()) >> 16
+        ));
+        let temporary = parent_dir(&path).join(name);
+        let options = options.read(true).write(true).create_new(true);
+        Ok(Self {
+            file: options.open(&temporary)?,
+            path,
+            temporary: Temporary(Some(temporary)),
+        })
+    }
+
+    /// The file being written.
+    #[must_use]
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Syncs the file, renames it into place and syncs its directory.
+    ///
+    /// # Errors
+    ///
+    /// On I/O errors. The old file is intact unless only the directory sync failed.
+    pub fn keep(mut self) -> io::Result<File> {
+        if let Some(temporary) = &self.temporary.0 {
+            self.file.sync_all()?;
+            fs::rename(temporary, &self.path)?;
+            self.temporary.0 = None;
+            sync_parent(&self.path)?;
+        }
+        Ok(self.file)
+    }
+}
+
+/// The file that [`NewFile::create`] replaces: the end of the symbolic links of `path`, which need
+/// not exist.
+#[must_use]
+pub fn link_target(path: &Path) -> PathBuf {
+    let mut path = path.to_owned();
+    // A loop of links has another error.
+    while fs::metadata(&path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+        && let Ok(link) = fs::read_link(&path)
+    {
+        path = parent_dir(&path).join(link);
+    }
+    fs::canonicalize(&path).unwrap_or(path)
+}

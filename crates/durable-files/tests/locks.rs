@@ -1,0 +1,85 @@
+//! Locks, also against processes of release 0.1.1 and of other hosts.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+
+use durable_files::{DirLock, FileLock};
+
+fn is_busy<T>(result: io::Result<T>) -> bool {
+    result.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+}
+
+#[test]
+fn file_has_one_holder_and_keeps_its_contents() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("lock");
+    fs::write(&path, "another program's").unwrap();
+    let first = FileLock::try_acquire(&path).unwrap();
+    assert!(is_busy(FileLock::try_acquire(&path)));
+    drop(first);
+    FileLock::try_acquire(&path).unwrap();
+    assert_eq!(fs::read(&path).unwrap(), b"another program's");
+}
+
+/// A host on NFS sees only the other hosts' locks on the file.
+#[test]
+fn lock_on_the_file_alone_excludes_and_is_excluded() {
+    let dir = tempfile::tempdir().unwrap();
+    let other_host = || FileLock::try_acquire(&dir.path().join("lock"));
+    let held = other_host().unwrap();
+    assert!(is_busy(DirLock::try_acquire(dir.path(), "lock")));
+    drop(held);
+    let _held = DirLock::try_acquire(dir.path(), "lock").unwrap();
+    assert!(is_busy(other_host()));
+}
+
+#[cfg(unix)]
+mod unix {
+    use std::fs::File;
+    use std::path::Path;
+
+    use rustix::fs::{FlockOperation, flock};
+
+    use super::*;
+
+    fn lock_as_released(dir: &Path) -> io::Result<File> {
+        let directory = File::open(dir)?;
+        flock(&directory, FlockOperation::NonBlockingLockExclusive)?;
+        Ok(directory)
+    }
+
+    #[test]
+    fn released_process_excludes_and_is_excluded() {
+        let dir = tempfile::tempdir().unwrap();
+        let old = lock_as_released(dir.path()).unwrap();
+        assert!(is_busy(DirLock::try_acquire(dir.path(), "lock")));
+        drop(old);
+        let new = DirLock::try_acquire(dir.path(), "lock").unwrap();
+        assert!(is_busy(lock_as_released(dir.path())));
+        drop(new);
+        lock_as_released(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn directory_stays_locked_while_it_is_handed_over() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = DirLock::try_acquire(dir.path(), "lock").unwrap();
+        let inherited = lock.into_directory().try_clone().unwrap();
+        assert!(is_busy(DirLock::try_acquire(dir.path(), "lock")));
+        FileLock::try_acquire(&dir.path().join("lock")).unwrap();
+        drop(inherited);
+        DirLock::try_acquire(dir.path(), "lock").unwrap();
+    }
+
+    /// See "NFS details" in flock(2). The link of a descriptor in procfs has its access mode.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn locked_file_is_open_for_writing() {
+        let dir = tempfile::tempdir().unwrap();
+        let _lock = DirLock::try_acquire(dir.path(), "lock").unwrap();
+        let path = dir.path().join("lock").canonicalize().unwrap();
+        let mut links = fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let link = links.find(|link| link.path().read_link().is_ok_and(|file| file == path));
+        assert!(!link.unwrap().metadata().unwrap().permissions().readonly());
+    }
+}

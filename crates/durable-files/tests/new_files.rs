@@ -1,0 +1,93 @@
+//! Replacing files.
+
+use std::fs;
+use std::io::{self, Write};
+use std::path::Path;
+
+use durable_files::NewFile;
+
+fn write(new: io::Result<NewFile>, bytes: &[u8]) -> NewFile {
+    let new = new.unwrap();
+    new.file().write_all(bytes).unwrap();
+    new
+}
+
+#[test]
+fn file_is_replaced_whole_or_not_at_all() {
+    let at_fixed_name = |path: &Path| NewFile::create_at(path.with_extension("new"), path);
+    for create in [NewFile::create, NewFile::create_private, at_fixed_name] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a");
+        let found = || {
+            (
+                fs::read(&path).unwrap(),
+                dir.path().read_dir().unwrap().count(),
+            )
+        };
+        fs::write(&path, "old").unwrap();
+        drop(write(create(&path), b"ne"));
+        assert_eq!(found(), (b"old".to_vec(), 1));
+        let new = write(create(&path), b"new");
+        assert_eq!(found(), (b"old".to_vec(), 2));
+        new.keep().unwrap();
+        assert_eq!(found(), (b"new".to_vec(), 1));
+    }
+}
+
+#[test]
+fn failed_rename_leaves_no_temporary_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("directory");
+    fs::create_dir(&path).unwrap();
+    write(NewFile::create_private(&path), b"new")
+        .keep()
+        .unwrap_err();
+    assert_eq!(dir.path().read_dir().unwrap().count(), 1);
+}
+
+#[test]
+fn remains_of_a_crash_are_overwritten() {
+    let dir = tempfile::tempdir().unwrap();
+    let (temporary, path) = (dir.path().join("new"), dir.path().join("a"));
+    fs::write(&temporary, "a longer, unfinished text").unwrap();
+    write(NewFile::create_at(temporary, &path), b"new")
+        .keep()
+        .unwrap();
+    assert_eq!(fs::read(&path).unwrap(), b"new");
+}
+
+#[cfg(unix)]
+mod unix {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn link_is_followed_even_if_it_dangles() {
+        let dir = tempfile::tempdir().unwrap();
+        let link = dir.path().join("link");
+        symlink("file", &link).unwrap();
+        for text in [b"one", b"two"] {
+            write(NewFile::create(&link), text).keep().unwrap();
+            assert_eq!(fs::read(dir.path().join("file")).unwrap(), text);
+            assert!(link.is_symlink());
+        }
+    }
+
+    #[test]
+    fn private_file_stays_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a");
+        for create in [NewFile::create_private, NewFile::create] {
+            write(create(&path), b"new").keep().unwrap();
+            assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        }
+    }
+
+    #[test]
+    fn device_is_written_in_place() {
+        let device = Path::new("/dev/null");
+        write(NewFile::create(device), b"gone").keep().unwrap();
+        assert!(!device.is_file());
+    }
+}

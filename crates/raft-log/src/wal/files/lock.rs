@@ -1,0 +1,102 @@
+//! Gives a log one writer at a time.
+//!
+//! Other processes are locked out. Within a process, a program may reopen its log before it drops
+//! the old `Wal`. Both then share the lock, and the old one fails once the new one has written.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use alloc::vec::Vec;
+
+use durable_files::FileLock;
+
+use crate::wal::StorageError;
+
+/// Programs may hold their own lock on the directory, or on a file with a common name in it.
+pub(super) const LOCK_FILE: &str = "raft-log.lock";
+
+/// One lock of this process.
+struct Held {
+    directory: PathBuf,
+    /// It is `None` on a file system without locks, where only this process is checked.
+    _lock: Option<FileLock>,
+    writers: usize,
+    last_id: u64,
+    newest_id: Arc<AtomicU64>,
+}
+
+fn held_locks() -> MutexGuard<'static, Vec<Held>> {
+    static HELD: Mutex<Vec<Held>> = Mutex::new(Vec::new());
+    HELD.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A share in this process's lock on a directory.
+#[derive(Debug)]
+pub(super) struct Writer {
+    /// Later writers have higher IDs.
+    id: u64,
+    /// The highest ID that has written.
+    newest_id: Arc<AtomicU64>,
+}
+
+impl Writer {
+    pub(super) fn new(directory: &Path) -> Result<Self, StorageError> {
+        let directory = directory.canonicalize()?;
+        let mut all = held_locks();
+        // The file is tried first, because a directory that is held may have been replaced.
+        let lock = match FileLock::try_acquire(&directory.join(LOCK_FILE)) {
+            Ok(lock) => Some(lock),
+            Err(error) => {
+                let shared = all.iter_mut().rfind(|held| held.directory == directory);
+                match (error.kind(), shared) {
+                    (ErrorKind::WouldBlock | ErrorKind::Unsupported, Some(held)) => {
+                        return Ok(held.add_writer());
+                    }
+                    (ErrorKind::WouldBlock, None) => return Err(StorageError::IN_USE),
+                    (ErrorKind::Unsupported, None) => None,
+                    _ => return Err(error.into()),
+                }
+            }
+        };
+        let mut held = Held {
+            directory,
+            _lock: lock,
+            writers: 0,
+            last_id: 0,
+            newest_id: Arc::default(),
+        };
+        let writer = held.add_writer();
+        all.push(held);
+        Ok(writer)
+    }
+
+    /// Announces a change. Fails if a later writer has made one.
+    pub(super) fn begin_change(&self) -> Result<(), StorageError> {
+        match self.newest_id.fetch_max(self.id, Ordering::Relaxed) > self.id {
+            true => Err(StorageError::IN_USE),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Held {
+    fn add_writer(&mut self) -> Writer {
+        self.writers += 1;
+        self.last_id += 1;
+        Writer {
+            id: self.last_id,
+            newest_id: self.newest_id.clone(),
+        }
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        held_locks().retain_mut(|held| {
+            held.writers -= usize::from(Arc::ptr_eq(&held.newest_id, &self.newest_id));
+            held.writers > 0
+        });
+    }
+}
