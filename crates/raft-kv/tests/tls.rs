@@ -106,6 +106,24 @@ fn only_clients_certified_by_ca_are_served() {
 }
 
 #[test]
+fn running_servers_use_renewed_files() {
+    let directory = TempDir::new().unwrap();
+    let certify = |client: &str| {
+        let authority = Authority::new(directory.path()).unwrap();
+        let server = authority.certify("server", &["127.0.0.1".to_owned()]);
+        (server.unwrap(), authority.certify(client, &[]).unwrap())
+    };
+    let (server, old) = certify("old");
+    let pair = Pair::start(Some(&server));
+    pair.put(Some(&old)).unwrap();
+    // This replaces the CA, and the servers' certificate and key.
+    let (_, new) = certify("new");
+    pair.put(Some(&new)).unwrap();
+    let refusal = pair.refusal(Some(&old));
+    assert!(refusal.contains("alert"), "{refusal}");
+}
+
+#[test]
 fn plaintext_server_and_wrong_host_are_reported() {
     let directory = TempDir::new().unwrap();
     let authority = Authority::new(directory.path()).unwrap();

@@ -7,12 +7,13 @@ use std::time::Duration;
 use std::{fs, io};
 
 use durable_files::FileLock;
+use mutual_tls::Authority;
 use raft_node::tls::Tls;
 use raft_node::{
     Client, Config, Context, DataDir, Inbox, Node, SnapshotReader, SnapshotWriter, StateMachine,
     Tcp, Transport, VALUE_MAX,
 };
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use tempfile::TempDir;
 use tokio::task::JoinSet;
 
 use crate::sim::assert_error;
@@ -100,35 +101,45 @@ async fn cluster(
     (nodes, members)
 }
 
-fn credentials() -> Tls {
-    let mut authority = CertificateParams::default();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let ([authority_key, key], directory) = (
-        [(); 2].map(|()| KeyPair::generate().unwrap()),
-        tempfile::tempdir().unwrap(),
-    );
-    let paths = ["ca", "certificate", "key"].map(|name| directory.path().join(name));
-    fs::write(
-        &paths[0],
-        authority.self_signed(&authority_key).unwrap().pem(),
-    )
-    .unwrap();
-    let certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-    fs::write(
-        &paths[1],
-        certificate
-            .signed_by(&key, &Issuer::new(authority, authority_key))
-            .unwrap()
-            .pem(),
-    )
-    .unwrap();
-    fs::write(&paths[2], key.serialize_pem()).unwrap();
-    Tls::from_pem(&paths[0], &paths[1], &paths[2]).unwrap()
+/// Writes the files of an endpoint whose CA is new.
+fn write_credentials(directory: &Path) -> [PathBuf; 3] {
+    let authority = Authority::new("test CA").unwrap();
+    let own = authority.issue("test", &["127.0.0.1".into()]).unwrap();
+    let paths = ["ca", "certificate", "key"].map(|name| directory.join(name));
+    let contents = [
+        authority.certificate_pem().unwrap(),
+        own.certificate,
+        own.key,
+    ];
+    for (path, text) in paths.iter().zip(contents) {
+        fs::write(path, text).unwrap();
+    }
+    paths
+}
+
+fn credentials(directory: &TempDir) -> Tls {
+    let [authority, certificate, key] = write_credentials(directory.path());
+    Tls::from_pem(&authority, &certificate, &key).unwrap()
+}
+
+#[tokio::test]
+async fn running_node_and_client_use_renewed_files() {
+    let [root, theirs] = [(); 2].map(|()| TempDir::new().unwrap());
+    let (of_node, of_client) = (credentials(&root), credentials(&theirs));
+    let (_nodes, members) = cluster(root.path(), 1, Some(&of_node)).await;
+    let client = || Client::<Counter>::new("test", members.values(), Some(of_client.clone()));
+    let stranger = client().with_retry_timeout(Duration::ZERO);
+    assert_error(stranger.query(1, &String::new()).await, "certificate");
+    for path in write_credentials(root.path()) {
+        fs::copy(&path, theirs.path().join(path.file_name().unwrap())).unwrap();
+    }
+    assert_eq!(client().propose(1, &String::new()).await, Ok(1));
 }
 
 #[tokio::test]
 async fn concurrent_commands_are_applied_once_across_a_crash_of_the_leader() {
-    let (root, tls) = (tempfile::tempdir().unwrap(), credentials());
+    let root = TempDir::new().unwrap();
+    let tls = credentials(&root);
     let (mut nodes, members) = cluster(root.path(), 3, Some(&tls)).await;
     let (client, mut tasks) = (
         Client::<Counter>::new("test", members.values(), Some(tls)),
@@ -161,11 +172,12 @@ async fn concurrent_commands_are_applied_once_across_a_crash_of_the_leader() {
 
 #[tokio::test]
 async fn strangers_are_refused_with_the_cause() {
-    let (root, tls) = (tempfile::tempdir().unwrap(), credentials());
+    let [root, theirs] = [(); 2].map(|()| TempDir::new().unwrap());
+    let tls = credentials(&root);
     let (_nodes, members) = cluster(root.path(), 1, Some(&tls)).await;
     for (name, tls, cause) in [
         ("test", None, "TLS"),
-        ("test", Some(credentials()), "certificate"),
+        ("test", Some(credentials(&theirs)), "certificate"),
         ("other", Some(tls), "cluster \"test\""),
     ] {
         let client =

@@ -6,13 +6,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
 /// Signs certificates, and writes them to a directory.
 #[derive(Debug)]
 pub struct Authority {
     dir: PathBuf,
-    issuer: Issuer<'static, KeyPair>,
+    issuer: mutual_tls::Authority,
 }
 
 /// The TLS credentials of one server or client, as PEM files.
@@ -34,15 +33,11 @@ impl Authority {
     /// If the files cannot be written.
     pub fn new(dir: &Path) -> Result<Self> {
         fs::create_dir_all(dir)?;
-        let mut own = CertificateParams::default();
-        own.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        own.distinguished_name
-            .push(DnType::CommonName, "raft-server test CA");
-        let key = KeyPair::generate()?;
-        fs::write(dir.join("authority.pem"), own.self_signed(&key)?.pem())?;
+        let issuer = mutual_tls::Authority::new("raft-server test CA")?;
+        fs::write(dir.join("authority.pem"), issuer.certificate_pem()?)?;
         Ok(Self {
             dir: dir.to_path_buf(),
-            issuer: Issuer::new(own, key),
+            issuer,
         })
     }
 
@@ -52,19 +47,18 @@ impl Authority {
     ///
     /// As [`new`](Self::new), or if a host name is invalid.
     pub fn certify(&self, party: &str, hosts: &[String]) -> Result<Credentials> {
-        let key = KeyPair::generate()?;
-        let signed = CertificateParams::new(hosts)?.signed_by(&key, &self.issuer)?;
+        let issued = self.issuer.issue(party, hosts)?;
         let credentials = Credentials {
             authority: self.dir.join("authority.pem"),
             certificate: self.dir.join(format!("{party}.pem")),
             key: self.dir.join(format!("{party}.key")),
         };
-        fs::write(&credentials.certificate, signed.pem())?;
+        fs::write(&credentials.certificate, issued.certificate)?;
         let mut options = File::options();
         options.write(true).create(true).truncate(true).mode(0o600);
         options
             .open(&credentials.key)?
-            .write_all(key.serialize_pem().as_bytes())?;
+            .write_all(issued.key.as_bytes())?;
         Ok(credentials)
     }
 }

@@ -12,6 +12,9 @@ use rustls::{ClientConnection, ServerConnection};
 use crate::error::Error;
 
 /// The certificate and key of one server or client, and the CA that it trusts.
+///
+/// The files are read again for each connection, so they can be renewed while the program runs. An
+/// incomplete or mismatched renewal is logged, and the previous contents stay in use.
 #[derive(Clone, Debug)]
 pub struct Tls(raft_node::tls::Tls);
 

@@ -41,7 +41,7 @@ impl Connection {
         };
         expect_greeting(exchange_greetings(&socket, TLS_GREETING)?)?;
         let session =
-            ServerConnection::new(credentials.server.clone()).map_err(io::Error::other)?;
+            ServerConnection::new(credentials.server_config()).map_err(io::Error::other)?;
         let mut stream = StreamOwned::new(session, socket.try_clone()?);
         stream.write_all(GREETING)?;
         stream.flush()?;
@@ -69,9 +69,9 @@ impl Connection {
             }
             return Ok((Self::new(socket.try_clone()?, socket)?, None));
         }
-        let credentials = directory.load()?;
+        let credentials = directory.load_or_previous()?;
         let name = Credentials::SERVER_NAME.try_into().expect("a valid name");
-        let session = ClientConnection::new(credentials.client.clone(), name);
+        let session = ClientConnection::new(credentials.client_config(), name);
         let mut stream = StreamOwned::new(session.map_err(io::Error::other)?, socket.try_clone()?);
         stream.read_exact(&mut greeting).map_err(|error| {
             denied(format!(

@@ -1,15 +1,13 @@
 //! The certificates by which programs and servers authenticate each other.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::{self, Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::{env, fmt, fs, io};
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
-use rustls::version::TLS13;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use mutual_tls::Tls;
+use rustls::{ClientConfig, ServerConfig};
 
 /// A directory with the credentials of one host. It need not exist.
 #[derive(Clone, Debug)]
@@ -62,11 +60,37 @@ impl CredentialsDirectory {
     ///
     /// If a file is missing or invalid, or the private key is world-readable.
     pub fn load(&self) -> io::Result<Credentials> {
-        let path = self
-            .path
-            .as_deref()
-            .ok_or("this user has no home directory");
-        path.map_err(Into::into).and_then(Credentials::read).map_err(|error| {
+        self.load_with(read)
+    }
+
+    /// Like [`load`](Self::load), but remembers the files for this process, so that a renewal that
+    /// is under way cannot make a later connection fail.
+    pub(super) fn load_or_previous(&self) -> io::Result<Credentials> {
+        static LOADED: Mutex<BTreeMap<PathBuf, Tls>> = Mutex::new(BTreeMap::new());
+        self.load_with(|directory| {
+            let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
+            if !loaded.contains_key(directory) {
+                loaded.insert(directory.to_owned(), read(directory)?);
+            }
+            Ok(loaded[directory].clone())
+        })
+    }
+
+    fn load_with(&self, read: fn(&Path) -> io::Result<Tls>) -> io::Result<Credentials> {
+        let load = || {
+            let homeless = || io::Error::other("this user has no home directory");
+            let directory = path::absolute(self.path.as_deref().ok_or_else(homeless)?)?;
+            let tls = read(&directory)?;
+            let [authority, certificate, key] = tls.pem();
+            Ok(Credentials {
+                directory,
+                authority,
+                certificate,
+                key,
+                tls,
+            })
+        };
+        load().map_err(|error: io::Error| {
             let message = format!(
                 "no usable credentials ({error}): run `rdd-ballista credentials DIRECTORY` on the \
                  scheduler's host, and set {} to a private copy of that directory",
@@ -77,7 +101,20 @@ impl CredentialsDirectory {
     }
 }
 
+fn read(directory: &Path) -> io::Result<Tls> {
+    Tls::load_checked(Credentials::FILES.map(|name| directory.join(name)), |key| {
+        let mode = |path: &Path| fs::metadata(path).map(|metadata| metadata.permissions().mode());
+        match mode(durable_files::parent_dir(key))? & 0o001 != 0 && mode(key)? & 0o004 != 0 {
+            true => Err(io::Error::other("all users can read it; use chmod o-r")),
+            false => Ok(()),
+        }
+    })
+}
+
 /// A certificate with its key, and the certificate authority (CA) of the cluster.
+///
+/// The fields hold the files as they were loaded. Each connection reads them again, so they can be
+/// renewed. An incomplete or mismatched renewal is logged, and the previous contents stay in use.
 #[derive(Clone)]
 pub struct Credentials {
     /// The absolute path of the directory.
@@ -88,8 +125,7 @@ pub struct Credentials {
     pub certificate: Vec<u8>,
     /// This host's private key, as PEM.
     pub key: Vec<u8>,
-    pub(super) client: Arc<ClientConfig>,
-    pub(super) server: Arc<ServerConfig>,
+    tls: Tls,
 }
 
 impl Credentials {
@@ -99,52 +135,14 @@ impl Credentials {
     /// hosts, so per-host names would add no protection.
     pub const SERVER_NAME: &str = "rdd-ballista";
 
-    fn read(directory: &Path) -> Result<Self, Box<dyn std::error::Error>> {
-        let paths = Self::FILES.map(|name| directory.join(name));
-        let in_file =
-            |file: usize, error: &dyn fmt::Display| format!("{}: {error}", paths[file].display());
-        let read = |file: usize| fs::read(&paths[file]).map_err(|error| in_file(file, &error));
-        let (authority, certificate, key) = (read(0)?, read(1)?, read(2)?);
-        let mode = |path: &Path| fs::metadata(path).map(|metadata| metadata.permissions().mode());
-        if mode(directory)? & 0o001 != 0 && mode(&paths[2])? & 0o004 != 0 {
-            return Err(in_file(2, &"all users can read it; use chmod o-r").into());
-        }
-        let certificates = |file, pem| {
-            let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-            let all = all.ok().filter(|all| !all.is_empty());
-            all.ok_or_else(|| in_file(file, &"no PEM certificate"))
-        };
-        let mut roots = RootCertStore::empty();
-        for root in certificates(0, &authority)? {
-            roots.add(root).map_err(|error| in_file(0, &error))?;
-        }
-        let chain = certificates(1, &certificate)?;
-        let private_key =
-            PrivateKeyDer::from_pem_slice(&key).map_err(|error| in_file(2, &error))?;
-        #[expect(
-            deprecated,
-            reason = "the post-quantum provider takes much longer to build"
-        )]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let roots = Arc::new(roots);
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let server = ServerConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(verifier.build()?)
-            .with_single_cert(chain.clone(), private_key.clone_key())
-            .map_err(|error| in_file(1, &error))?;
-        let client = ClientConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&TLS13])?
-            .with_root_certificates(roots)
-            .with_client_auth_cert(chain, private_key)?;
-        Ok(Self {
-            directory: std::path::absolute(directory)?,
-            authority,
-            certificate,
-            key,
-            client: Arc::new(client),
-            server: Arc::new(server),
-        })
+    /// The configuration for one outgoing connection, from the files as they are now.
+    pub fn client_config(&self) -> Arc<ClientConfig> {
+        self.tls.client_config()
+    }
+
+    /// The configuration for one incoming connection, from the files as they are now.
+    pub fn server_config(&self) -> Arc<ServerConfig> {
+        self.tls.server_config()
     }
 }
 

@@ -1,0 +1,65 @@
+//! A PEM file, and its contents when it was read.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{self, Path, PathBuf};
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+/// A bundle of all public CAs has about 0.2 MiB.
+const BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct PemFile {
+    /// Absolute, but with its symbolic links: a renewal may replace those.
+    pub(crate) path: PathBuf,
+    pub(crate) bytes: Vec<u8>,
+    /// A pipe can be read only once.
+    is_regular: bool,
+}
+
+impl PemFile {
+    pub(crate) fn read(path: &Path) -> io::Result<Self> {
+        let read = || {
+            let (file, mut bytes) = (File::open(path)?, Vec::new());
+            let is_regular = file.metadata()?.is_file();
+            if file.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
+            Ok(Self {
+                path: path::absolute(path)?,
+                bytes,
+                is_regular,
+            })
+        };
+        read().map_err(|error: io::Error| unusable(path, error))
+    }
+
+    pub(crate) fn read_again(&self) -> io::Result<Self> {
+        match self.is_regular {
+            true => Self::read(&self.path),
+            false => Ok(self.clone()),
+        }
+    }
+
+    /// At least one certificate.
+    pub(crate) fn certificates(&self) -> io::Result<Vec<CertificateDer<'static>>> {
+        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
+        let all = all.map_err(|error| unusable(&self.path, error))?;
+        match all.is_empty() {
+            true => Err(unusable(&self.path, "no PEM certificate")),
+            false => Ok(all),
+        }
+    }
+
+    pub(crate) fn key(&self) -> io::Result<PrivateKeyDer<'static>> {
+        PrivateKeyDer::from_pem_slice(&self.bytes)
+            .map_err(|error| unusable(&self.path, format_args!("no PEM key ({error})")))
+    }
+}
+
+pub(crate) fn unusable(file: &Path, cause: impl Display) -> io::Error {
+    io::Error::other(format!("{}: {cause}", file.display()))
+}

@@ -1,0 +1,152 @@
+//! Follows the files as they are renewed.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, mem};
+
+use rustls::{ClientConfig, ServerConfig};
+
+use crate::config::{Configs, describe_error};
+use crate::pem_file::{PemFile, unusable};
+
+type KeyCheck = fn(&Path) -> io::Result<()>;
+
+/// The certificate and key of one server or client, and the CAs that it trusts. Clones share them.
+#[derive(Clone)]
+pub struct Tls(Arc<Mutex<State>>);
+
+struct State {
+    configs: Configs,
+    check_key: KeyCheck,
+    /// Whether the CA accepted the certificate when it was loaded. Its successor must then pass the
+    /// same check, which finds a chain that is incomplete, of another CA, or not yet valid.
+    was_accepted: bool,
+    /// Why the last renewal was not used. Each reason is logged once.
+    refusal: Option<String>,
+}
+
+impl Tls {
+    /// Loads three PEM files: the CAs' certificates, this endpoint's certificate and its key.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be used. The message names it.
+    pub fn load(files: [impl AsRef<Path>; 3]) -> io::Result<Self> {
+        Self::load_checked(files, |_| Ok(()))
+    }
+
+    /// Like [`load`](Self::load), but the key's file and each renewal of it must pass `check_key`.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be used, or the check fails. The message names the file.
+    pub fn load_checked(files: [impl AsRef<Path>; 3], check_key: KeyCheck) -> io::Result<Self> {
+        let [authority, certificate, key] = files.map(|path| PemFile::read(path.as_ref()));
+        let configs = checked([authority?, certificate?, key?], check_key)?;
+        Ok(Self(Arc::new(Mutex::new(State {
+            was_accepted: configs.rejection.is_none(),
+            configs,
+            check_key,
+            refusal: None,
+        }))))
+    }
+
+    /// The configuration for one outgoing connection, from the files as they are now.
+    #[must_use]
+    pub fn client_config(&self) -> Arc<ClientConfig> {
+        self.renewed().configs.client.clone()
+    }
+
+    /// The configuration for one incoming connection, from the files as they are now. It requires a
+    /// client certificate.
+    #[must_use]
+    pub fn server_config(&self) -> Arc<ServerConfig> {
+        self.renewed().configs.server.clone()
+    }
+
+    /// The contents that a new connection would use, in the order of [`load`](Self::load).
+    #[must_use]
+    pub fn pem(&self) -> [Vec<u8>; 3] {
+        self.renewed().configs.files.clone().map(|file| file.bytes)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn renewed(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state();
+        let refusal = state.renew().err().map(|error| error.to_string());
+        if mem::replace(&mut state.refusal, refusal) != state.refusal
+            && let Some(reason) = &state.refusal
+        {
+            warn(&format!(
+                "cannot renew TLS credentials ({reason}): the previous ones stay in use until \
+                 this is corrected"
+            ));
+        }
+        state
+    }
+}
+
+impl State {
+    /// Compares contents, because a renewal need not change a file's length or time.
+    fn renew(&mut self) -> io::Result<()> {
+        // The CAs change independently, so that a bad pair cannot prolong the trust in an old CA.
+        let (authority, pair) = (self.renew_authority(), self.renew_pair());
+        authority.and(pair)
+    }
+
+    fn renew_authority(&mut self) -> io::Result<()> {
+        let [old, certificate, key] = &self.configs.files;
+        let new = old.read_again()?;
+        if new != *old {
+            self.configs = Configs::new([new, certificate.clone(), key.clone()])?;
+        }
+        Ok(())
+    }
+
+    fn renew_pair(&mut self) -> io::Result<()> {
+        let [authority, certificate, key] = &self.configs.files;
+        let files = [
+            authority.clone(),
+            certificate.read_again()?,
+            key.read_again()?,
+        ];
+        if files == self.configs.files {
+            return Ok(());
+        }
+        let new = checked(files, self.check_key)?;
+        if let Some(error) = new.rejection.as_ref().filter(|_| self.was_accepted) {
+            let (authority, cause) = (authority.path.display(), describe_error(error));
+            let cause = format_args!("the CA in {authority} rejects it: {cause}");
+            return Err(unusable(&certificate.path, cause));
+        }
+        self.was_accepted = new.rejection.is_none();
+        self.configs = new;
+        Ok(())
+    }
+}
+
+fn checked(files: [PemFile; 3], check_key: KeyCheck) -> io::Result<Configs> {
+    let [.., key] = &files;
+    check_key(&key.path).map_err(|error| unusable(&key.path, error))?;
+    Configs::new(files)
+}
+
+/// The old certificate will expire, so the warning must also reach programs that have no logger.
+fn warn(text: &str) {
+    if log::max_level() == log::LevelFilter::Off {
+        let _nowhere_to_report = writeln!(io::stderr(), "warning: {text}");
+    } else {
+        log::warn!("{text}");
+    }
+}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let paths = self.state().configs.files.clone().map(|file| file.path);
+        f.debug_tuple("Tls").field(&paths).finish()
+    }
+}

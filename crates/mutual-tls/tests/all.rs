@@ -1,0 +1,250 @@
+//! Handshakes between a client and a server whose files change.
+
+use std::cell::RefCell;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use mutual_tls::{Authority, Issued, Tls, server_name};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConnection, Connection, ServerConnection};
+use tempfile::TempDir;
+
+thread_local! {
+    static WARNINGS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+}
+
+struct Logger;
+
+impl log::Log for Logger {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        if record.target().starts_with("mutual_tls") {
+            WARNINGS.with_borrow_mut(|all| all.push(record.args().to_string()));
+        }
+    }
+
+    fn flush(&self) {}
+}
+
+#[track_caller]
+fn assert_one_warning(part: &str) {
+    let all = WARNINGS.take();
+    assert!(all.len() == 1 && all[0].contains(part), "{part}: {all:?}");
+}
+
+struct Endpoint {
+    dir: TempDir,
+    tls: Tls,
+    certificate: CertificateDer<'static>,
+}
+
+fn files(dir: &Path) -> [PathBuf; 3] {
+    ["ca", "certificate", "key"].map(|name| dir.join(name))
+}
+
+fn issue(authority: &Authority) -> Issued {
+    authority.issue("test", &["localhost".into()]).unwrap()
+}
+
+fn der(issued: &Issued) -> CertificateDer<'static> {
+    CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap()
+}
+
+impl Endpoint {
+    fn new(trusted: &Authority, issuer: &Authority) -> Self {
+        let _set_by_another_test = log::set_logger(&Logger);
+        log::set_max_level(log::LevelFilter::Warn);
+        let (dir, own) = (TempDir::new().unwrap(), issue(issuer));
+        let contents = [
+            &trusted.certificate_pem().unwrap(),
+            &own.certificate,
+            &own.key,
+        ];
+        for (path, text) in files(dir.path()).iter().zip(contents) {
+            fs::write(path, text).unwrap();
+        }
+        Self {
+            tls: Tls::load(files(dir.path())).unwrap(),
+            certificate: der(&own),
+            dir,
+        }
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.dir.path().join(name), text).unwrap();
+    }
+
+    fn renew(&self, issuer: &Authority) -> CertificateDer<'static> {
+        let new = issue(issuer);
+        self.write("certificate", &new.certificate);
+        self.write("key", &new.key);
+        der(&new)
+    }
+}
+
+fn cluster() -> (Authority, [Endpoint; 2]) {
+    let authority = Authority::new("old CA").unwrap();
+    let endpoints = [(); 2].map(|()| Endpoint::new(&authority, &authority));
+    (authority, endpoints)
+}
+
+/// Returns the certificates of the client and of the server, each as the other has received it.
+fn handshake(client: &Tls, server: &Tls) -> Result<[CertificateDer<'static>; 2], rustls::Error> {
+    let name = server_name("localhost:1").unwrap();
+    let mut from = Connection::from(ClientConnection::new(client.client_config(), name)?);
+    let mut to = Connection::from(ServerConnection::new(server.server_config())?);
+    // The fourth flight has the tickets with which a later handshake may resume this session.
+    for _ in 0..4 {
+        let mut bytes = Vec::new();
+        while from.wants_write() {
+            from.write_tls(&mut bytes).unwrap();
+        }
+        let mut unread = &bytes[..];
+        while !unread.is_empty() {
+            to.read_tls(&mut unread).unwrap();
+            to.process_new_packets()?;
+        }
+        (from, to) = (to, from);
+    }
+    assert!(!from.is_handshaking() && !to.is_handshaking());
+    Ok([to, from].map(|side| side.peer_certificates().unwrap()[0].clone()))
+}
+
+#[test]
+fn renewed_pairs_are_used_from_the_next_handshake() {
+    let (authority, [client, server]) = cluster();
+    let connect = || handshake(&client.tls, &server.tls).unwrap();
+    assert_eq!(
+        connect(),
+        [&client, &server].map(|it| it.certificate.clone())
+    );
+    let of_server = server.renew(&authority);
+    assert_eq!(connect(), [client.certificate.clone(), of_server.clone()]);
+    let of_client = client.renew(&authority);
+    assert_eq!(connect(), [of_client, of_server]);
+    assert_eq!(WARNINGS.take(), [""; 0]);
+}
+
+#[test]
+fn authority_is_replaced_without_a_failed_handshake() {
+    let (old, [client, server]) = cluster();
+    let (new, retired) = (Authority::new("new CA").unwrap(), Endpoint::new(&old, &old));
+    let [old_pem, new_pem] = [&old, &new].map(|it| it.certificate_pem().unwrap());
+    for endpoint in [&client, &server, &retired] {
+        endpoint.write("ca", &format!("{old_pem}{new_pem}"));
+        handshake(&client.tls, &server.tls).unwrap();
+    }
+    let renewed = [&client, &server].map(|endpoint| endpoint.renew(&new));
+    handshake(&retired.tls, &server.tls).unwrap();
+    handshake(&client.tls, &retired.tls).unwrap();
+    for endpoint in [&client, &server] {
+        endpoint.write("ca", &new_pem);
+        assert_eq!(handshake(&client.tls, &server.tls).unwrap(), renewed);
+    }
+    // These must not resume their earlier sessions either.
+    handshake(&retired.tls, &server.tls).unwrap_err();
+    handshake(&client.tls, &retired.tls).unwrap_err();
+}
+
+#[test]
+fn unfinished_renewal_keeps_the_old_pair_and_warns_once() {
+    let (authority, [client, server]) = cluster();
+    let served = || handshake(&client.tls, &server.tls).unwrap()[1].clone();
+    let new = issue(&authority);
+    for (name, text, reason) in [
+        ("certificate", "", "no PEM certificate"),
+        ("certificate", &new.certificate[..200], "certificate: "),
+        ("certificate", &new.certificate, "certificate and "),
+        ("key", &new.key[..100], "no PEM key"),
+    ] {
+        server.write(name, text);
+        assert_eq!(
+            [served(), served()],
+            [(); 2].map(|()| server.certificate.clone())
+        );
+        assert_one_warning(reason);
+    }
+    server.write("key", &new.key);
+    assert_eq!(served(), der(&new));
+    assert_eq!(WARNINGS.take(), [""; 0]);
+}
+
+#[test]
+fn damaged_or_missing_files_keep_the_old_contents() {
+    let (authority, [client, server]) = cluster();
+    client.write("ca", &authority.certificate_pem().unwrap()[..200]);
+    let renewed = client.renew(&authority);
+    assert_eq!(handshake(&client.tls, &server.tls).unwrap()[0], renewed);
+    assert_one_warning("ca: ");
+    fs::remove_dir_all(&client.dir).unwrap();
+    assert_eq!(handshake(&client.tls, &server.tls).unwrap()[0], renewed);
+    assert_one_warning("ca: ");
+}
+
+#[test]
+fn pair_of_another_authority_waits_for_that_authority() {
+    let (_, [client, server]) = cluster();
+    let new = Authority::new("new CA").unwrap();
+    let renewed = server.renew(&new);
+    assert_eq!(
+        handshake(&client.tls, &server.tls).unwrap()[1],
+        server.certificate
+    );
+    assert_one_warning("rejects it");
+    server.write("ca", &new.certificate_pem().unwrap());
+    let client = Endpoint::new(&new, &new);
+    assert_eq!(handshake(&client.tls, &server.tls).unwrap()[1], renewed);
+}
+
+#[test]
+fn clients_and_servers_may_have_different_authorities() {
+    let [of_clients, of_servers] = ["clients", "servers"].map(|name| Authority::new(name).unwrap());
+    let client = Endpoint::new(&of_servers, &of_clients);
+    let server = Endpoint::new(&of_clients, &of_servers);
+    let renewed = [client.renew(&of_clients), server.renew(&of_servers)];
+    assert_eq!(handshake(&client.tls, &server.tls).unwrap(), renewed);
+}
+
+#[test]
+fn restored_authority_issues_for_the_same_cluster() {
+    let (authority, [client, server]) = cluster();
+    let renewed = client.renew(&Authority::from_key_pem("old CA", &authority.key_pem()).unwrap());
+    assert_eq!(handshake(&client.tls, &server.tls).unwrap()[0], renewed);
+}
+
+#[test]
+fn renewed_key_must_pass_the_check() {
+    let (authority, [client, server]) = cluster();
+    let check = |key: &Path| match key.with_file_name("exposed").exists() {
+        true => Err(io::Error::other("it is exposed")),
+        false => Ok(()),
+    };
+    let load = || Tls::load_checked(files(server.dir.path()), check);
+    let tls = load().unwrap();
+    server.write("exposed", "");
+    server.renew(&authority);
+    assert_eq!(handshake(&client.tls, &tls).unwrap()[1], server.certificate);
+    assert_one_warning("key: it is exposed");
+    load().unwrap_err();
+}
+
+/// As in `--tls-key <(decrypt key)`.
+#[cfg(target_os = "linux")]
+#[test]
+fn pipe_is_read_only_once() {
+    use std::os::fd::AsRawFd;
+
+    let (_, [client, server]) = cluster();
+    let [authority, certificate, key] = files(server.dir.path());
+    let (reader, mut writer) = io::pipe().unwrap();
+    io::Write::write_all(&mut writer, &fs::read(key).unwrap()).unwrap();
+    drop(writer);
+    let pipe = format!("/proc/self/fd/{}", reader.as_raw_fd());
+    let tls = Tls::load([authority, certificate, pipe.into()]).unwrap();
+    handshake(&client.tls, &tls).unwrap();
+    assert_eq!(WARNINGS.take(), [""; 0]);
+}
