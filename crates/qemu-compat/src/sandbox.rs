@@ -3,10 +3,7 @@
 
 use anyhow::{Context, Result, bail};
 use libc::c_long;
-use seccompiler::{
-    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
-    SeccompRule, TargetArch,
-};
+use vmm_sandbox::bpf::{Condition, Filter, masked};
 
 use super::properties::Properties;
 
@@ -68,9 +65,8 @@ impl Sandbox {
         let calls = denied.flat_map(|(_, calls)| calls);
         let mut rules: Vec<_> = calls.map(|call| (*call, Vec::new())).collect();
         if self.spawn {
-            let thread = SeccompCmpOp::MaskedEq(libc::CLONE_THREAD.unsigned_abs().into());
-            let is_process = SeccompCondition::new(0, SeccompCmpArgLen::Dword, thread, 0)?;
-            rules.push((libc::SYS_clone, vec![SeccompRule::new(vec![is_process])?]));
+            let is_process = masked(0, libc::CLONE_THREAD, 0);
+            rules.push((libc::SYS_clone, vec![is_process]));
             // A filter cannot read its flags. Without it the C library uses `clone`.
             deny(vec![(libc::SYS_clone3, Vec::new())], libc::ENOSYS)?;
         }
@@ -78,12 +74,18 @@ impl Sandbox {
     }
 }
 
-fn deny(rules: Vec<(c_long, Vec<SeccompRule>)>, error: i32) -> Result<()> {
-    let twice = |(call, rules): (_, Vec<_>)| [(call | X32, rules.clone()), (call, rules)];
-    let rules = rules.into_iter().flat_map(twice).collect();
-    let denied = SeccompAction::Errno(error.unsigned_abs());
-    let filter = SeccompFilter::new(rules, SeccompAction::Allow, denied, TargetArch::x86_64)?;
-    let installed = seccompiler::apply_filter(&BpfProgram::try_from(filter)?);
+fn deny(rules: Vec<(c_long, Vec<Condition>)>, error: i32) -> Result<()> {
+    // 32-bit programs have other numbers for the denied calls.
+    let mut filter =
+        Filter::with_other_architectures(libc::SECCOMP_RET_ALLOW, libc::SECCOMP_RET_KILL_PROCESS);
+    let denied = libc::SECCOMP_RET_ERRNO | error.unsigned_abs();
+    for (call, conditions) in rules {
+        filter.add(call, &conditions, denied);
+        filter.add(call | X32, &conditions, denied);
+    }
+    // `install` would not set this for root.
+    let confined = rustix::thread::set_no_new_privs(true).map_err(Into::into);
+    let installed = confined.and_then(|()| filter.install(0)).map(drop);
     installed.context("-sandbox: the host refuses the filter (system call seccomp)")
 }
 

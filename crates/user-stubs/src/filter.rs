@@ -4,113 +4,116 @@
 //! The system call with which a stub stops is answered by the VMM, so it needs a second filter. If
 //! the two filters disagree, the host sends the signal.
 
+use libc::{SECCOMP_RET_ALLOW, SECCOMP_RET_TRAP, SECCOMP_RET_USER_NOTIF, sock_filter};
+use vmm_sandbox::bpf::{Condition, Filter, called_from, equal, equal64};
+
 use crate::code::Sites;
 use crate::commands::ARCH_SET_CPUID;
 use crate::layout::{REACH, STOP, WINDOW};
 
-/// An instruction of the host's filters (`struct sock_filter`): code, jump offsets for true and
-/// false, and a value.
-pub(crate) type Instruction = (u16, u8, u8, u32);
-
-const LOAD: u16 = 0x20;
-const EQUAL: u16 = 0x15;
-const RETURN: u16 = 0x06;
-const ALLOW: u32 = 0x7fff_0000;
-const ASK_MONITOR: u32 = 0x7fc0_0000;
-const TRAP: u32 = 0x0003_0000;
-const X86_64: u32 = 0xc000_003e;
-
-/// Offsets in `struct seccomp_data`. The lower half of a 64-bit value comes first.
-const NUMBER: u32 = 0;
-const ARCHITECTURE: u32 = 4;
-const FROM: u32 = 8;
-const ARGUMENTS: u32 = 16;
-
-/// A seccomp filter condition on a 32-bit word of the system call's data.
-enum Must {
-    Be(u32),
-    NotBe(u32),
-    BeOneOf([u32; 2]),
+/// Creates the seccomp filter that forwards a stub's stops to the VMM.
+pub(crate) fn stops(sites: &Sites) -> Vec<sock_filter> {
+    let mut filter = Filter::new(SECCOMP_RET_ALLOW);
+    filter.add(STOP, &called_from(sites.told), SECCOMP_RET_USER_NOTIF);
+    filter.into_program()
 }
 
-/// Creates the seccomp filter that forwards system calls from one call site to the VMM.
-pub(crate) fn stops(sites: &Sites) -> Vec<Instruction> {
-    vec![
-        (LOAD, 0, 0, FROM),
-        (EQUAL, 0, 1, sites.told as u32),
-        (RETURN, 0, 0, ASK_MONITOR),
-        (RETURN, 0, 0, ALLOW),
-    ]
-}
-
-pub(crate) fn filter(sites: &Sites) -> Vec<Instruction> {
-    let (window, reach) = (high(WINDOW), high(REACH));
-    let argument = |number: u32| ARGUMENTS + 8 * number;
-    let call = |number: i64| (NUMBER, Must::Be(number.unsigned_abs() as u32));
-    let mut all = vec![
-        (LOAD, 0, 0, ARCHITECTURE),
-        (EQUAL, 1, 0, X86_64),
-        (RETURN, 0, 0, TRAP),
-        (LOAD, 0, 0, FROM + 4),
-        (EQUAL, 1, 0, window),
-        (RETURN, 0, 0, TRAP),
-        (LOAD, 0, 0, FROM),
-    ];
-    all.extend(site(sites.told, &[call(STOP)]));
-    all.extend(site(sites.returned, &[call(libc::SYS_rt_sigreturn)]));
-    // The call site for commands has three kinds of calls: after a mismatch the next kind is tried.
-    let traps = [
-        (libc::SYS_arch_prctl, ARCH_SET_CPUID),
-        (libc::SYS_prctl, libc::PR_SET_TSC.unsigned_abs()),
-    ];
-    for (number, option) in traps {
-        all.extend([
-            (EQUAL, 0, 6, sites.ordered as u32),
-            (LOAD, 0, 0, NUMBER),
-            (EQUAL, 0, 3, number.unsigned_abs() as u32),
-            (LOAD, 0, 0, argument(0)),
-            (EQUAL, 0, 1, option),
-            (RETURN, 0, 0, ALLOW),
-            (LOAD, 0, 0, FROM),
-        ]);
+pub(crate) fn filter(sites: &Sites) -> Vec<sock_filter> {
+    let mut filter = Filter::new(SECCOMP_RET_TRAP);
+    filter.add(STOP, &called_from(sites.told), SECCOMP_RET_ALLOW);
+    let returned = called_from(sites.returned);
+    filter.add(libc::SYS_rt_sigreturn, &returned, SECCOMP_RET_ALLOW);
+    let [low, high] = called_from(sites.ordered);
+    for number in [libc::SYS_mmap, libc::SYS_munmap] {
+        for start in [WINDOW, WINDOW - REACH] {
+            filter.add(number, &[upper_half(0, start)], SECCOMP_RET_TRAP);
+        }
+        // Shorter mappings cannot reach the stub's own pages from outside.
+        filter.add(number, &[low, high, upper_half(1, 0)], SECCOMP_RET_ALLOW);
     }
-    let mapping = [libc::SYS_mmap, libc::SYS_munmap].map(|number| number.unsigned_abs() as u32);
-    all.extend(site(
-        sites.ordered,
-        &[
-            (NUMBER, Must::BeOneOf(mapping)),
-            // Shorter mappings cannot reach the stub's own pages from outside.
-            (argument(1) + 4, Must::Be(0)),
-            (argument(0) + 4, Must::NotBe(window)),
-            (argument(0) + 4, Must::NotBe(window - reach)),
-        ],
-    ));
-    all.push((RETURN, 0, 0, TRAP));
-    all
+    for (number, option) in [
+        (libc::SYS_arch_prctl, ARCH_SET_CPUID.cast_signed()),
+        (libc::SYS_prctl, libc::PR_SET_TSC),
+    ] {
+        filter.add(number, &[low, high, equal(0, option)], SECCOMP_RET_ALLOW);
+    }
+    filter.into_program()
 }
 
-/// Permits a call from `place` if all other conditions are met.
-fn site(place: u64, all: &[(u32, Must)]) -> Vec<Instruction> {
-    let mut checks = Vec::new();
-    for (at, must) in all {
-        checks.push((LOAD, 0, 0, *at));
-        match *must {
-            Must::Be(value) => checks.extend([(EQUAL, 1, 0, value), (RETURN, 0, 0, TRAP)]),
-            Must::NotBe(value) => checks.extend([(EQUAL, 0, 1, value), (RETURN, 0, 0, TRAP)]),
-            Must::BeOneOf([first, second]) => checks.extend([
-                (EQUAL, 2, 0, first),
-                (EQUAL, 1, 0, second),
-                (RETURN, 0, 0, TRAP),
-            ]),
+/// Tests whether an argument has the same upper 32 bits as `value`.
+fn upper_half(argument: u32, value: u64) -> Condition {
+    let [_, upper] = equal64(argument, value);
+    upper
+}
+
+#[cfg(test)]
+mod tests {
+    use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET};
+
+    use super::*;
+
+    const X86_64: u64 = 0xc000_003e;
+    const I386: u64 = 0x4000_0003;
+
+    /// Interprets a filter, for the first words of a `struct seccomp_data`.
+    fn run(program: &[sock_filter], data: [u64; 4]) -> u32 {
+        let (mut next, mut word) = (0, 0);
+        loop {
+            let sock_filter { code, jt, jf, k } = program[next];
+            next += 1;
+            match u32::from(code) {
+                BPF_RET => return k,
+                code if code == BPF_LD | BPF_ABS => {
+                    word = (data[k as usize / 8] >> (k % 8 * 8)) as u32;
+                }
+                code if code == BPF_JMP | BPF_JEQ => {
+                    next += usize::from(if word == k { jt } else { jf });
+                }
+                code => panic!("unknown instruction {code:#x}"),
+            }
         }
     }
-    checks.push((RETURN, 0, 0, ALLOW));
-    let past = u8::try_from(checks.len()).expect("a few checks");
-    let mut site = vec![(EQUAL, 0, past, place as u32)];
-    site.extend(checks);
-    site
-}
 
-fn high(address: u64) -> u32 {
-    (address >> 32) as u32
+    fn expected(sites: &Sites, number: i64, from: u64, first: u64, second: u64) -> u32 {
+        let is_near_stub = (WINDOW - REACH..WINDOW + REACH).contains(&first);
+        let is_allowed = match number {
+            STOP if from == sites.told => return SECCOMP_RET_USER_NOTIF,
+            libc::SYS_rt_sigreturn => from == sites.returned,
+            _ if from != sites.ordered => false,
+            libc::SYS_mmap | libc::SYS_munmap => !is_near_stub && second < REACH,
+            libc::SYS_arch_prctl => first as u32 == ARCH_SET_CPUID,
+            libc::SYS_prctl => first as u32 == libc::PR_SET_TSC.cast_unsigned(),
+            _ => false,
+        };
+        match is_allowed {
+            true => SECCOMP_RET_ALLOW,
+            false => SECCOMP_RET_TRAP,
+        }
+    }
+
+    #[test]
+    fn each_call_is_allowed_only_from_its_site_with_its_arguments() {
+        let sites = crate::code::sites();
+        let filters = [stops(&sites), filter(&sites)];
+        // The kernel takes the lowest action.
+        let action = |data| filters.iter().map(|filter| run(filter, data)).min();
+        let places = [sites.told, sites.ordered, sites.returned];
+        let places = places.map(|at| [at, at + 1, at + REACH]).concat();
+        let edges = [WINDOW - REACH, WINDOW, WINDOW + REACH].map(|at| [at - 1, at]);
+        let options = [u64::from(ARCH_SET_CPUID), libc::PR_SET_TSC as u64];
+        let firsts = [edges.concat(), options.map(|it| [it, it + REACH]).concat()].concat();
+        for number in (0..200).flat_map(|number| [number, number | 0x4000_0000]) {
+            for &from in &places {
+                for &first in &firsts {
+                    for second in [REACH - 1, REACH] {
+                        let data = |arch: u64| [arch << 32 | number, from, first, second];
+                        let number = number.cast_signed();
+                        let expected = expected(&sites, number, from, first, second);
+                        assert_eq!(action(data(X86_64)), Some(expected), "{:x?}", data(0));
+                        assert_eq!(action(data(I386)), Some(SECCOMP_RET_TRAP));
+                    }
+                }
+            }
+        }
+    }
 }

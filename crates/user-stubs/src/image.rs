@@ -3,7 +3,7 @@
 
 use crate::code;
 use crate::commands::{Call, trap_cpuid, trap_rdtsc};
-use crate::filter::{Instruction, filter, stops};
+use crate::filter::{filter, stops};
 use crate::layout::{
     CALL, CODE, CONTROL, DATA, FIRST_RAM, HEADER, IMAGE_END, ORDERS_END, PAGE, SCRIPT, SHARED,
     SHARED_END, SHARED_IN_CONTROL, SOCKET, STACK, STOPS, USER_END, WINDOW,
@@ -36,14 +36,11 @@ impl Data {
     }
 
     /// Adds a `struct sock_fprog` with these instructions.
-    fn add_filter(&mut self, filter: &[Instruction]) -> u64 {
+    fn add_filter(&mut self, filter: &[libc::sock_filter]) -> u64 {
         let words: Vec<_> = filter
             .iter()
-            .map(|&(code, yes, no, value)| {
-                u64::from(code)
-                    | u64::from(yes) << 16
-                    | u64::from(no) << 24
-                    | u64::from(value) << 32
+            .map(|&libc::sock_filter { code, jt, jf, k }| {
+                u64::from(code) | u64::from(jt) << 16 | u64::from(jf) << 24 | u64::from(k) << 32
             })
             .collect();
         let instructions = self.add(&words);

@@ -29,10 +29,19 @@ pub fn equal(argument: u32, value: i32) -> Condition {
     masked(argument, -1, value)
 }
 
-/// Tests all 64 bits of an argument.
+/// Tests all 64 bits of an argument: first the lower half, then the upper.
 pub fn equal64(argument: u32, value: u64) -> [Condition; 2] {
+    halves(16 + 8 * argument, value)
+}
+
+/// Tests the address that follows the system call instruction.
+pub fn called_from(address: u64) -> [Condition; 2] {
+    halves(8, address)
+}
+
+fn halves(offset: u32, value: u64) -> [Condition; 2] {
     [0, 1].map(|half| Condition {
-        offset: 16 + 8 * argument + 4 * half,
+        offset: offset + 4 * half,
         mask: u32::MAX,
         value: (value >> (32 * half)) as u32,
     })
@@ -48,6 +57,11 @@ pub struct Filter {
 impl Filter {
     /// `default` applies without a match, and to the system calls of other architectures.
     pub fn new(default: u32) -> Self {
+        Self::with_other_architectures(default, default)
+    }
+
+    /// `default` applies without a match, and `others` to the system calls of other architectures.
+    pub fn with_other_architectures(default: u32, others: u32) -> Self {
         const ARCHITECTURE: u32 = 4;
         const X86_64: u32 = 0xc000_003e;
         let program = vec![
@@ -56,7 +70,7 @@ impl Filter {
                 jt: 1,
                 ..instruction(BPF_JMP | BPF_JEQ, X86_64)
             },
-            instruction(BPF_RET, default),
+            instruction(BPF_RET, others),
         ];
         Self { program, default }
     }
@@ -68,18 +82,25 @@ impl Filter {
             mask: u32::MAX,
             value: number.cast_unsigned() as u32,
         };
-        for (index, condition) in [&number].into_iter().chain(conditions).enumerate() {
-            let to_next_rule = 3 * (conditions.len() - index) + 1;
-            self.program.extend([
-                instruction(BPF_LD | BPF_ABS, condition.offset),
-                instruction(BPF_ALU | BPF_AND, condition.mask),
-                sock_filter {
-                    jf: to_next_rule as u8,
-                    ..instruction(BPF_JMP | BPF_JEQ, condition.value)
-                },
-            ]);
+        // Built backwards, so that the distance to the next rule is known.
+        let mut rule = vec![instruction(BPF_RET, action)];
+        for condition in [&number].into_iter().chain(conditions).rev() {
+            rule.push(sock_filter {
+                jf: u8::try_from(rule.len()).expect("a rule has at most 84 conditions"),
+                ..instruction(BPF_JMP | BPF_JEQ, condition.value)
+            });
+            if condition.mask != u32::MAX {
+                rule.push(instruction(BPF_ALU | BPF_AND, condition.mask));
+            }
+            rule.push(instruction(BPF_LD | BPF_ABS, condition.offset));
         }
-        self.program.push(instruction(BPF_RET, action));
+        self.program.extend(rule.into_iter().rev());
+    }
+
+    /// Returns the instructions, for another process to install.
+    pub fn into_program(mut self) -> Vec<sock_filter> {
+        self.program.push(instruction(BPF_RET, self.default));
+        self.program
     }
 
     /// Applies the filter to this thread. Sets `no_new_privs` only if the kernel demands it.
@@ -87,11 +108,11 @@ impl Filter {
     /// # Errors
     ///
     /// If the host refuses the filter or its flags.
-    pub fn install(mut self, flags: c_ulong) -> io::Result<u64> {
-        self.program.push(instruction(BPF_RET, self.default));
+    pub fn install(self, flags: c_ulong) -> io::Result<u64> {
+        let mut instructions = self.into_program();
         let program = libc::sock_fprog {
-            len: self.program.len() as u16,
-            filter: self.program.as_mut_ptr(),
+            len: instructions.len() as u16,
+            filter: instructions.as_mut_ptr(),
         };
         let install = || {
             let mode = libc::SECCOMP_SET_MODE_FILTER;

@@ -6,7 +6,7 @@
 
 #![expect(
     unsafe_code,
-    reason = "mappings and the ioctls of userfaultfd have no safe interface"
+    reason = "mappings and their registration have no safe interface"
 )]
 
 use std::io;
@@ -14,13 +14,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::null_mut;
 use std::sync::atomic::AtomicU64;
 
-use linux_raw_sys::general as raw;
 use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
-use rustix::io::Errno;
-use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
-use rustix::mm::{
-    Advice, MapFlags, ProtFlags, UserfaultfdFlags, madvise, mmap, munmap, userfaultfd,
-};
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
+use userfault::{Accesses, Fault, Pages, Userfaultfd};
 
 use crate::{Access, PageId};
 
@@ -47,7 +43,7 @@ pub(super) struct Mapping {
     service: *mut u8,
     length: usize,
     parts: usize,
-    faults: OwnedFd,
+    faults: Userfaultfd,
     file: OwnedFd,
 }
 
@@ -57,22 +53,13 @@ unsafe impl Send for Mapping {}
 // SAFETY: all accesses to the mappings are atomic.
 unsafe impl Sync for Mapping {}
 
-const API: Opcode = opcode::read_write::<raw::uffdio_api>(0xaa, 0x3f);
-const REGISTER: Opcode = opcode::read_write::<raw::uffdio_register>(0xaa, 0);
-const WAKE: Opcode = opcode::read::<raw::uffdio_range>(0xaa, 2);
-const WRITE_PROTECT: Opcode = opcode::read_write::<raw::uffdio_writeprotect>(0xaa, 6);
-const CONTINUE: Opcode = opcode::read_write::<raw::uffdio_continue>(0xaa, 7);
-const POISON: Opcode = opcode::read_write::<raw::uffdio_poison>(0xaa, 8);
-
-const FEATURES: u32 = raw::UFFD_FEATURE_MISSING_SHMEM
-    | raw::UFFD_FEATURE_MINOR_SHMEM
-    | raw::UFFD_FEATURE_WP_HUGETLBFS_SHMEM
-    | raw::UFFD_FEATURE_POISON;
-const MODES: u32 = raw::UFFDIO_REGISTER_MODE_MISSING
-    | raw::UFFDIO_REGISTER_MODE_MINOR
-    | raw::UFFDIO_REGISTER_MODE_WP;
-/// The `UFFDIO_CONTINUE` mode flag that maps a page write-protected.
-const CONTINUE_READ_ONLY: u64 = 2;
+const FEATURES: u32 = userfault::UFFD_FEATURE_MISSING_SHMEM
+    | userfault::UFFD_FEATURE_MINOR_SHMEM
+    | userfault::UFFD_FEATURE_WP_HUGETLBFS_SHMEM
+    | userfault::UFFD_FEATURE_POISON;
+const MODES: u32 = userfault::UFFDIO_REGISTER_MODE_MISSING
+    | userfault::UFFDIO_REGISTER_MODE_MINOR
+    | userfault::UFFDIO_REGISTER_MODE_WP;
 
 impl Mapping {
     /// Maps `pages` zeroed pages of `parts` subpages each. The first access to each of them faults.
@@ -85,11 +72,12 @@ impl Mapping {
             .ok_or(io::ErrorKind::InvalidInput)?;
         let file = memfd_create("page-dsm", MemfdFlags::CLOEXEC)?;
         ftruncate(&file, u64::try_from(length).map_err(io::Error::other)?)?;
-        let flags = UserfaultfdFlags::CLOEXEC
-            | UserfaultfdFlags::NONBLOCK
-            | UserfaultfdFlags::from_bits_retain(raw::UFFD_USER_MODE_ONLY);
-        // SAFETY: the descriptor is only used for this value's own mapping.
-        let faults = unsafe { userfaultfd(flags)? };
+        let signals = if signals {
+            userfault::UFFD_FEATURE_SIGBUS
+        } else {
+            0
+        };
+        let faults = Userfaultfd::open(FEATURES | signals, Accesses::UserMode)?;
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let start = std::ptr::without_provenance_mut(PREFERRED_ADDRESS);
         // SAFETY: this creates a new mapping. The address is only a hint, so the kernel picks a
@@ -112,29 +100,15 @@ impl Mapping {
             // SAFETY: this replaces a part of the mapping created above, which is not in use yet.
             unsafe { mmap(start, length, protection, flags, &view.file, 0)? };
         }
-        view.register(total_length, signals)?;
+        let pages = range(view.user, total_length);
+        // SAFETY: this is the value's own mapping, whose users expect accesses to wait or fail.
+        unsafe { view.faults.register(pages, MODES) }?;
         // A forked child does not take part in the protocol, so it must not inherit the mappings.
         for (start, length) in [(view.user, total_length), (view.service, length)] {
             // SAFETY: the mappings of this process are unchanged.
             unsafe { madvise(start.cast(), length, Advice::LinuxDontFork)? };
         }
         Ok(view)
-    }
-
-    fn register(&self, length: usize, signals: bool) -> io::Result<()> {
-        let signals = if signals { raw::UFFD_FEATURE_SIGBUS } else { 0 };
-        let mut api = raw::uffdio_api {
-            api: u64::from(raw::UFFD_API),
-            features: u64::from(FEATURES | signals),
-            ioctls: 0,
-        };
-        self.uffd_ioctl::<API, _>(&mut api)?;
-        let mut register = raw::uffdio_register {
-            range: range(self.user, length),
-            mode: u64::from(MODES),
-            ioctls: 0,
-        };
-        Ok(self.uffd_ioctl::<REGISTER, _>(&mut register)?)
     }
 
     /// Returns the application mapping, in which the whole region appears `parts` times.
@@ -165,30 +139,17 @@ impl Mapping {
 
     /// Reads up to [`FAULTS_MAX`] pending faults.
     pub(super) fn next_faults(&self) -> io::Result<Vec<(PageId, Access)>> {
-        const SIZE: usize = size_of::<raw::uffd_msg>();
-        let mut messages = [[0; SIZE]; FAULTS_MAX];
-        let count = match rustix::io::read(&self.faults, messages.as_flattened_mut()) {
-            Ok(length) => length / SIZE,
-            Err(Errno::AGAIN) => 0,
-            Err(error) => return Err(error.into()),
-        };
-        messages[..count]
-            .iter()
-            .map(|message| self.fault(message))
-            .collect()
+        let faults = self.faults.read_faults::<FAULTS_MAX>()?;
+        faults.map(|fault| self.locate(fault)).collect()
     }
 
-    fn fault(&self, message: &[u8]) -> io::Result<(PageId, Access)> {
-        // The layout of a page fault: event (1 byte, 7 unused), flags (8), address (8).
-        let number = |at: usize| {
-            let bytes = message
-                .get(at..at + 8)
-                .and_then(|bytes| bytes.try_into().ok());
-            bytes.map_or(0, u64::from_ne_bytes)
+    fn locate(&self, fault: Fault) -> io::Result<(PageId, Access)> {
+        let access = if fault.is_write {
+            Access::Write
+        } else {
+            Access::Read
         };
-        let writes = number(8) & u64::from(raw::UFFD_PAGEFAULT_FLAG_WRITE) != 0;
-        let access = if writes { Access::Write } else { Access::Read };
-        let address = usize::try_from(number(16)).ok();
+        let address = usize::try_from(fault.address).ok();
         let page = address.and_then(|address| self.page_at(address));
         Ok((page.ok_or(io::ErrorKind::InvalidData)?, access))
     }
@@ -205,22 +166,12 @@ impl Mapping {
 
     /// Maps a page that was inaccessible to application threads.
     pub(super) fn map(&self, page: PageId, is_writable: bool) -> rustix::io::Result<()> {
-        let mode = if is_writable { 0 } else { CONTINUE_READ_ONLY };
-        let mut command = raw::uffdio_continue {
-            range: self.range_of(page),
-            mode,
-            mapped: 0,
-        };
-        self.retry_on_eagain::<CONTINUE, _>(&mut command)
+        self.faults.map_cached(self.range_of(page), is_writable)
     }
 
     /// Sets or clears write protection on a mapped page.
     pub(super) fn protect(&self, page: PageId, is_writable: bool) -> rustix::io::Result<()> {
-        let mut command = raw::uffdio_writeprotect {
-            range: self.range_of(page),
-            mode: u64::from(!is_writable),
-        };
-        self.retry_on_eagain::<WRITE_PROTECT, _>(&mut command)
+        self.faults.set_writable(self.range_of(page), is_writable)
     }
 
     /// Makes a page inaccessible to application threads.
@@ -232,19 +183,14 @@ impl Mapping {
 
     /// Makes threads that wait for the page retry their access.
     pub(super) fn wake(&self, page: PageId) -> rustix::io::Result<()> {
-        self.uffd_ioctl::<WAKE, _>(&mut self.range_of(page))
+        self.faults.wake(self.range_of(page))
     }
 
     /// Poisons the page, so that all further accesses raise SIGBUS.
     pub(super) fn poison(&self, page: PageId) -> rustix::io::Result<()> {
         // A page that was read-only leaves a marker in the page table, which must be removed first.
         self.protect(page, true)?;
-        let mut command = raw::uffdio_poison {
-            range: self.range_of(page),
-            mode: 0,
-            updated: 0,
-        };
-        self.retry_on_eagain::<POISON, _>(&mut command)
+        self.faults.poison(self.range_of(page))
     }
 
     fn address_of(&self, page: PageId) -> *mut u8 {
@@ -255,28 +201,8 @@ impl Mapping {
             .wrapping_add(part * self.length + page * PAGE_SIZE)
     }
 
-    fn range_of(&self, page: PageId) -> raw::uffdio_range {
+    fn range_of(&self, page: PageId) -> Pages {
         range(self.address_of(page), PAGE_SIZE)
-    }
-
-    /// Runs a userfaultfd ioctl and retries on `EAGAIN`, which the kernel may return while the
-    /// process's mappings are changing.
-    fn retry_on_eagain<const CODE: Opcode, T>(&self, command: &mut T) -> rustix::io::Result<()> {
-        loop {
-            match self.uffd_ioctl::<CODE, T>(command) {
-                Err(Errno::AGAIN) => std::thread::yield_now(),
-                result => return result,
-            }
-        }
-    }
-
-    fn uffd_ioctl<const CODE: Opcode, T>(&self, command: &mut T) -> rustix::io::Result<()> {
-        // SAFETY: callers pass each opcode together with the structure type that it was declared
-        // with.
-        let command = unsafe { Updater::<CODE, T>::new(command) };
-        // SAFETY: the ranges are parts of this value's own mapping, which is only accessed
-        // atomically.
-        unsafe { ioctl(&self.faults, command) }
     }
 }
 
@@ -291,9 +217,9 @@ impl Drop for Mapping {
     }
 }
 
-fn range(start: *mut u8, length: usize) -> raw::uffdio_range {
+fn range(start: *mut u8, length: usize) -> Pages {
     let number = |value| u64::try_from(value).unwrap_or(u64::MAX);
-    raw::uffdio_range {
+    Pages {
         start: number(start.addr()),
         len: number(length),
     }

@@ -3,22 +3,21 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
 
-use linux_raw_sys::general::{
-    UFFD_FEATURE_WP_ASYNC, UFFD_FEATURE_WP_HUGETLBFS_SHMEM, UFFD_FEATURE_WP_UNPOPULATED,
-    UFFDIO_REGISTER_MODE_WP,
+use userfault::{
+    Accesses, UFFD_FEATURE_WP_ASYNC, UFFD_FEATURE_WP_HUGETLBFS_SHMEM, UFFD_FEATURE_WP_UNPOPULATED,
+    UFFDIO_REGISTER_MODE_WP, Userfaultfd,
 };
 
 use super::scan::{WRITTEN, scan};
-use super::{Accesses, GuestRam, open, register, unregister};
+use super::{GuestRam, pages, register};
 use crate::PageSet;
 
 /// A dirty log for any VMM: it records the writes of the whole process to guest memory by vCPUs,
 /// devices and KVM. Writes of other processes that share the memory are not recorded.
 #[derive(Debug)]
 pub struct WriteLog {
-    fd: OwnedFd,
+    fd: Userfaultfd,
     pagemap: File,
     ram: GuestRam,
 }
@@ -29,10 +28,8 @@ impl WriteLog {
         let features =
             UFFD_FEATURE_WP_ASYNC | UFFD_FEATURE_WP_UNPOPULATED | UFFD_FEATURE_WP_HUGETLBFS_SHMEM;
         // The kernel does not report its own writes either: they are only recorded.
-        let fd = open(features, Accesses::UserMode)?;
-        for region in ram.regions() {
-            register(&fd, region, UFFDIO_REGISTER_MODE_WP)?;
-        }
+        let fd = Userfaultfd::open(features, Accesses::UserMode)?;
+        register(&fd, ram, UFFDIO_REGISTER_MODE_WP)?;
         let mut log = Self {
             fd,
             pagemap: super::scan::pagemap()?,
@@ -57,7 +54,7 @@ impl Drop for WriteLog {
     fn drop(&mut self) {
         for region in self.ram.regions() {
             // The descriptor is closed next, which has the same effect.
-            let _ = unregister(&self.fd, region);
+            let _ = self.fd.unregister(pages(region));
         }
     }
 }
