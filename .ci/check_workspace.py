@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks the rules of this workspace that no cargo command checks.
 
-usage: check_workspace.py edges|features|scripts|tests...
+usage: check_workspace.py deprecations|edges|features|scripts|tests...
 """
 
 import json
@@ -57,6 +57,21 @@ def packages() -> dict[Path, Any]:
 def source_files() -> list[Path]:
     names = output("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard")
     return [path for path in map(Path, names.split("\0")) if path.is_file()]
+
+
+def deprecations() -> Iterator[str]:
+    """No `#[deprecated]` is on a `use`, where the compiler ignores it."""
+    rest = r'(?:[^]"]|"(?:[^"\\]|\\.)*")*\]'
+    between = rf"(?:\s|//[^\n]*\n|#\[{rest})*"
+    on_use = re.compile(rf"#\[deprecated{rest}{between}(?:pub(?:\([^)]*\))?\s+)?use\b", re.DOTALL)
+    for path in source_files():
+        text = path.read_text() if path.suffix == ".rs" else ""
+        for match in on_use.finditer(text):
+            line = text.count("\n", 0, match.start()) + 1
+            yield (
+                f"{path}:{line}: a deprecated `use` gives no warning: deprecate an alias or a "
+                "wrapper, or name the successor in a doc comment"
+            )
 
 
 def edges() -> Iterator[str]:
@@ -135,7 +150,7 @@ def tests() -> Iterator[str]:
 
 def main() -> None:
     os.chdir(Path(__file__).resolve().parents[1])
-    checks = {check.__name__: check for check in (edges, features, scripts, tests)}
+    checks = {check.__name__: check for check in (deprecations, edges, features, scripts, tests)}
     if not sys.argv[1:] or not checks.keys() >= set(sys.argv[1:]):
         sys.exit(__doc__)
     if errors := [error for name in sys.argv[1:] for error in checks[name]()]:

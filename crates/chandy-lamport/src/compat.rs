@@ -12,76 +12,77 @@ use crate::manifest::ManifestError;
 use crate::recovery::Recovered;
 use crate::{Coordinator, Keyed, Manifest, Process, SnapshotId};
 
-// Re-exports give no deprecation warning, but a type alias would break `use Wire::Data`.
+// A re-export cannot warn. These remain because an alias serves neither `use Enum::Variant` nor a
+// trait, and because an alias with its target's name would make two glob imports ambiguous.
 pub(crate) mod root {
-    #[deprecated(since = "0.1.1", note = "use `ChannelEnd`")]
+    /// Deprecated: use `ChannelEnd`.
     #[doc(hidden)]
     pub use crate::ChannelEnd as Place;
-    #[deprecated(since = "0.1.1", note = "use `Envelope`")]
+    /// Deprecated: use `Envelope`.
     #[doc(hidden)]
     pub use crate::Envelope as Wire;
-    #[deprecated(since = "0.1.1", note = "use `error::StepError`")]
+    /// Deprecated: use `error::StepError`.
     #[doc(hidden)]
     pub use crate::error::StepError;
-    #[deprecated(since = "0.1.1", note = "use `error::TopologyError`")]
+    /// Deprecated: use `error::TopologyError`.
     #[doc(hidden)]
     pub use crate::error::TopologyError as ShapeError;
-    #[deprecated(since = "0.1.1", note = "use `manifest::File`")]
+    /// Deprecated: use `manifest::File`.
     #[doc(hidden)]
     pub use crate::manifest::File;
-    #[deprecated(since = "0.1.1", note = "use `manifest::ManifestError`")]
+    /// Deprecated: use `manifest::ManifestError`.
     #[doc(hidden)]
     pub use crate::manifest::ManifestError;
-    #[deprecated(since = "0.1.1", note = "use `manifest::NAME_MAX`")]
+    /// Deprecated: use `manifest::NAME_MAX`.
     #[doc(hidden)]
     pub use crate::manifest::NAME_MAX;
-    #[deprecated(since = "0.1.1", note = "use `manifest::Part`")]
+    /// Deprecated: use `manifest::Part`.
     #[doc(hidden)]
     pub use crate::manifest::Part;
-    #[deprecated(since = "0.1.1", note = "use `manifest::Task`")]
+    /// Deprecated: use `manifest::Task`.
     #[doc(hidden)]
     pub use crate::manifest::Task;
+    /// Deprecated: use `mutation::Mutation`.
     #[cfg(feature = "mutation")]
-    #[deprecated(since = "0.1.1", note = "use `mutation::Mutation`")]
     #[doc(hidden)]
     pub use crate::mutation::Mutation;
-    #[deprecated(since = "0.1.1", note = "use `recovery::PlanError`")]
+    /// Deprecated: use `recovery::PlanError`.
     #[doc(hidden)]
     pub use crate::recovery::PlanError;
-    #[deprecated(since = "0.1.1", note = "use `recovery::Recovered`")]
+    /// Deprecated: use `recovery::Recovered`.
     #[doc(hidden)]
     pub use crate::recovery::Recovered;
     #[deprecated(since = "0.1.1", note = "use `recovery::RestorePlan`")]
     #[doc(hidden)]
-    pub use crate::recovery::RestorePlan as Restore;
-    #[deprecated(since = "0.1.1", note = "use `recovery::SkipReason`")]
+    pub type Restore<'a> = crate::recovery::RestorePlan<'a>;
+    /// Deprecated: use `recovery::SkipReason`.
     #[doc(hidden)]
     pub use crate::recovery::SkipReason as Unusable;
-    #[deprecated(since = "0.1.1", note = "use `recovery::plan`")]
+    /// Deprecated: use `recovery::plan`.
     #[doc(hidden)]
     pub use crate::recovery::plan;
     #[deprecated(since = "0.1.1", note = "use `state::KeyedSnapshot`")]
     #[doc(hidden)]
-    pub use crate::state::KeyedSnapshot as Written;
-    #[deprecated(since = "0.1.1", note = "use `state::StateError`")]
+    pub type Written<K, V> = crate::state::KeyedSnapshot<K, V>;
+    /// Deprecated: use `state::StateError`.
     #[doc(hidden)]
     pub use crate::state::StateError;
+    /// Deprecated: use `state::TreeError`.
     #[cfg(feature = "fjall")]
-    #[deprecated(since = "0.1.1", note = "use `state::TreeError`")]
     #[doc(hidden)]
     pub use crate::state::TreeError;
+    /// Deprecated: use `state::TreeFiles`.
     #[cfg(feature = "fjall")]
-    #[deprecated(since = "0.1.1", note = "use `state::TreeFiles`")]
     #[doc(hidden)]
     pub use crate::state::TreeFiles;
-    #[deprecated(since = "0.1.1", note = "use `state::stable_hash`")]
+    /// Deprecated: use `state::stable_hash`.
     #[doc(hidden)]
     pub use crate::state::stable_hash;
     #[cfg(feature = "object-store")]
     #[deprecated(since = "0.1.1", note = "use `storage::ObjectStorage`")]
     #[doc(hidden)]
-    pub use crate::storage::ObjectStorage as Objects;
-    #[deprecated(since = "0.1.1", note = "use `storage::StorageLock`")]
+    pub type Objects = crate::storage::ObjectStorage;
+    /// Deprecated: use `storage::StorageLock`.
     #[doc(hidden)]
     pub use crate::storage::StorageLock;
 }
@@ -90,10 +91,10 @@ pub(crate) mod root {
 pub(crate) mod sim {
     #[deprecated(since = "0.1.1", note = "use `sim::Exploration`")]
     #[doc(hidden)]
-    pub use crate::sim::Exploration as Explored;
+    pub type Explored = crate::sim::Exploration;
     #[deprecated(since = "0.1.1", note = "use `sim::SequenceSet`")]
     #[doc(hidden)]
-    pub use crate::sim::SequenceSet as Seen;
+    pub type Seen = crate::sim::SequenceSet;
 }
 
 #[doc(hidden)]

@@ -50,3 +50,16 @@ fn reexported_schema_items_keep_their_released_shape() {
     };
     assert_eq!(describe(Form.into()), "not well formed");
 }
+
+/// Clippy fails if one of these names gives no warning.
+#[expect(unused_imports)]
+mod warnings {
+    #[expect(deprecated)]
+    use chandy_lamport::Restore;
+    #[expect(deprecated)]
+    use chandy_lamport::Written;
+    #[expect(deprecated)]
+    use chandy_lamport::sim::Explored;
+    #[expect(deprecated)]
+    use chandy_lamport::sim::Seen;
+}

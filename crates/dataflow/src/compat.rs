@@ -8,84 +8,93 @@ use chandy_lamport::Channel;
 use crate::task::Task;
 use crate::{Job, Joined, KeyedStream, Record, Stream, TaskError, Time};
 
+// A re-export cannot warn. These remain because an alias serves neither `use Enum::Variant` nor a
+// trait, and because an alias with its target's name would make two glob imports ambiguous.
 pub(crate) mod root {
     #[deprecated(since = "0.1.1", note = "use `MemoryOutput`")]
     #[doc(hidden)]
-    pub use crate::MemoryOutput as Shared;
+    pub type Shared = crate::MemoryOutput;
     #[deprecated(since = "0.1.1", note = "use `TimingCounters`")]
     #[doc(hidden)]
-    pub use crate::TimingCounters as LeftOut;
+    pub type LeftOut = crate::TimingCounters;
+    /// Deprecated: use `lines::ByteLines`.
     #[cfg(feature = "files")]
-    #[deprecated(since = "0.1.1", note = "use `lines::ByteLines`")]
     #[doc(hidden)]
     pub use crate::lines::ByteLines;
     #[cfg(feature = "files")]
     #[deprecated(since = "0.1.1", note = "use `lines::LogTruncated`")]
     #[doc(hidden)]
-    pub use crate::lines::LogTruncated as LinesCut;
-    #[deprecated(since = "0.1.1", note = "use `operator::Batch`")]
+    pub type LinesCut = crate::lines::LogTruncated;
+    /// Deprecated: use `operator::Batch`.
     #[doc(hidden)]
     pub use crate::operator::Batch;
-    #[deprecated(since = "0.1.1", note = "use `operator::Body`")]
+    /// Deprecated: use `operator::Body`.
     #[doc(hidden)]
     pub use crate::operator::Body;
     #[deprecated(since = "0.1.1", note = "use `operator::CapturedState`")]
     #[doc(hidden)]
-    pub use crate::operator::CapturedState as Captured;
-    #[deprecated(since = "0.1.1", note = "use `operator::Emitter`")]
+    pub type Captured = crate::operator::CapturedState;
+    /// Deprecated: use `operator::Emitter`.
     #[doc(hidden)]
     pub use crate::operator::Emitter;
-    #[deprecated(since = "0.1.1", note = "use `operator::KeyedState`")]
+    /// Deprecated: use `operator::KeyedState`.
     #[doc(hidden)]
     pub use crate::operator::KeyedState as State;
-    #[deprecated(since = "0.1.1", note = "use `operator::Message`")]
+    /// Deprecated: use `operator::Message`.
     #[doc(hidden)]
     pub use crate::operator::Message;
-    #[deprecated(since = "0.1.1", note = "use `operator::Ports`")]
+    /// Deprecated: use `operator::Ports`.
     #[doc(hidden)]
     pub use crate::operator::Ports;
-    #[deprecated(since = "0.1.1", note = "use `operator::Push`")]
+    /// Deprecated: use `operator::Push`.
     #[doc(hidden)]
     pub use crate::operator::Push;
     #[deprecated(since = "0.1.1", note = "use `operator::ReadStateFile`")]
     #[doc(hidden)]
-    pub use crate::operator::ReadStateFile as Read;
+    pub type Read<'a> = crate::operator::ReadStateFile<'a>;
     #[deprecated(since = "0.1.1", note = "use `operator::RestoredState`")]
     #[doc(hidden)]
-    pub use crate::operator::RestoredState as Restored;
+    pub type Restored<'a> = crate::operator::RestoredState<'a>;
     #[deprecated(since = "0.1.1", note = "use `operator::StateFiles`")]
     #[doc(hidden)]
-    pub use crate::operator::StateFiles as Files;
+    pub type Files = crate::operator::StateFiles;
     #[deprecated(since = "0.1.1", note = "use `operator::StateSnapshot`")]
     #[doc(hidden)]
-    pub use crate::operator::StateSnapshot as Written;
+    pub type Written = crate::operator::StateSnapshot;
     #[deprecated(since = "0.1.1", note = "use `operator::TaskInfo`")]
     #[doc(hidden)]
-    pub use crate::operator::TaskInfo as Place;
-    #[deprecated(since = "0.1.1", note = "use `skew::HeavyKeys`")]
+    pub type Place = crate::operator::TaskInfo;
+    /// Deprecated: use `skew::HeavyKeys`.
     #[doc(hidden)]
     pub use crate::skew::HeavyKeys;
     #[deprecated(since = "0.1.1", note = "use `skew::KeyFrequency`")]
     #[doc(hidden)]
-    pub use crate::skew::KeyFrequency as Weight;
-    #[deprecated(since = "0.1.1", note = "use `task::Capture`")]
+    pub type Weight = crate::skew::KeyFrequency;
+    /// Deprecated: use `task::Capture`.
     #[doc(hidden)]
     pub use crate::task::Capture;
-    #[deprecated(since = "0.1.1", note = "use `task::PersistError`")]
+    /// Deprecated: use `task::PersistError`.
     #[doc(hidden)]
     pub use crate::task::PersistError;
-    #[deprecated(since = "0.1.1", note = "use `task::Persister`")]
+    /// Deprecated: use `task::Persister`.
     #[doc(hidden)]
     pub use crate::task::Persister;
-    #[deprecated(since = "0.1.1", note = "use `task::Task`")]
+    /// Deprecated: use `task::Task`.
     #[doc(hidden)]
     pub use crate::task::Task;
-    #[deprecated(since = "0.1.1", note = "use `task::TaskEvent`")]
+    /// Deprecated: use `task::TaskEvent`.
     #[doc(hidden)]
     pub use crate::task::TaskEvent;
     #[deprecated(since = "0.1.1", note = "use `task::create_tasks`")]
     #[doc(hidden)]
-    pub use crate::task::create_tasks as tasks;
+    pub fn tasks<S: chandy_lamport::Storage>(
+        job: &crate::Job,
+        options: &chandy_lamport::Options,
+        schedule: &chandy_lamport::Schedule,
+        snapshot: Option<(&S, &chandy_lamport::Manifest)>,
+    ) -> Result<Vec<Task>, crate::TaskError> {
+        crate::task::create_tasks(job, options, schedule, snapshot)
+    }
 }
 
 impl Job {

@@ -26,3 +26,30 @@ fn job_with_released_names_runs() {
     Local::new(Protocol::Aligned, 1).run(&job).unwrap();
     assert_eq!(output.bytes(), b"complete");
 }
+
+/// Clippy fails if one of these names gives no warning.
+#[expect(unused_imports)]
+mod warnings {
+    #[expect(deprecated)]
+    use dataflow::Captured;
+    #[expect(deprecated)]
+    use dataflow::Files;
+    #[expect(deprecated)]
+    use dataflow::LeftOut;
+    #[expect(deprecated)]
+    use dataflow::LinesCut;
+    #[expect(deprecated)]
+    use dataflow::Place;
+    #[expect(deprecated)]
+    use dataflow::Read;
+    #[expect(deprecated)]
+    use dataflow::Restored;
+    #[expect(deprecated)]
+    use dataflow::Shared;
+    #[expect(deprecated)]
+    use dataflow::Weight;
+    #[expect(deprecated)]
+    use dataflow::Written;
+    #[expect(deprecated)]
+    use dataflow::tasks;
+}

@@ -2,7 +2,9 @@
 
 use crate::{Block, DiskImage, MovableImage};
 
-pub use crate::ImageMismatch as OtherImage;
+#[deprecated(since = "0.1.1", note = "use `ImageMismatch`")]
+#[doc(hidden)]
+pub type OtherImage = crate::ImageMismatch;
 
 impl DiskImage {
     #[doc(hidden)]

@@ -12,7 +12,7 @@ mod files;
 
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `ImageMismatch`")]
+#[expect(deprecated)]
 pub use compat::OtherImage;
 pub use disk::Disk;
 #[cfg(target_os = "linux")]

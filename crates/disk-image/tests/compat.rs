@@ -13,3 +13,10 @@ fn deprecated_names_still_resolve() {
     let OtherImage { found, .. } = detached.open(image).unwrap_err();
     assert_eq!(found, 1);
 }
+
+/// Clippy fails if one of these names gives no warning.
+#[expect(unused_imports)]
+mod warnings {
+    #[expect(deprecated)]
+    use disk_image::OtherImage;
+}

@@ -9,11 +9,26 @@ use crate::shadow::{Shadow, ShadowSink};
 // Re-exports give no deprecation warning, but a type alias would break `use Place::First`.
 pub use crate::RegionHint as Place;
 pub use crate::direct::ValidationError as Refusal;
-pub use crate::nested::BackingMemory as Ground;
-pub use crate::nested::StageLeaf as Part;
-pub use crate::nested::WalkResult as Walked;
-pub use crate::shadow::HostPage as Block;
-pub use crate::x86::spec::PERMISSIVE_FLAGS as EASY;
+
+#[deprecated(since = "0.1.1", note = "use `BackingMemory`")]
+#[doc(hidden)]
+pub type Ground<M> = crate::nested::BackingMemory<M>;
+
+#[deprecated(since = "0.1.1", note = "use `StageLeaf`")]
+#[doc(hidden)]
+pub type Part = crate::nested::StageLeaf;
+
+#[deprecated(since = "0.1.1", note = "use `WalkResult`")]
+#[doc(hidden)]
+pub type Walked<C, L> = crate::nested::WalkResult<C, L>;
+
+#[deprecated(since = "0.1.1", note = "use `HostPage`")]
+#[doc(hidden)]
+pub type Block = crate::shadow::HostPage;
+
+#[deprecated(since = "0.1.1", note = "use `PERMISSIVE_FLAGS`")]
+#[doc(hidden)]
+pub const EASY: u64 = crate::x86::spec::PERMISSIVE_FLAGS;
 
 impl ControlBlocks {
     #[doc(hidden)]

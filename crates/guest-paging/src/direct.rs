@@ -391,6 +391,6 @@ pub fn leaf_entry<M: TableMemory>(memory: &M, root: u64, gva: Gva) -> Option<Hpa
 const ALLOWED_FLAGS: u64 = PRESENT | WRITE | USER | 0xf78 | 0x7ff << 52 | NO_EXECUTE;
 const WRITABLE: u8 = 5;
 
+/// Deprecated: use `ValidationError`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `ValidationError`")]
 pub use crate::compat::Refusal;

@@ -30,8 +30,8 @@ pub use pinned::{PinError, PinnedMemory, PinnedRegion};
 pub use vm_memory;
 pub use walk::{RESTARTS_MAX, WalkError};
 
+/// Deprecated: use `RegionHint`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `RegionHint`")]
 pub use crate::compat::Place;
 
 #[cfg(doctest)]

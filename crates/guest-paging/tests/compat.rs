@@ -17,3 +17,18 @@ fn deprecated_names_still_resolve() {
     };
     assert_eq!(counters.exits_for_each(), 3);
 }
+
+/// Clippy fails if one of these names gives no warning.
+#[expect(unused_imports)]
+mod warnings {
+    #[expect(deprecated)]
+    use guest_paging::nested::Ground;
+    #[expect(deprecated)]
+    use guest_paging::nested::Part;
+    #[expect(deprecated)]
+    use guest_paging::nested::Walked;
+    #[expect(deprecated)]
+    use guest_paging::shadow::Block;
+    #[expect(deprecated)]
+    use guest_paging::x86::spec::EASY;
+}

@@ -3,45 +3,46 @@
 use crate::release::{Merge, ReleaseNode};
 use crate::{Memory, Node, NodeId, PageId, PageStatus, ProtocolError, Time};
 
-// Re-exports give no deprecation warning, but a type alias would break `use Spread::Hashed`.
+// A re-export cannot warn. These remain because an alias serves neither `use Enum::Variant` nor a
+// trait, and because an alias with its target's name would make two glob imports ambiguous.
 pub(crate) mod root {
     #[deprecated(since = "0.1.1", note = "use `PageStatus`")]
     #[doc(hidden)]
-    pub use crate::PageStatus as Holding;
-    #[deprecated(since = "0.1.1", note = "use `Placement`")]
+    pub type Holding = crate::PageStatus;
+    /// Deprecated: use `Placement`.
     #[doc(hidden)]
     pub use crate::Placement as Spread;
-    #[deprecated(since = "0.1.1", note = "use `protocol::Body`")]
+    /// Deprecated: use `protocol::Body`.
     #[doc(hidden)]
     pub use crate::protocol::Body;
-    #[deprecated(since = "0.1.1", note = "use `protocol::Grant`")]
+    /// Deprecated: use `protocol::Grant`.
     #[doc(hidden)]
     pub use crate::protocol::Grant;
-    #[deprecated(since = "0.1.1", note = "use `protocol::Report`")]
+    /// Deprecated: use `protocol::Report`.
     #[doc(hidden)]
     pub use crate::protocol::Report;
     #[deprecated(since = "0.1.1", note = "use `protocol::SavedPage`")]
     #[doc(hidden)]
-    pub use crate::protocol::SavedPage as Saved;
-    #[deprecated(since = "0.1.1", note = "use `protocol::SnapshotAction`")]
+    pub type Saved<P> = crate::protocol::SavedPage<P>;
+    /// Deprecated: use `protocol::SnapshotAction`.
     #[doc(hidden)]
     pub use crate::protocol::SnapshotAction as Seen;
     #[deprecated(since = "0.1.1", note = "use `protocol::SnapshotChannels`")]
     #[doc(hidden)]
-    pub use crate::protocol::SnapshotChannels as Channels;
-    #[deprecated(since = "0.1.1", note = "use `protocol::assemble`")]
+    pub type Channels<P> = crate::protocol::SnapshotChannels<P>;
+    /// Deprecated: use `protocol::assemble`.
     #[doc(hidden)]
     pub use crate::protocol::assemble;
-    #[deprecated(since = "0.1.1", note = "use `release::Change`")]
+    /// Deprecated: use `release::Change`.
     #[doc(hidden)]
     pub use crate::release::Change;
-    #[deprecated(since = "0.1.1", note = "use `release::Merge`")]
+    /// Deprecated: use `release::Merge`.
     #[doc(hidden)]
     pub use crate::release::Merge;
-    #[deprecated(since = "0.1.1", note = "use `release::ReleaseMessage`")]
+    /// Deprecated: use `release::ReleaseMessage`.
     #[doc(hidden)]
     pub use crate::release::ReleaseMessage;
-    #[deprecated(since = "0.1.1", note = "use `release::ReleaseNode`")]
+    /// Deprecated: use `release::ReleaseNode`.
     #[doc(hidden)]
     pub use crate::release::ReleaseNode;
 }
@@ -50,7 +51,7 @@ pub(crate) mod root {
 pub(crate) mod linux {
     #[deprecated(since = "0.1.1", note = "use `linux::AccessEvent`")]
     #[doc(hidden)]
-    pub use crate::linux::AccessEvent as Moment;
+    pub type Moment = crate::linux::AccessEvent;
 }
 
 impl<P> Node<P> {

@@ -15,3 +15,16 @@ fn node_with_released_names_reports_ownership() {
     let Holding { owns, .. } = node.holding(PageId(0)).unwrap();
     assert!(owns);
 }
+
+/// Clippy fails if one of these names gives no warning.
+#[expect(unused_imports)]
+mod warnings {
+    #[expect(deprecated)]
+    use page_dsm::Channels;
+    #[expect(deprecated)]
+    use page_dsm::Holding;
+    #[expect(deprecated)]
+    use page_dsm::Saved;
+    #[expect(deprecated)]
+    use page_dsm::linux::Moment;
+}

@@ -7,31 +7,30 @@ use machine::snapshot::MachineStateError;
 
 use crate::{Delay, Detectors, Kernel, Location, Reproducer, Search, Symbols};
 
-// These are re-exports because a type alias would break `use Ran::Paused`. The drawback is that
-// re-exports give no deprecation warning.
+// The enums are re-exports, which cannot warn, because an alias would break `use Ran::Paused`.
 pub(crate) mod root {
     #[deprecated(since = "0.1.1", note = "use `Environment`")]
     #[doc(hidden)]
-    pub use crate::Environment as Setting;
+    pub type Setting<'a> = crate::Environment<'a>;
     #[deprecated(since = "0.1.1", note = "use `LandmarkCode`")]
     #[doc(hidden)]
-    pub use crate::LandmarkCode as Code;
+    pub type Code = crate::LandmarkCode;
     #[deprecated(since = "0.1.1", note = "use `Location`")]
     #[doc(hidden)]
-    pub use crate::Location as Place;
+    pub type Place<'a> = crate::Location<'a>;
     #[deprecated(since = "0.1.1", note = "use `MinimalReproducer`")]
     #[doc(hidden)]
-    pub use crate::MinimalReproducer as Shrunk;
-    #[deprecated(since = "0.1.1", note = "use `PatchProblem`")]
+    pub type Shrunk = crate::MinimalReproducer;
+    /// Deprecated: use `PatchProblem`.
     #[doc(hidden)]
     pub use crate::PatchProblem as Missing;
     #[deprecated(since = "0.1.1", note = "use `Reproducer`")]
     #[doc(hidden)]
-    pub use crate::Reproducer as Found;
-    #[deprecated(since = "0.1.1", note = "use `RunOutcome`")]
+    pub type Found = crate::Reproducer;
+    /// Deprecated: use `RunOutcome`.
     #[doc(hidden)]
     pub use crate::RunOutcome as Ran;
-    #[deprecated(since = "0.1.1", note = "use `ScheduleOutcome`")]
+    /// Deprecated: use `ScheduleOutcome`.
     #[doc(hidden)]
     pub use crate::ScheduleOutcome as Next;
 }

@@ -14,3 +14,18 @@ fn deprecated_names_work() {
     assert!(!kernel.can_hold_tasks());
     let _: RunOutcome = Paused;
 }
+
+/// Clippy fails if one of these names gives no warning.
+#[expect(unused_imports)]
+mod warnings {
+    #[expect(deprecated)]
+    use race_finder::Code;
+    #[expect(deprecated)]
+    use race_finder::Found;
+    #[expect(deprecated)]
+    use race_finder::Place;
+    #[expect(deprecated)]
+    use race_finder::Setting;
+    #[expect(deprecated)]
+    use race_finder::Shrunk;
+}

@@ -6,52 +6,53 @@ use crate::archive::EntryRequest;
 use crate::error::MembershipError;
 use crate::{Entries, Index, Membership, NodeId, PersistentState, Position, Raft, StateRole, Time};
 
-// Re-exports give no deprecation warning, but a type alias would break `use Standing::Leader`.
+// A re-export cannot warn. These remain because an alias serves neither `use Enum::Variant` nor a
+// trait, and because an alias with its target's name would make two glob imports ambiguous.
 pub(crate) mod root {
     #[deprecated(since = "0.1.1", note = "use `EntriesAfterGap`")]
     #[doc(hidden)]
-    pub use crate::EntriesAfterGap as Beyond;
+    pub type Beyond = crate::EntriesAfterGap;
     #[deprecated(since = "0.1.1", note = "use `PersistentState`")]
     #[doc(hidden)]
-    pub use crate::PersistentState as Boot;
-    #[deprecated(since = "0.1.1", note = "use `StateRole`")]
+    pub type Boot = crate::PersistentState;
+    /// Deprecated: use `StateRole`.
     #[doc(hidden)]
     pub use crate::StateRole as Standing;
     #[deprecated(since = "0.1.1", note = "use `archive::EntryRequest`")]
     #[doc(hidden)]
-    pub use crate::archive::EntryRequest as Wanted;
-    #[deprecated(since = "0.1.1", note = "use `error::MembershipError`")]
+    pub type Wanted = crate::archive::EntryRequest;
+    /// Deprecated: use `error::MembershipError`.
     #[doc(hidden)]
     pub use crate::error::MembershipError;
-    #[deprecated(since = "0.1.1", note = "use `error::OptionsError`")]
+    /// Deprecated: use `error::OptionsError`.
     #[doc(hidden)]
     pub use crate::error::OptionsError;
-    #[deprecated(since = "0.1.1", note = "use `error::ProposeError`")]
+    /// Deprecated: use `error::ProposeError`.
     #[doc(hidden)]
     pub use crate::error::ProposeError;
-    #[deprecated(since = "0.1.1", note = "use `error::ReadError`")]
+    /// Deprecated: use `error::ReadError`.
     #[doc(hidden)]
     pub use crate::error::ReadError;
-    #[deprecated(since = "0.1.1", note = "use `error::SnapshotTooLarge`")]
+    /// Deprecated: use `error::SnapshotTooLarge`.
     #[doc(hidden)]
     pub use crate::error::SnapshotTooLarge;
-    #[deprecated(since = "0.1.1", note = "use `error::StartError`")]
+    /// Deprecated: use `error::StartError`.
     #[doc(hidden)]
     pub use crate::error::StartError as BootError;
-    #[deprecated(since = "0.1.1", note = "use `error::StepError`")]
+    /// Deprecated: use `error::StepError`.
     #[doc(hidden)]
     pub use crate::error::StepError;
-    #[deprecated(since = "0.1.1", note = "use `membership::VoteResult`")]
+    /// Deprecated: use `membership::VoteResult`.
     #[doc(hidden)]
     pub use crate::membership::VoteResult as Tally;
+    /// Deprecated: use `mutation::Mutation`.
     #[cfg(feature = "mutation")]
-    #[deprecated(since = "0.1.1", note = "use `mutation::Mutation`")]
     #[doc(hidden)]
     pub use crate::mutation::Mutation;
-    #[deprecated(since = "0.1.1", note = "use `progress::Mode`")]
+    /// Deprecated: use `progress::Mode`.
     #[doc(hidden)]
     pub use crate::progress::Mode;
-    #[deprecated(since = "0.1.1", note = "use `progress::Progress`")]
+    /// Deprecated: use `progress::Progress`.
     #[doc(hidden)]
     pub use crate::progress::Progress;
 }
@@ -60,46 +61,56 @@ pub(crate) mod root {
 pub(crate) mod wal {
     #[deprecated(since = "0.1.1", note = "use `wal::RecordInfo`")]
     #[doc(hidden)]
-    pub use crate::wal::RecordInfo as Found;
+    pub type Found = crate::wal::RecordInfo;
     #[deprecated(since = "0.1.1", note = "use `wal::SegmentReport`")]
     #[doc(hidden)]
-    pub use crate::wal::SegmentReport as Report;
+    pub type Report = crate::wal::SegmentReport;
 }
 
 #[cfg(feature = "model")]
 pub(crate) mod exam {
-    #[deprecated(since = "0.1.1", note = "use `exam::LeaderRule`")]
+    /// Deprecated: use `exam::LeaderRule`.
     #[doc(hidden)]
     pub use crate::exam::LeaderRule as Leaders;
     #[deprecated(since = "0.1.1", note = "use `exam::TermHistory`")]
     #[doc(hidden)]
-    pub use crate::exam::TermHistory as Happened;
+    pub type Happened = crate::exam::TermHistory;
 }
 
 #[cfg(feature = "model")]
 pub(crate) mod model {
     #[deprecated(since = "0.1.1", note = "use `model::Exploration`")]
     #[doc(hidden)]
-    pub use crate::model::Exploration as Explored;
+    pub type Explored = crate::model::Exploration;
 }
 
 #[cfg(feature = "sim")]
 pub(crate) mod sim {
-    #[deprecated(since = "0.1.1", note = "use `sim::Rejoin`")]
+    use crate::sim::{Outcome, Rejoin, Scenario};
+
+    /// Deprecated: use `sim::Rejoin`.
     #[doc(hidden)]
     pub use crate::sim::Rejoin as Return;
     #[deprecated(since = "0.1.1", note = "use `sim::run_with_archive`")]
     #[doc(hidden)]
-    pub use crate::sim::run_with_archive as run_archiving;
+    pub fn run_archiving(scenario: &Scenario) -> (Outcome, u64) {
+        crate::sim::run_with_archive(scenario)
+    }
     #[deprecated(since = "0.1.1", note = "use `sim::run_with_restored_disks`")]
     #[doc(hidden)]
-    pub use crate::sim::run_with_restored_disks as run_restoring;
+    pub fn run_restoring(scenario: &Scenario, rejoin: Rejoin) -> Outcome {
+        crate::sim::run_with_restored_disks(scenario, rejoin)
+    }
     #[deprecated(since = "0.1.1", note = "use `sim::run_with_slow_syncs`")]
     #[doc(hidden)]
-    pub use crate::sim::run_with_slow_syncs as run_syncing;
+    pub fn run_syncing(scenario: &Scenario, sync: u64) -> Outcome {
+        crate::sim::run_with_slow_syncs(scenario, sync)
+    }
     #[deprecated(since = "0.1.1", note = "use `sim::run_with_wiped_disks`")]
     #[doc(hidden)]
-    pub use crate::sim::run_with_wiped_disks as run_emptying;
+    pub fn run_emptying(scenario: &Scenario, rejoin: Rejoin) -> Outcome {
+        crate::sim::run_with_wiped_disks(scenario, rejoin)
+    }
 }
 
 impl PersistentState {

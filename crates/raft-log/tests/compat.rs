@@ -39,3 +39,30 @@ fn released_names_recover_a_wal() {
     let Report { records, .. } = &recovery.segments[0];
     assert!(matches!(records[0], Found { sequence: 0, .. }));
 }
+
+/// Clippy fails if one of these names gives no warning.
+#[expect(unused_imports)]
+mod warnings {
+    #[expect(deprecated)]
+    use raft_log::Beyond;
+    #[expect(deprecated)]
+    use raft_log::Boot;
+    #[expect(deprecated)]
+    use raft_log::Wanted;
+    #[expect(deprecated)]
+    use raft_log::exam::Happened;
+    #[expect(deprecated)]
+    use raft_log::model::Explored;
+    #[expect(deprecated)]
+    use raft_log::sim::run_archiving;
+    #[expect(deprecated)]
+    use raft_log::sim::run_emptying;
+    #[expect(deprecated)]
+    use raft_log::sim::run_restoring;
+    #[expect(deprecated)]
+    use raft_log::sim::run_syncing;
+    #[expect(deprecated)]
+    use raft_log::wal::Found;
+    #[expect(deprecated)]
+    use raft_log::wal::Report;
+}

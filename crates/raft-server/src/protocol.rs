@@ -150,8 +150,7 @@ pub enum ReadConsistency {
 }
 
 // A re-export, because `use Currency::*` does not compile with a type alias.
-/// The former name of [`ReadConsistency`].
-#[deprecated(since = "0.1.0", note = "renamed to `ReadConsistency`")]
+/// Deprecated: use [`ReadConsistency`].
 pub use ReadConsistency as Currency;
 
 /// The result of a write.

@@ -5,116 +5,118 @@ use crate::runner::Job;
 use crate::scheduler::{Action, JobId, Pool, WorkerId};
 use crate::{Broadcast, Context};
 
+// A re-export cannot warn. These remain because an alias serves neither `use Enum::Variant` nor a
+// trait, and because an alias with its target's name would make two glob imports ambiguous.
 pub(crate) mod root {
-    #[deprecated(since = "0.1.1", note = "use `block::Block`")]
+    /// Deprecated: use `block::Block`.
     #[doc(hidden)]
     pub use crate::block::Block;
-    #[deprecated(since = "0.1.1", note = "use `block::BlockError`")]
+    /// Deprecated: use `block::BlockError`.
     #[doc(hidden)]
     pub use crate::block::BlockError;
-    #[deprecated(since = "0.1.1", note = "use `block::Output`")]
+    /// Deprecated: use `block::Output`.
     #[doc(hidden)]
     pub use crate::block::Output;
-    #[deprecated(since = "0.1.1", note = "use `block::RunReader`")]
+    /// Deprecated: use `block::RunReader`.
     #[doc(hidden)]
     pub use crate::block::RunReader;
-    #[deprecated(since = "0.1.1", note = "use `block::decode`")]
+    /// Deprecated: use `block::decode`.
     #[doc(hidden)]
     pub use crate::block::decode;
-    #[deprecated(since = "0.1.1", note = "use `block::digest`")]
+    /// Deprecated: use `block::digest`.
     #[doc(hidden)]
     pub use crate::block::digest;
-    #[deprecated(since = "0.1.1", note = "use `block::encode`")]
+    /// Deprecated: use `block::encode`.
     #[doc(hidden)]
     pub use crate::block::encode;
+    /// Deprecated: use `executor::Faults`.
     #[cfg(any(feature = "threads", feature = "processes"))]
-    #[deprecated(since = "0.1.1", note = "use `executor::Faults`")]
     #[doc(hidden)]
     pub use crate::executor::Faults;
+    /// Deprecated: use `executor::NotDeterministic`.
     #[cfg(any(feature = "threads", feature = "processes"))]
-    #[deprecated(since = "0.1.1", note = "use `executor::NotDeterministic`")]
     #[doc(hidden)]
     pub use crate::executor::NotDeterministic;
+    /// Deprecated: use `executor::ProcessOptions`.
     #[cfg(feature = "processes")]
-    #[deprecated(since = "0.1.1", note = "use `executor::ProcessOptions`")]
     #[doc(hidden)]
     pub use crate::executor::ProcessOptions;
+    /// Deprecated: use `executor::Processes`.
     #[cfg(feature = "processes")]
-    #[deprecated(since = "0.1.1", note = "use `executor::Processes`")]
     #[doc(hidden)]
     pub use crate::executor::Processes;
+    /// Deprecated: use `executor::RunCounters`.
     #[cfg(any(feature = "threads", feature = "processes"))]
-    #[deprecated(since = "0.1.1", note = "use `executor::RunCounters`")]
     #[doc(hidden)]
     pub use crate::executor::RunCounters;
+    /// Deprecated: use `executor::serve_if_worker`.
     #[cfg(feature = "processes")]
-    #[deprecated(since = "0.1.1", note = "use `executor::serve_if_worker`")]
     #[doc(hidden)]
     pub use crate::executor::serve_if_worker;
-    #[deprecated(since = "0.1.1", note = "use `lineage::Dependency`")]
+    /// Deprecated: use `lineage::Dependency`.
     #[doc(hidden)]
     pub use crate::lineage::Dependency;
-    #[deprecated(since = "0.1.1", note = "use `lineage::Lineage`")]
+    /// Deprecated: use `lineage::Lineage`.
     #[doc(hidden)]
     pub use crate::lineage::Lineage;
-    #[deprecated(since = "0.1.1", note = "use `lineage::RddId`")]
+    /// Deprecated: use `lineage::RddId`.
     #[doc(hidden)]
     pub use crate::lineage::RddId;
-    #[deprecated(since = "0.1.1", note = "use `lineage::Shuffle`")]
+    /// Deprecated: use `lineage::Shuffle`.
     #[doc(hidden)]
     pub use crate::lineage::Shuffle;
-    #[deprecated(since = "0.1.1", note = "use `lineage::ShuffleId`")]
+    /// Deprecated: use `lineage::ShuffleId`.
     #[doc(hidden)]
     pub use crate::lineage::ShuffleId;
-    #[deprecated(since = "0.1.1", note = "use `operators::Either`")]
+    /// Deprecated: use `operators::Either`.
     #[doc(hidden)]
     pub use crate::operators::Either;
-    #[deprecated(since = "0.1.1", note = "use `operators::Groups`")]
+    /// Deprecated: use `operators::Groups`.
     #[doc(hidden)]
     pub use crate::operators::Groups;
-    #[deprecated(since = "0.1.1", note = "use `operators::Joined`")]
+    /// Deprecated: use `operators::Joined`.
     #[doc(hidden)]
     pub use crate::operators::Joined;
-    #[deprecated(since = "0.1.1", note = "use `operators::Pairs`")]
+    /// Deprecated: use `operators::Pairs`.
     #[doc(hidden)]
     pub use crate::operators::Pairs;
-    #[deprecated(since = "0.1.1", note = "use `operators::Stats`")]
+    /// Deprecated: use `operators::Stats`.
     #[doc(hidden)]
     pub use crate::operators::Stats;
-    #[deprecated(since = "0.1.1", note = "use `partitioner::HashPartitioner`")]
+    /// Deprecated: use `partitioner::HashPartitioner`.
     #[doc(hidden)]
     pub use crate::partitioner::HashPartitioner;
-    #[deprecated(since = "0.1.1", note = "use `partitioner::Partitioner`")]
+    /// Deprecated: use `partitioner::Partitioner`.
     #[doc(hidden)]
     pub use crate::partitioner::Partitioner;
-    #[deprecated(since = "0.1.1", note = "use `partitioner::PartitionerId`")]
+    /// Deprecated: use `partitioner::PartitionerId`.
     #[doc(hidden)]
     pub use crate::partitioner::PartitionerId;
-    #[deprecated(since = "0.1.1", note = "use `partitioner::RangePartitioner`")]
+    /// Deprecated: use `partitioner::RangePartitioner`.
     #[doc(hidden)]
     pub use crate::partitioner::RangePartitioner;
-    #[deprecated(since = "0.1.1", note = "use `runner::FetchError`")]
+    /// Deprecated: use `runner::FetchError`.
     #[doc(hidden)]
     pub use crate::runner::FetchError;
-    #[deprecated(since = "0.1.1", note = "use `runner::Job`")]
+    /// Deprecated: use `runner::Job`.
     #[doc(hidden)]
     pub use crate::runner::Job;
-    #[deprecated(since = "0.1.1", note = "use `runner::Runner`")]
+    /// Deprecated: use `runner::Runner`.
     #[doc(hidden)]
     pub use crate::runner::Runner;
-    #[deprecated(since = "0.1.1", note = "use `runner::TaskContext`")]
+    /// Deprecated: use `runner::TaskContext`.
     #[doc(hidden)]
     pub use crate::runner::TaskContext;
-    #[deprecated(since = "0.1.1", note = "use `runner::TaskEnv`")]
+    /// Deprecated: use `runner::TaskEnv`.
     #[doc(hidden)]
     pub use crate::runner::TaskEnv;
-    #[deprecated(since = "0.1.1", note = "use `runner::TaskError`")]
+    /// Deprecated: use `runner::TaskError`.
     #[doc(hidden)]
     pub use crate::runner::TaskError;
     #[deprecated(since = "0.1.1", note = "use `runner::TaskUpdates`")]
     #[doc(hidden)]
-    pub use crate::runner::TaskUpdates as Counts;
-    #[deprecated(since = "0.1.1", note = "use `runner::collect_job`")]
+    pub type Counts = crate::runner::TaskUpdates;
+    /// Deprecated: use `runner::collect_job`.
     #[doc(hidden)]
     pub use crate::runner::collect_job;
 
@@ -129,7 +131,7 @@ pub(crate) mod root {
 }
 
 pub(crate) mod scheduler {
-    #[deprecated(since = "0.1.1", note = "use `SchedulingMode`")]
+    /// Deprecated: use `SchedulingMode`.
     #[doc(hidden)]
     pub use crate::scheduler::SchedulingMode as Sharing;
 }

@@ -19,3 +19,10 @@ fn released_names_run_a_job() {
     assert_eq!(counts.finished, 2);
     assert!(threads.folder().is_dir());
 }
+
+/// Clippy fails if one of these names gives no warning.
+#[expect(unused_imports)]
+mod warnings {
+    #[expect(deprecated)]
+    use rdd::Counts;
+}

@@ -2,71 +2,72 @@
 
 use crate::{DeviceCounters, DeviceQueue, DriverQueue, Fault, Layout, Notify, Ring, RingFeatures};
 
-// Re-exports give no deprecation warning, but a type alias would break `use Why::Flag`.
+// A re-export cannot warn. These remain because an alias serves neither `use Enum::Variant` nor a
+// trait, and because an alias with its target's name would make two glob imports ambiguous.
+/// Deprecated: use `batch::Batch`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `batch::Batch`")]
 pub use crate::batch::Batch;
+/// Deprecated: use `batch::BatchPolicy`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `batch::BatchPolicy`")]
 pub use crate::batch::BatchPolicy;
+/// Deprecated: use `batch::EveryChains`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `batch::EveryChains`")]
 pub use crate::batch::EveryChains;
+/// Deprecated: use `batch::Immediate`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `batch::Immediate`")]
 pub use crate::batch::Immediate;
+/// Deprecated: use `batch::Window`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `batch::Window`")]
 pub use crate::batch::Window;
+/// Deprecated: use `descriptor::RawDescriptor`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `descriptor::RawDescriptor`")]
 pub use crate::descriptor::RawDescriptor;
+/// Deprecated: use `driver::AddError`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `driver::AddError`")]
 pub use crate::driver::AddError;
+/// Deprecated: use `driver::DeviceFault`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `driver::DeviceFault`")]
 pub use crate::driver::DeviceFault;
+/// Deprecated: use `driver::DriverCounters`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `driver::DriverCounters`")]
 pub use crate::driver::DriverCounters;
+/// Deprecated: use `driver::IndirectTables`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `driver::IndirectTables`")]
 pub use crate::driver::IndirectTables;
+/// Deprecated: use `driver::Used`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `driver::Used`")]
 pub use crate::driver::Used;
+/// Deprecated: use `features::FeatureSet`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `features::FeatureSet`")]
 pub use crate::features::FeatureSet;
+/// Deprecated: use `features::Negotiated`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `features::Negotiated`")]
 pub use crate::features::Negotiated;
+/// Deprecated: use `notify::NotifyCounters`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `notify::NotifyCounters`")]
 pub use crate::notify::NotifyCounters;
+/// Deprecated: use `notify::Suppression`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `notify::Suppression`")]
 pub use crate::notify::Suppression as Why;
+/// Deprecated: use `ring::Area`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `ring::Area`")]
 pub use crate::ring::Area;
+/// Deprecated: use `ring::MemoryHandle`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `ring::MemoryHandle`")]
 pub use crate::ring::MemoryHandle;
+/// Deprecated: use `ring::PluggableMemory`.
 #[cfg(feature = "hotplug")]
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `ring::PluggableMemory`")]
 pub use crate::ring::PluggableMemory;
+/// Deprecated: use `state::NoPackedQueues`.
 #[cfg(feature = "virtio-queue")]
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `state::NoPackedQueues`")]
 pub use crate::state::NoPackedQueues;
+/// Deprecated: use `state::RestoreError`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `state::RestoreError`")]
 pub use crate::state::RestoreError;
+/// Deprecated: use `state::Undrained`.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `state::Undrained`")]
 pub use crate::state::Undrained;
 
 #[doc(hidden)]

@@ -244,4 +244,11 @@ impl<R: fmt::Debug, F> fmt::Debug for Interleaved<R, F> {
 
 #[doc(hidden)]
 #[deprecated(since = "0.1.1", note = "use `driver_and_device`")]
-pub use driver_and_device as ends;
+pub fn ends(
+    memory: &GuestMemoryMmap,
+    features: u64,
+    size: u16,
+    at: u64,
+) -> (DriverQueue<TestRing<'_>>, DeviceQueue<TestRing<'_>>) {
+    driver_and_device(memory, features, size, at)
+}

@@ -18,3 +18,10 @@ fn deprecated_names_still_resolve() {
     assert_eq!(driver.take_used(), Ok(Some(Used { id, written: 0 })));
     assert_eq!((driver.counts().chains, queue.counts().chains), (1, 1));
 }
+
+/// Clippy fails if one of these names gives no warning.
+#[expect(unused_imports)]
+mod warnings {
+    #[expect(deprecated)]
+    use virtqueue::testing::ends;
+}

@@ -6,16 +6,17 @@ mod view;
 
 use vm_memory::GuestMemory;
 
+// A re-export cannot warn, but aliases would be ambiguous after `use vtd::{*, ats::*}`.
+/// Deprecated: moved to the `ats` module.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "moved to the `ats` module")]
 pub use crate::ats::{
     DeviceTlbInvalidation, DeviceTranslation, PageRequest, PageResponse, ResponseCode,
 };
+/// Deprecated: moved to the `interrupt` module.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "moved to the `interrupt` module")]
 pub use crate::interrupt::{Notification, RemappedInterrupt, RemappedMessage};
+/// Deprecated: moved to the `shadow` module.
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "moved to the `shadow` module")]
 pub use crate::shadow::{Mapping, MappingObserver, Shadow, ShadowError};
 use crate::{Fault, Request, SourceId, Unit};
 #[cfg(feature = "iommu")]

@@ -7,18 +7,18 @@ use std::ops::Range;
 use crate::{Checkpoint, Counters, Cpu, ExitReason, Platform, Ram};
 
 // Re-exported, because a type alias works neither for traits nor for `use Enum::Variant`.
-#[deprecated(since = "0.1.1", note = "moved to the module `debug`")]
+/// Deprecated: moved to the module `debug`.
 pub use crate::debug::{StopReason, WatchKind, WatchedAddress};
-#[deprecated(since = "0.1.1", note = "moved to the module `jit`")]
+/// Deprecated: moved to the module `jit`.
 pub use crate::jit::{Treatment, set_code_listener};
-#[deprecated(since = "0.1.1", note = "moved to the module `mmu`")]
+/// Deprecated: moved to the module `mmu`.
 pub use crate::mmu::PagingObserver;
 // Type aliases would be ambiguous after `use x86_dbt::{*, native::*}`, which 0.1.0 allowed.
-#[deprecated(since = "0.1.1", note = "moved to the module `native`")]
+/// Deprecated: moved to the module `native`.
 pub use crate::native::{UserChanges, UserContext, UserStops, UserUnfit};
-#[deprecated(since = "0.1.1", note = "moved to the module `nested`")]
+/// Deprecated: moved to the module `nested`.
 pub use crate::nested::NestedWalks;
-#[deprecated(since = "0.1.1", note = "moved to the module `vmm`")]
+/// Deprecated: moved to the module `vmm`.
 pub use crate::vmm::{ClusterRole, Incomplete, LinearMemory, Progress, grow_thread_heap, warm_up};
 
 #[deprecated(since = "0.1.1", note = "use `cpuid::CRYSTAL_HZ`")]

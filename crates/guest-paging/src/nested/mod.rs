@@ -168,13 +168,13 @@ fn finish<L: Layer, C: GuestPaging>(
 }
 
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `BackingMemory`")]
+#[expect(deprecated)]
 pub use crate::compat::Ground;
 
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `StageLeaf`")]
+#[expect(deprecated)]
 pub use crate::compat::Part;
 
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `WalkResult`")]
+#[expect(deprecated)]
 pub use crate::compat::Walked;

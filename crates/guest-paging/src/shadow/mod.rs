@@ -35,5 +35,5 @@ pub use sink::{Flush, HostPage, MachineMap, ShadowSink};
 pub use store::TableId;
 
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `HostPage`")]
+#[expect(deprecated)]
 pub use crate::compat::Block;

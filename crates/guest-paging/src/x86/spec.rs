@@ -61,5 +61,5 @@ pub const ADDRESS_4M: u32 = 0xffc0_0000;
 pub const ADDRESS_4M_HIGH: u32 = 0x001f_e000;
 
 #[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `PERMISSIVE_FLAGS`")]
+#[expect(deprecated)]
 pub use crate::compat::EASY;
