@@ -4,5 +4,6 @@
 mod named_jobs;
 mod namespaces;
 mod programs;
+mod renewal;
 mod support;
 mod tls;

@@ -16,7 +16,7 @@ use ballista_core::serde::scheduler::{
     ExecutorOperatingSystemSpecification, ExecutorSpecification,
 };
 use ballista_core::serde::{BallistaCodec, BallistaLogicalExtensionCodec};
-use ballista_core::utils::default_config_producer;
+use ballista_core::utils::{GrpcServerConfig, create_grpc_server, default_config_producer};
 use ballista_executor::execution_loop::poll_loop;
 use ballista_executor::executor::Executor;
 use ballista_executor::flight_service::BallistaFlightService;
@@ -28,12 +28,11 @@ use rdd::cluster_protocol::{
 };
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
-use tonic::transport::server::TcpIncoming;
 
 use crate::flight::BlockFiles;
 use crate::plan::Codec;
 use crate::workers::Workers;
-use crate::{listen, slots, tls};
+use crate::{grpc, listen, slots};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -62,20 +61,17 @@ pub(crate) async fn serve(
     let status: Status = gateway.call(&Request::Status)?;
     let (own_ip, scheduler_ip) = gateway.addresses()?;
     let scheduler = SocketAddr::new(scheduler_ip, status.scheduler_port);
-    let channel = tls::endpoint(scheduler, credentials.as_ref())?
-        .connect()
-        .await;
+    let channel = grpc::connect(grpc::endpoint(scheduler)?, credentials.clone()).await;
     let channel = channel
         .with_context(|| format!("cannot connect to the scheduler's second port, {scheduler}"))?;
 
     let listener = listen(SocketAddr::new(own_ip, args.port))?;
     let own = listener.local_addr()?;
     let executor = new_executor(own, directory, slots(args.slots, 1))?;
-    let flight = tls::server(credentials.as_ref())?
-        .add_service(FlightServiceServer::new(BallistaFlightService::new(
-            executor.work_dir.clone(),
-        )))
-        .serve_with_incoming(TcpIncoming::from(listener));
+    let service = create_grpc_server(&GrpcServerConfig::default()).add_service(
+        FlightServiceServer::new(BallistaFlightService::new(executor.work_dir.clone())),
+    );
+    let flight = grpc::serve(service, listener, credentials.clone());
     let files = BlockFiles::new(own, directory, credentials);
     let workers = Arc::new(Workers::new(
         address,

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use crate::scheduler::EXECUTOR_TIMEOUT;
-use crate::{locked, tls};
+use crate::{grpc, locked};
 
 /// Ballista sends messages of up to 8 MiB.
 const MESSAGE_BYTES: u32 = 16 << 20;
@@ -115,11 +115,11 @@ impl BlockFiles {
         if let Some(channel) = channels.get(executor) {
             return Ok(channel.clone());
         }
-        let channel = tls::endpoint(executor.parse()?, self.credentials.as_ref())?
+        let endpoint = grpc::endpoint(executor.parse()?)?
             .max_frame_size(1 << 20)
             .initial_stream_window_size(MESSAGE_BYTES)
-            .initial_connection_window_size(4 * MESSAGE_BYTES)
-            .connect_lazy();
+            .initial_connection_window_size(4 * MESSAGE_BYTES);
+        let channel = grpc::connect_lazy(&endpoint, self.credentials.clone());
         channels.insert(executor.to_owned(), channel.clone());
         Ok(channel)
     }

@@ -4,6 +4,7 @@
 mod executor;
 mod flight;
 mod gateway;
+mod grpc;
 mod plan;
 mod scheduler;
 mod tls;

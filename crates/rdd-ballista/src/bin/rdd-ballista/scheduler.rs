@@ -8,6 +8,7 @@ use ballista_core::config::{BALLISTA_SCHEDULER_MAX_PARTITIONS_PER_TASK, TaskSche
 use ballista_core::extension::SessionConfigExt;
 use ballista_core::serde::protobuf::scheduler_grpc_server::{SchedulerGrpc, SchedulerGrpcServer};
 use ballista_core::serde::protobuf::{ExecutorStoppedParams, job_status};
+use ballista_core::utils::{GrpcServerConfig, create_grpc_server};
 use ballista_scheduler::cluster::BallistaCluster;
 use ballista_scheduler::config::SchedulerConfig;
 use ballista_scheduler::scheduler_process::create_scheduler;
@@ -17,10 +18,9 @@ use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
 use rdd::cluster_protocol::{Credentials, Status};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tonic::transport::server::TcpIncoming;
 
+use crate::grpc;
 use crate::plan::{Codec, Submission};
-use crate::tls;
 
 /// An executor that sends no heartbeat for this long counts as dead.
 pub(crate) const EXECUTOR_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,9 +60,9 @@ impl Scheduler {
         });
         let cluster = BallistaCluster::new_from_config(&config).await?;
         let server = create_scheduler(cluster.clone(), config).await?;
-        let service =
-            tls::server(credentials)?.add_service(SchedulerGrpcServer::new(server.clone()));
-        tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
+        let service = create_grpc_server(&GrpcServerConfig::default())
+            .add_service(SchedulerGrpcServer::new(server.clone()));
+        tokio::spawn(grpc::serve(service, listener, credentials.cloned()));
         // With several partitions per task, slots would idle until the slowest is done.
         let session = SessionConfig::new_with_ballista()
             .with_ballista_adaptive_query_planner(false)
