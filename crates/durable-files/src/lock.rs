@@ -61,6 +61,16 @@ impl FileLock {
         Err(ErrorKind::Unsupported.into())
     }
 
+    /// Locks the file at `path`, and waits for that if necessary.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be opened, or its file system has no locks.
+    #[cfg(unix)]
+    pub fn acquire(path: &Path) -> io::Result<Self> {
+        Self::new(open(path)?, FlockOperation::LockExclusive)
+    }
+
     #[cfg(unix)]
     fn new(file: File, operation: FlockOperation) -> io::Result<Self> {
         rustix::io::retry_on_intr(|| flock(&file, operation))?;

@@ -61,6 +61,19 @@ mod unix {
     }
 
     #[test]
+    fn waiting_thread_gets_the_lock_after_the_holder() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("lock");
+        let first = FileLock::acquire(&path).unwrap();
+        std::thread::scope(|scope| {
+            let second = scope.spawn(|| FileLock::acquire(&path).and_then(|_| fs::read(&path)));
+            fs::write(&path, "done").unwrap();
+            drop(first);
+            assert_eq!(second.join().unwrap().unwrap(), b"done");
+        });
+    }
+
+    #[test]
     fn directory_stays_locked_while_it_is_handed_over() {
         let dir = tempfile::tempdir().unwrap();
         let lock = DirLock::try_acquire(dir.path(), "lock").unwrap();

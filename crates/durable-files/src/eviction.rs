@@ -1,0 +1,42 @@
+//! Bounds the size of a cache directory.
+
+use std::cmp::Reverse;
+use std::fs::{self, Metadata};
+use std::path::Path;
+
+/// How [`evict`] treats one entry of a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    /// It stays, and does not count toward the limit.
+    Keep,
+    /// It counts this much toward the limit, for example its length.
+    Weight(u64),
+    /// It is deleted in any case.
+    Remove,
+}
+
+/// Deletes the least recently modified files of `dir`, until the weights of the others total at
+/// most `limit`. A cache marks a file as used by setting its modification time.
+///
+/// Errors are ignored, because other processes may evict the same files.
+pub fn evict(dir: &Path, limit: u64, retention: impl Fn(&Path, &Metadata) -> Retention) {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut files: Vec<_> = entries
+        .filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)))
+        .collect();
+    files.sort_by_cached_key(|(path, metadata)| Reverse((metadata.modified().ok(), path.clone())));
+    let mut total = 0_u64;
+    for (path, metadata) in files {
+        let is_evicted = match retention(&path, &metadata) {
+            Retention::Keep => false,
+            Retention::Weight(weight) => {
+                total = total.saturating_add(weight);
+                total > limit
+            }
+            Retention::Remove => true,
+        };
+        if is_evicted {
+            let _ = fs::remove_file(path);
+        }
+    }
+}
