@@ -10,6 +10,7 @@ extern crate alloc;
     feature = "directory",
     feature = "fjall",
     feature = "object-store",
+    feature = "tcp",
     test
 ))]
 extern crate std;
@@ -39,6 +40,8 @@ pub mod schema;
 pub mod sim;
 pub mod state;
 pub mod storage;
+#[cfg(feature = "tcp")]
+pub mod tcp;
 mod unaligned;
 
 pub use compat::root::*;

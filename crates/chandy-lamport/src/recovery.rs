@@ -144,7 +144,7 @@ impl Recovered {
     }
 }
 
-fn load<S: Storage>(
+pub(crate) fn load<S: Storage + ?Sized>(
     storage: &S,
     schedule: &Schedule,
     id: SnapshotId,

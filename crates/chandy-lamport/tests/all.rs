@@ -13,4 +13,5 @@ mod savepoints;
 mod schemas;
 mod state;
 mod storages;
+mod tcp;
 mod trees;

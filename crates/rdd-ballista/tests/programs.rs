@@ -67,6 +67,16 @@ fn one_command_starts_a_cluster_for_a_program() {
 }
 
 #[test]
+fn cluster_example_counts_words() {
+    let (cluster, address) = Server::cluster("127.0.0.1:0", "2");
+    let file = cluster.directory.path().join("text");
+    std::fs::write(&file, "To be, or not to be\n".repeat(100)).unwrap();
+    let mut driver = cluster.command(program("rdd-cluster"));
+    let printed = succeed(driver.args(["driver", "--address", &address]).arg(file));
+    assert!(printed.contains("600 words, 4 distinct"), "{printed}");
+}
+
+#[test]
 fn gateway_survives_invalid_requests() {
     let (cluster, address) = Server::cluster("127.0.0.1:0", "0");
     let socket = TcpStream::connect(parse_address(&address).unwrap()).unwrap();

@@ -27,7 +27,8 @@ pub(crate) fn program(name: &str) -> PathBuf {
                     "--test=all",
                     "--test=cli",
                 ])
-                .args(["-prdd", "-pexample-pagerank", "-pexample-log-mining"]),
+                .args(["-prdd", "-pexample-pagerank", "-pexample-log-mining"])
+                .arg("-pexample-rdd-cluster"),
         );
         messages.lines().map(|line| line.parse().unwrap()).collect()
     });

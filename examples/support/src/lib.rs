@@ -9,6 +9,10 @@ pub mod chart;
 pub mod cli;
 #[cfg(feature = "code-file")]
 pub mod code_file;
+#[cfg(feature = "demo")]
+pub mod demo;
+#[cfg(all(feature = "cli", feature = "demo"))]
+pub mod demo_tests;
 #[cfg(feature = "load")]
 pub mod load;
 #[cfg(feature = "under-kvm")]

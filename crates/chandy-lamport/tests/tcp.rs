@@ -1,0 +1,185 @@
+//! The TCP adapter, with a thread for each process.
+
+use std::io::Write;
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, thread};
+
+use chandy_lamport::tcp::{Config, Error, Event, MESSAGE_MAX, Peer};
+use chandy_lamport::{Directory, Manifest, MemoryStorage, SnapshotId};
+
+type Connected = Result<(Peer<u64, String>, Option<u64>), Error>;
+
+fn listen() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    (listener, address)
+}
+
+fn directories(root: &Path) -> [PathBuf; 2] {
+    ["a", "b"].map(|name| root.join(name))
+}
+
+/// Connects two processes, after a stranger has sent something else to the first.
+fn connect(paths: &[PathBuf; 2]) -> [Connected; 2] {
+    let [(a, first), (b, second)] = [listen(), listen()];
+    let mut stranger = TcpStream::connect(&first).unwrap();
+    stranger.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+    let connect = |index: usize, listener| {
+        let config = Config::new(index, [&first, &second]);
+        Peer::connect(&config, listener, Directory::open(&paths[index]).unwrap())
+    };
+    thread::scope(|scope| {
+        let other = scope.spawn(|| connect(1, b));
+        [connect(0, a), other.join().unwrap()]
+    })
+}
+
+fn message(from: usize, text: &str) -> Event<String> {
+    let message = text.to_owned();
+    Event::Message { from, message }
+}
+
+#[track_caller]
+fn expect(peer: &mut Peer<u64, String>, state: u64, events: &[Event<String>]) {
+    for event in events {
+        assert_eq!(&peer.receive(&state, None).unwrap(), event);
+    }
+}
+
+fn saved(id: SnapshotId, in_flight: &[(usize, &str)]) -> Event<String> {
+    let in_flight = in_flight.iter().map(|&(from, text)| (from, text.into()));
+    let in_flight = in_flight.collect();
+    Event::Saved { id, in_flight }
+}
+
+/// Completes snapshot 1 with the states 10 and 20 and one message in flight. Of snapshot 2, only
+/// the second process saves its part.
+fn fail_during_second_snapshot(paths: &[PathBuf; 2]) {
+    let [(mut a, first), (mut b, second)] = connect(paths).map(Result::unwrap);
+    assert_eq!((first, second, a.restored()), (None, None, None));
+    a.send(1, &"before".into()).unwrap();
+    b.send(0, &"in flight".into()).unwrap();
+    let id = a.start_snapshot(&10).unwrap();
+    a.send(1, &"after".into()).unwrap();
+    expect(&mut b, 19, &[message(0, "before")]);
+    expect(&mut b, 20, &[Event::StateTaken(id), saved(id, &[])]);
+    expect(
+        &mut a,
+        11,
+        &[Event::StateTaken(id), message(1, "in flight")],
+    );
+    expect(&mut a, 12, &[saved(id, &[(1, "in flight")])]);
+    expect(&mut a, 12, &[Event::Complete(id)]);
+    expect(&mut b, 20, &[message(0, "after"), Event::Complete(id)]);
+
+    let id = a.start_snapshot(&12).unwrap();
+    expect(&mut b, 21, &[Event::StateTaken(id), saved(id, &[])]);
+    drop(a);
+    let error = b.receive(&21, None).unwrap_err();
+    assert!(matches!(error, Error::Lost { process: 0, .. }), "{error}");
+    assert!(matches!(b.receive(&21, None), Err(Error::Failed)));
+}
+
+#[test]
+fn processes_return_to_the_newest_snapshot_that_all_have_saved() {
+    let root = tempfile::tempdir().unwrap();
+    let paths = directories(root.path());
+    fail_during_second_snapshot(&paths);
+    fs::write(paths[1].join("notes-1"), "another program's").unwrap();
+
+    let [(mut a, first), (mut b, second)] = connect(&paths).map(Result::unwrap);
+    assert_eq!((first, second), (Some(10), Some(20)));
+    assert_eq!(b.restored(), Some(SnapshotId(1)));
+    // The part of snapshot 2 is from the failed run, so its ID is not used again.
+    let id = a.start_snapshot(&10).unwrap();
+    assert_eq!(id, SnapshotId(3));
+    expect(&mut b, 20, &[Event::StateTaken(id), saved(id, &[])]);
+    expect(
+        &mut a,
+        10,
+        &[Event::StateTaken(id), message(1, "in flight")],
+    );
+    expect(&mut a, 11, &[saved(id, &[(1, "in flight")])]);
+    expect(&mut b, 20, &[Event::Complete(id)]);
+    let file = |id| paths[1].join(Manifest::name(SnapshotId(id)));
+    assert_eq!(
+        [0, 1, 2, 3].map(|id| file(id).exists()),
+        [false, false, false, true]
+    );
+    assert!(paths[1].join("notes-1").exists());
+
+    let idle = b.receive(&20, Some(Duration::ZERO)).unwrap();
+    assert_eq!(idle, Event::TimedOut);
+    a.finish().unwrap();
+    b.finish().unwrap();
+    expect(&mut b, 20, &[Event::Ended]);
+    drop(b);
+    expect(&mut a, 11, &[Event::Complete(id), Event::Ended]);
+}
+
+#[test]
+fn lost_or_damaged_storage_is_refused() {
+    let damages: [fn(&Path); 2] = [
+        |path| fs::remove_dir_all(path).unwrap(),
+        |path| fs::write(path.join("state-0.0-1.0"), "damaged").unwrap(),
+    ];
+    for damage in damages {
+        let root = tempfile::tempdir().unwrap();
+        let paths = directories(root.path());
+        fail_during_second_snapshot(&paths);
+        damage(&paths[0]);
+        for result in connect(&paths) {
+            assert!(matches!(result, Err(Error::NoCommonSnapshot)), "{result:?}");
+        }
+    }
+}
+
+#[test]
+fn storage_of_another_process_is_refused() {
+    let root = tempfile::tempdir().unwrap();
+    let [a, b] = directories(root.path());
+    fail_during_second_snapshot(&[a.clone(), b.clone()]);
+    for result in connect(&[b, a]) {
+        assert!(matches!(result, Err(Error::Mismatch(_))), "{result:?}");
+    }
+}
+
+#[test]
+fn invalid_settings_and_absent_processes_are_reported() {
+    let connect = |config: &Config, listener| -> Connected {
+        Peer::connect(config, listener, MemoryStorage::default())
+    };
+    for config in [Config::new(1, ["a:1"]), Config::new(0, ["no port"])] {
+        let result = connect(&config, listen().0);
+        assert!(matches!(result, Err(Error::Config(_))), "{result:?}");
+    }
+    let [(own, first), (_silent, second)] = [listen(), listen()];
+    let mut config = Config::new(0, [&first, &second]);
+    config.timeout = Duration::from_millis(1);
+    let error = connect(&config, own).unwrap_err();
+    assert!(matches!(error, Error::Unreachable { process: 1, .. }));
+
+    // With one address twice, a process reaches itself in place of the other.
+    let (own, address) = listen();
+    let result = connect(&Config::new(0, [&address, &address]), own);
+    assert!(matches!(result, Err(Error::Mismatch(_))), "{result:?}");
+}
+
+#[test]
+fn messages_that_cannot_be_delivered_are_refused() {
+    let root = tempfile::tempdir().unwrap();
+    let pair = || connect(&directories(root.path())).map(|result| result.unwrap().0);
+    let [mut a, mut b] = pair();
+    assert!(matches!(a.send(0, &"".into()), Err(Error::NoProcess(0))));
+    b.finish().unwrap();
+    assert!(matches!(b.start_snapshot(&0), Err(Error::Finished)));
+    drop((a, b));
+
+    let [mut a, mut b] = pair();
+    let long = "x".repeat(MESSAGE_MAX - 16);
+    a.send(1, &long).unwrap();
+    expect(&mut b, 0, &[message(0, &long)]);
+    assert!(matches!(a.send(1, &long.repeat(2)), Err(Error::TooLong(_))));
+}

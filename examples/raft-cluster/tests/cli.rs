@@ -1,0 +1,48 @@
+//! Runs the example as a user would.
+
+use example_support::cli::{fails_on_a_full_disk, succeeds_unread};
+use example_support::demo::Ports;
+use example_support::demo_tests::{Running, assert_cleans_up_when_interrupted, assert_timeline};
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-cluster");
+
+#[test]
+fn list_survives_its_leader() {
+    let texts = ["leads", "KILLS", "reads [1, 2, 3, 4, 5], which", "OK"];
+    assert_timeline(PROGRAM, &texts);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_list_survives_100_leaders() {
+    (0..100).for_each(|_| list_survives_its_leader());
+}
+
+#[test]
+fn interrupted_demo_leaves_nothing() {
+    assert_cleans_up_when_interrupted(PROGRAM, "applies 1");
+}
+
+#[test]
+fn closed_output_is_ignored_and_full_output_is_an_error() {
+    succeeds_unread(PROGRAM, &[]);
+    fails_on_a_full_disk(PROGRAM, &[]);
+}
+
+#[test]
+fn separate_nodes_survive_a_kill_and_a_wrong_list_fails_the_check() {
+    let (directory, mut ports) = (tempfile::tempdir().unwrap(), Ports::default());
+    let addresses = [(); 3].map(|()| ports.reserve().unwrap()).join(" ");
+    let start =
+        |role: &str| Running::start(PROGRAM, directory.path(), &format!("{role} {addresses}"));
+    let [first, _second, _third] =
+        [1, 2, 3].map(|id| start(&format!("node --id {id} --data {id}")));
+    let client = |options: &str, code, text: &str| {
+        let (ended, printed) = start(&format!("client {options}")).finish();
+        assert!(ended == Some(code) && printed.contains(text), "{printed}");
+    };
+    client("--last 2", 0, "reads [1, 2]");
+    drop(first);
+    client("--first 3 --last 3", 0, "reads [1, 2, 3]");
+    client("--first 3 --last 4", 1, "the list is [1, 2, 3, 3, 4], but");
+}
