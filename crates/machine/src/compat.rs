@@ -12,12 +12,12 @@ pub use crate::cluster::{
 pub use crate::devices::{
     APIC_TIMER_HZ, AtaDisk, BoardConfig, BoardError, BusMemory, BusRing, Chipset, Claims, Console,
     Context, DeviceFailure, DeviceKind as Device, Exits, GenerationId, GraphicsCard, ImageMismatch,
-    ImageMismatch as OtherImage, MemoryBalloon, MovableImage, Place, PlugError, SaveError,
-    SavedBoard, Section, SerialPort, SerialTerminal, Signal, SlotDevice, Socket, SoundCard,
-    StateError, TSC_HZ, VirtioDirectory, VirtioDisk, VirtioEntropy, VirtioFiles, VirtioFunction,
-    VirtioPorts, VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal, Waiting, ac97,
-    disk_image, pci_config, virtio, virtio_9p, virtio_balloon, virtio_console, virtio_fs,
-    virtio_gpu, virtio_net, virtio_pci, virtio_scsi,
+    MemoryBalloon, MovableImage, Place, PlugError, SaveError, SavedBoard, Section, SerialPort,
+    SerialTerminal, Signal, SlotDevice, Socket, SoundCard, StateError, TSC_HZ, VirtioDirectory,
+    VirtioDisk, VirtioEntropy, VirtioFiles, VirtioFunction, VirtioPorts, VirtioScsiDisks,
+    VirtioShare, VirtioSlot, VirtioTerminal, Waiting, ac97, disk_image, pci_config, virtio,
+    virtio_9p, virtio_balloon, virtio_console, virtio_fs, virtio_gpu, virtio_net, virtio_pci,
+    virtio_scsi,
 };
 #[cfg(feature = "kvm")]
 pub use crate::engines::ClusterCounters;
@@ -58,4 +58,4 @@ pub use crate::snapshot::{
     Checkpoint, FileError, ForkPoint, MachineStateError, SavedMachine, SavedState, StoredMachine,
 };
 #[expect(deprecated, reason = "released programs use them")]
-pub use pc_board::{DiskError, DiskImage};
+pub use pc_board::{DiskError, DiskImage, disk_image::OtherImage};

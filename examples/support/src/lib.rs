@@ -17,3 +17,8 @@ pub mod demo_tests;
 pub mod load;
 #[cfg(feature = "under-kvm")]
 pub mod under_kvm;
+
+/// Runs the sample on the front page as a test.
+#[cfg(doctest)]
+#[doc = include_str!("../../../README.md")]
+struct FrontPage;
