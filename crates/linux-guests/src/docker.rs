@@ -97,7 +97,7 @@ impl SharedFolder {
     }
 }
 
-/// How a daemon is started.
+/// The daemon's startup settings.
 #[derive(Debug)]
 pub struct Settings {
     disk: PathBuf,
@@ -123,14 +123,15 @@ impl Settings {
         Self { folders, ..self }
     }
 
-    /// Further arguments of `dockerd`.
+    /// Sets additional arguments for `dockerd`.
     #[must_use]
     pub fn with_arguments(self, arguments: Vec<String>) -> Self {
         Self { arguments, ..self }
     }
 }
 
-/// A running daemon. Dropping it without [`stop`](Self::stop) is a power cut for its disk.
+/// A running daemon. Dropping it without [`stop`](Self::stop) has the effect of a power failure on
+/// its disk.
 #[derive(Debug)]
 pub struct Daemon {
     guest: Guest,
@@ -240,7 +241,7 @@ impl Daemon {
         let identity = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
         let at = Path::new(&folder.at);
         let mut mounted = self.folders.iter().rev();
-        // The last mount above a path hides the earlier ones.
+        // The most recent mount on an ancestor of the path hides the earlier ones.
         if let Some((above, known)) = mounted.find(|(above, _)| at.starts_with(&above.at))
             && above.read_only == folder.read_only
             && identity(&above.path).is_ok_and(|now| now == *known)
@@ -253,7 +254,7 @@ impl Daemon {
         let tag = format!("share{}", self.shares);
         // As with Docker on the host, the user's files keep their owner, for `-u "$(id -u)"`.
         let (path, read_only, owner) = (&folder.path, folder.read_only, share::host_user());
-        // A VM that an earlier release has saved has only the driver for 9p.
+        // A snapshot from an earlier release has only the 9p driver.
         let drivers = guest::output(self.guest.ports(), &action, "cat /proc/filesystems")?;
         if drivers.contains("virtiofs") {
             let opened =
@@ -293,7 +294,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Whether the host's file system with the disk is nearly full, or was so at the start.
+    /// Whether the host file system that holds the disk is nearly full, or was at startup.
     #[must_use]
     pub fn is_low_on_space(&self) -> bool {
         self.space_limit.is_some() || space::is_low(&self.disk)

@@ -129,7 +129,7 @@ fn addr2line(file: &Path, options: &[&str], addresses: &[u64]) -> Vec<Vec<Inline
     let some = |addresses: &[u64]| {
         let text = run(addresses).map(|text| text.stdout).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
-        // After each address, a function and its line for each level.
+        // After each address, addr2line prints a function and a source line for each inline frame.
         let text: Vec<_> = text.lines().collect();
         let answers = text.split(|line| line.starts_with("0x")).skip(1);
         let levels = |answer: &[&str]| answer.as_chunks().0.iter().filter_map(level).collect();

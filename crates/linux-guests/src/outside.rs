@@ -156,7 +156,7 @@ impl Outside {
         Ok(port)
     }
 
-    /// A handle by which other threads reach the guest's ports while it runs.
+    /// Returns a handle through which other threads reach the guest's ports while it runs.
     #[must_use]
     pub fn ports(&self) -> Ports {
         Ports::new(self.commands.0.clone())
@@ -342,8 +342,8 @@ impl Wire for Outside {
     }
 }
 
-/// A socket can be bound only to the host's own addresses, and to those for broadcast and
-/// multicast.
+/// Whether the address belongs to the host. Only the host's own, broadcast and multicast addresses
+/// can be bound.
 fn is_local(address: Ipv4Addr) -> bool {
     let is_remote = |error: io::Error| error.kind() == ErrorKind::AddrNotAvailable;
     address.is_loopback()

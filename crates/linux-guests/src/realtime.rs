@@ -38,7 +38,7 @@ impl RealtimeVm {
         }
     }
 
-    /// A port at which the guest has refused a client since the last call.
+    /// Takes the port on which the guest last refused a connection, if any.
     pub(crate) fn refused(&self) -> Option<u16> {
         self.network.refused()
     }
@@ -119,7 +119,7 @@ impl RealtimeVm {
 pub(crate) struct Network(pub(crate) Rc<RefCell<Nat>>, Rc<Cell<Option<u16>>>);
 
 impl Network {
-    /// A port at which the guest has refused a client since the last call.
+    /// Takes the port on which the guest last refused a connection, if any.
     pub(crate) fn refused(&self) -> Option<u16> {
         self.1.take()
     }

@@ -353,7 +353,7 @@ impl Program {
         Ok(newc::trailer(archive)?)
     }
 
-    /// The command line of the image `linux`.
+    /// Returns the kernel command line for the `linux` unikernel image.
     #[must_use]
     pub fn command_line(&self) -> String {
         let options = ["ip=10.0.2.15/24", "gateway=10.0.2.2"].into_iter();

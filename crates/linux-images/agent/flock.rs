@@ -5,7 +5,7 @@
 //! call's result. Unlike a seccomp filter, this is not inherited by the programs under test, and
 //! costs their other system calls nothing.
 //!
-//! An idle CPU could take the preempted caller over. So the tracepoint also sends SIGIO to other
+//! The preempted caller could migrate to an idle CPU. So the tracepoint also sends SIGIO to other
 //! CPUs' processes, which keep them busy until the caller is stopped.
 
 use crate::linux::*;
@@ -14,17 +14,17 @@ use crate::tracepoint::{self, Ring};
 
 /// `_IO('v', 0xf0)`, with the operation of `flock` as its argument.
 const IOCTL_FLOCK: i64 = 0x76f0;
-/// In that argument: the caller has continued, so a conflict is a failure.
+/// A flag in that argument: the caller has already continued, so a conflict is a failure.
 const LATE: i64 = 1 << 8;
 const RETRY_INTERVAL_MS: i64 = 50;
 /// Bounds the wait for another CPU.
 const SPINS_MAX: u32 = 10_000_000;
 const CPUS_MAX: usize = 256;
-/// For each CPU.
+/// The maximum number of traced threads per CPU.
 const TRACEES_MAX: usize = 256;
 const DESCRIPTORS_MAX: Fd = 1024;
 
-/// Starts a process for each CPU.
+/// Starts a watcher process on each CPU.
 pub fn watch(roots: &[Fd]) -> Result<()> {
     let id = tracepoint::id()?;
     syscall!(SCHED_SETSCHEDULER, 0, SCHED_FIFO, &99_u32)?;
@@ -107,7 +107,7 @@ fn watch_cpu(id: u64, cpu: usize, events: &[Option<Fd>], ready: Fd, roots: &[Fd]
     }
 }
 
-/// Has no effect if `cpu` is offline.
+/// Moves this process to `cpu`, unless that CPU is offline.
 fn move_to(cpu: usize) {
     let mut mask = [0_u8; CPUS_MAX / 8];
     mask[cpu / 8] = 1 << (cpu % 8);
@@ -122,7 +122,7 @@ struct Tracer<'a> {
 #[derive(Clone, Copy)]
 struct Tracee {
     caller: Caller,
-    /// The thread until it has stopped, and then the child whose exit code is the call's error.
+    /// The ID to wait for: first the thread, then the child whose exit code is the call's errno.
     awaited: i64,
     is_blocking: bool,
 }
@@ -203,7 +203,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Has no effect if the thread has been killed.
+    /// Resumes the thread with `error` as its call's result, unless it has been killed.
     fn resume(&self, error: i64) {
         let _ = syscall!(PTRACE, PTRACE_POKEUSER, self.thread, RAX as i64 * 8, -error);
         let _ = syscall!(PTRACE, PTRACE_DETACH, self.thread);
@@ -256,7 +256,7 @@ fn shared_directory(process: Fd, file: Fd, roots: &[Fd]) -> Result<Fd> {
     Err(EINVAL)
 }
 
-/// The kernel's internal device number.
+/// Returns a directory's device number, in the kernel's internal encoding.
 pub fn directory_device(file: Fd) -> Result<u32> {
     let (mut statx, flags) = ([0_u32; 64], AT_EMPTY_PATH | AT_STATX_DONT_SYNC);
     syscall!(STATX, file, c"", flags, 0, &mut statx)?;

@@ -7,7 +7,7 @@ pub type Fd = i64;
 /// The error is an `errno`.
 pub type Result<T> = core::result::Result<T, i64>;
 
-/// Missing arguments are zero. Each buffer must have the size that the call expects.
+/// Makes a system call. Omitted arguments are zero. Buffers must have the size that it expects.
 macro_rules! syscall {
     ($number:expr $(, $argument:expr)*) => {
         $crate::linux::call($number, &[$($crate::linux::Argument::register($argument)),*])
@@ -51,7 +51,7 @@ pub fn call(mut number: i64, arguments: &[i64]) -> Result<i64> {
 pub const TEXT_MAX: i64 = 1023;
 type Buffer = [u8; TEXT_MAX as usize + 1];
 
-/// A string on the stack, followed by a zero.
+/// A NUL-terminated string on the stack.
 pub struct Text {
     bytes: Buffer,
     length: usize,
@@ -108,7 +108,7 @@ pub fn close(file: Fd) {
     let _ = syscall!(CLOSE, file);
 }
 
-/// The beginning of a file.
+/// Reads the beginning of a file.
 pub fn read(directory: Fd, path: Arguments<'_>) -> Result<Text> {
     let file = open(directory, path, O_RDONLY)?;
     let text = Text::filled(|buffer| syscall!(READ, file, buffer, TEXT_MAX));
@@ -135,14 +135,14 @@ pub fn write_all(file: Fd, mut bytes: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// The ends for reading and writing.
+/// Creates a pipe, and returns its read and write ends.
 pub fn pipe() -> Result<[Fd; 2]> {
     let mut ends = [0_i32; 2];
     syscall!(PIPE2, &mut ends, O_CLOEXEC)?;
     Ok(ends.map(Fd::from))
 }
 
-/// Visits the rest of a directory, except `.` and `..`.
+/// Visits the remaining entries of a directory, except `.` and `..`.
 pub fn for_each_name(directory: Fd, mut visit: impl FnMut(&mut [u8])) {
     let mut buffer = [0_u8; 1024];
     while let Ok(length @ 1..) = syscall!(GETDENTS64, directory, &mut buffer, 1024) {
@@ -159,7 +159,7 @@ pub fn for_each_name(directory: Fd, mut visit: impl FnMut(&mut [u8])) {
     }
 }
 
-/// Zeroed memory, of which only the used pages count.
+/// Maps zeroed memory. Its pages are allocated on first use.
 pub fn allocate(length: usize) -> Result<&'static mut [u8]> {
     let flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
     let address = syscall!(MMAP, 0, length as i64, PROT_READ_WRITE, flags, -1)?;
@@ -168,7 +168,7 @@ pub fn allocate(length: usize) -> Result<&'static mut [u8]> {
     Ok(unsafe { core::slice::from_raw_parts_mut(address as *mut u8, length) })
 }
 
-/// Escapes the signals for the command, and the OOM killer.
+/// Shields this process from signals meant for the command, and from the OOM killer.
 pub fn protect() {
     let _ = syscall!(RT_SIGPROCMASK, SIG_SETMASK, &u64::MAX, 0, 8);
     set_oom_score(b"-1000");

@@ -16,13 +16,13 @@ pub(crate) const AFTER_FAILURE: u8 = 2;
 pub(crate) const SYSTEM_CALL: u8 = 0;
 /// Creates a directory and its parents.
 pub(crate) const CREATE_DIRECTORY: u8 = 1;
-/// Appends to a path, which is created with a mode, some bytes.
+/// Appends bytes to a file, which is created with the given mode if it is missing.
 pub(crate) const APPEND: u8 = 2;
 /// Copies a file to a new one.
 pub(crate) const COPY: u8 = 3;
 /// Like [`EXECUTE`], in a new process, and waits for it.
 pub(crate) const RUN: u8 = 4;
-/// Replaces the process by a program: its possible paths, separated by zeros, and its arguments.
+/// Executes a program in this process. Fields: NUL-separated candidate paths, then arguments.
 pub(crate) const EXECUTE: u8 = 5;
 /// Mixes bytes into the kernel's random number generator, with immediate effect.
 pub(crate) const RESEED: u8 = 6;
@@ -31,17 +31,17 @@ pub(crate) const SET_TIME: u8 = 7;
 /// Creates the command's process, which takes the steps before [`WAIT`]. The fields tell whether it
 /// has input, and whether stderr is joined with stdout.
 pub(crate) const SPAWN: u8 = 8;
-/// Serves the command until it has ended.
+/// Relays the command's streams and signals until it exits.
 pub(crate) const WAIT: u8 = 9;
 /// Reports the names in a directory as discarded.
 pub(crate) const REPORT_DISCARDED: u8 = 10;
 /// Reports the exit code, ends all leftover processes and sends the last output.
 pub(crate) const FINISH: u8 = 11;
-/// Writes all files back and powers off: through a port and its value, if these are given.
+/// Syncs all files and powers off, by writing a value to an I/O port if both are given.
 pub(crate) const POWER_OFF: u8 = 12;
 /// Prints a message and the last error, and powers off.
 pub(crate) const FAIL: u8 = 13;
-/// Sets a variable, `NAME=VALUE`, for the first time, or removes an inherited one, `NAME`.
+/// Adds a new variable (`NAME=VALUE`), or removes an inherited one (`NAME`).
 pub(crate) const SET_VARIABLE: u8 = 14;
 /// Opens and closes a path.
 pub(crate) const PROBE: u8 = 15;

@@ -1,5 +1,5 @@
-//! Does for virtio-fs what Linux's driver neither sends nor accepts. The README of `virtio-fs` has
-//! the protocol.
+//! Adds the operations that Linux's virtio-fs driver does not support. The README of `virtio-fs`
+//! has the protocol.
 
 use core::ffi::CStr;
 
@@ -38,7 +38,7 @@ pub fn main(mut arguments: impl Iterator<Item = &'static CStr>) -> Result<()> {
     spawn(|| serve(roots)).map(drop)
 }
 
-/// Escapes the signals for the command and the OOM killer, and closes the caller's streams.
+/// Shields this process from the command's signals and the OOM killer, and closes its streams.
 fn detach() {
     let _ = syscall!(SETSID);
     protect();

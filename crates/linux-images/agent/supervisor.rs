@@ -154,7 +154,7 @@ fn reseed(seed: &[u8]) -> Result<()> {
     syscall!(IOCTL, file, RNDRESEEDCRNG).map(drop)
 }
 
-/// The host sorts the names. None may end its line.
+/// Reports a directory's entries to the host, which sorts them. Names must not break the line.
 fn report_discarded(ports: &Ports, directory: &CStr) -> Result<()> {
     let directory = syscall!(OPENAT, AT_FDCWD, directory)?;
     for_each_name(directory, |name| {

@@ -67,7 +67,7 @@ impl Ring {
         control[DATA_HEAD].load(Ordering::Acquire) != control[DATA_TAIL].load(Ordering::Acquire)
     }
 
-    /// Each record stays until `handle` has returned.
+    /// Calls `handle` for each record, and removes the record only afterwards.
     pub fn drain(&self, mut handle: impl FnMut(Caller)) {
         let [control, records] = self.0;
         let word = |at: u64| records[at as usize / 8 % records.len()].load(Ordering::Relaxed);

@@ -5,7 +5,7 @@ use machine::devices::virtio_net::NetFeatures;
 #[cfg(feature = "machine")]
 use machine::network::AdapterKind;
 
-/// The guests that need no file.
+/// The built-in guests, for which the user supplies no kernel file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Flavour {
@@ -25,7 +25,7 @@ pub enum Net {
     E1000,
     /// A virtio device with split queues and `EVENT_IDX`.
     Virtio,
-    /// A virtio device whose notifications are held back by flags alone.
+    /// A virtio device that suppresses notifications with flags only, without `EVENT_IDX`.
     VirtioFlags,
     /// A virtio device with packed queues.
     VirtioPacked,

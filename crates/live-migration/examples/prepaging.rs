@@ -19,7 +19,8 @@ const PAGES: u64 = (LEN / WORDS) as u64;
 const WORDS: usize = 512;
 const LEN: usize = 8192 * WORDS;
 
-/// Nanoseconds: work for each accessed number, a page on a link of 1 Gbit/s, and a requested page.
+/// Costs in nanoseconds: accessing one number, sending a page at 1 Gbit/s, and fetching a requested
+/// page.
 const WORK: u64 = 10;
 const PAGE: u64 = 33_000;
 const FAULT: u64 = 100_000;
@@ -60,7 +61,7 @@ impl Memory {
     }
 }
 
-/// Reads three quarters and sums them up, from the end.
+/// Sums three quarters of the array, from the end.
 fn scan_down(memory: &mut Memory) {
     let sum = (LEN / 4..LEN)
         .rev()
@@ -83,7 +84,7 @@ fn merge(memory: &mut Memory) {
     }
 }
 
-/// Sorts from both ends towards the middle, as deep as pages matter.
+/// Quicksort, which partitions from both ends. The recursion stops at about page granularity.
 fn quicksort(memory: &mut Memory) {
     let mut ranges = vec![(0, LEN)];
     while let Some((start, end)) = ranges.pop().filter(|(start, end)| end - start > WORDS) {
@@ -108,7 +109,7 @@ fn quicksort(memory: &mut Memory) {
     }
 }
 
-/// Multiplies some rows by all columns: one operand goes by steps of a row.
+/// Multiplies some matrix rows by all columns, so one operand has a stride of one row.
 fn matrix(memory: &mut Memory) {
     let (size, out) = (1024, LEN / 2);
     for row in 0..2 {
@@ -124,7 +125,7 @@ fn matrix(memory: &mut Memory) {
     }
 }
 
-/// Takes the least numbers out of a heap.
+/// Pops the smallest numbers from a binary heap.
 fn heap(memory: &mut Memory) {
     memory.numbers.sort_unstable();
     for end in (LEN - 60_000..LEN).rev() {
@@ -147,7 +148,7 @@ fn heap(memory: &mut Memory) {
     }
 }
 
-/// Joins a list with a table by hash: one reads in order, the other anywhere.
+/// A hash join: the list is read sequentially, and the table randomly.
 fn join(memory: &mut Memory) {
     for index in 0..LEN / 8 {
         let key = memory.get(index);
@@ -157,7 +158,7 @@ fn join(memory: &mut Memory) {
     }
 }
 
-/// The number of requested pages, and of accessed pages.
+/// Returns the numbers of requested and of accessed pages.
 fn faults(trace: &[(u64, u64)], policy: Prepaging, around: u32) -> f64 {
     let (mut left, mut here) = (PageSet::full(PAGES), PageSet::new(PAGES));
     let mut touched = PageSet::new(PAGES);

@@ -12,7 +12,8 @@ pub use batch::{BATCH_PAGES_MAX, BatchError, Body, PageBatch, PageError, Record}
 pub use delta::DeltaCache;
 pub use encoder::{Batch, PageEncoder};
 
-/// The form of a record's pages: the two lowest bits of its second number.
+/// How a record's pages are encoded. It is stored in the low two bits of the record's second
+/// number.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
     Zero = 0,

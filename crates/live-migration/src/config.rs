@@ -26,10 +26,10 @@ pub enum PostCopy {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Config {
-    /// Maximum number of times that memory is copied while the guest runs: first all of it, then
-    /// the pages written since.
+    /// Maximum number of pre-copy rounds. The first copies all memory, and each later one the pages
+    /// dirtied since.
     pub live_rounds: u32,
-    /// How the pages that still remain are sent.
+    /// Whether the remaining pages are sent by post-copy.
     pub post_copy: PostCopy,
     /// Copying ends early once the predicted downtime is no longer than this.
     pub downtime_goal: u64,

@@ -3,7 +3,7 @@
 
 use crate::{Config, PostCopy};
 
-/// One copy of memory, or of the pages written since the last.
+/// One pre-copy round, which copies all memory or the pages dirtied since the previous round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Round {
     /// The round's number, from 1. The last round runs while the guest is paused.
@@ -89,8 +89,8 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// A speed of 1000 pages of 4096 bytes per millisecond: a round of `pages`, after which `left`
-    /// were written.
+    /// Builds a round that sent `pages` at 1000 pages of 4 KiB per millisecond, while the guest
+    /// dirtied `left`.
     fn round(config: &Config, number: u32, pages: u64, left: u64) -> Round {
         let mut round = Round {
             number,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Failure, Features, Layout, LinkError, Message, PageRange, PageSet, Section, section};
 
-/// The guests that a destination accepts.
+/// The guest configuration and features that a destination accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Accepts {
     /// Memory and machine, which must be equal to the source's.
@@ -22,7 +22,7 @@ pub struct Accepts {
 }
 
 impl Accepts {
-    /// Supports all features of this build except the fence, and 64 MiB of device state.
+    /// Accepts all features of this build except the fence, and up to 64 MiB of device state.
     pub fn new(layout: Layout) -> Self {
         let zstd = if cfg!(feature = "zstd") {
             Features::ZSTD
@@ -107,8 +107,8 @@ pub enum DestinationAction {
         batch: u32,
         /// The pages to write.
         pages: Vec<PageRange>,
-        /// Whether to replace the contents of pages that have some. If `false`, such pages must be
-        /// left unchanged: the guest may have written them.
+        /// Whether to overwrite pages that are already present. If `false`, they must be left
+        /// unchanged, because the guest may have written them.
         replace: bool,
     },
     /// The pages of [`Destination::missing`] have no contents: make the guest wait when it accesses
@@ -128,7 +128,7 @@ pub enum DestinationAction {
     /// Close the connection: no [`DestinationEvent::LinkDown`] is needed. The source may open
     /// another, once no page from this one is being written any more.
     Close(LinkError),
-    /// The guest runs here with all its memory, or never will.
+    /// The migration is over: the guest runs here with all its memory, or it never will.
     Finished(Result<(), Failure>),
 }
 
@@ -161,7 +161,7 @@ pub struct Destination {
     epoch: u32,
     connected: bool,
     fence: bool,
-    /// The source waits until this side has prepared.
+    /// Whether the source is waiting for this side to finish its preparation.
     is_awaited: bool,
     /// Whether resources must be acquired before the guest runs.
     takes_over: bool,
@@ -172,7 +172,7 @@ pub struct Destination {
     arrivals: Vec<u8>,
     /// Number of pages that must arrive before the devices are loaded.
     load_after: Option<u64>,
-    /// [`DestinationAction::Load`] was not answered, whether or not the answer will be used.
+    /// A [`DestinationAction::Load`] is in progress, although its result may be ignored.
     loading: bool,
     /// Number of pages written over this connection, and whether any was written over an earlier
     /// one.
@@ -193,7 +193,7 @@ struct Writing {
 }
 
 impl Destination {
-    /// Waits for a source.
+    /// Creates a destination that waits for a source to connect.
     pub fn new(accepts: Accepts) -> Self {
         Self {
             accepts,
@@ -330,7 +330,7 @@ impl Destination {
         (!sections.is_empty()).then_some(sections)
     }
 
-    /// The message to send to the source once the VMM has prepared by [that
+    /// The message to send to the source once the VMM has processed the [preparation
     /// data](Self::take_ahead), if the source waits for it.
     pub fn prepared_ahead(&self) -> Option<Message> {
         (self.is_awaited && self.connected).then(|| Message::State(Vec::new()))
@@ -343,7 +343,8 @@ impl Destination {
         &self.arrivals
     }
 
-    /// Pages without contents here, once [`DestinationAction::Discard`] was requested.
+    /// The pages that have not arrived yet. Valid once [`DestinationAction::Discard`] was
+    /// requested.
     pub fn missing(&self) -> &PageSet {
         &self.missing
     }

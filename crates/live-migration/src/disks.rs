@@ -45,7 +45,7 @@ pub enum DiskError {
         /// How the image differs.
         source: ImageMismatch,
     },
-    /// No other process writes the image, as the source would.
+    /// No other process has the image open for writing, so it cannot be the source's disk.
     #[error(
         "{} is not the file that the guest writes, or is on storage without locks: a disk that is written in place \
          moves on storage that both ends see; to move a copy, keep the changes in memory at both",
@@ -69,8 +69,8 @@ impl Disks {
         })
     }
 
-    /// The disks of a guest that will come from another process. Those that the guest writes in
-    /// place are not opened yet, because the source uses them; only their size is read.
+    /// Opens the disks of an incoming guest. Those that the guest writes in place are not opened
+    /// yet, because the source uses them; only their size is read.
     ///
     /// # Errors
     ///
@@ -128,7 +128,7 @@ impl Disks {
         self.in_place().for_each(|disk| disk.image.close());
     }
 
-    /// Opens these disks here, unless they are open already.
+    /// Opens the disks that are written in place, unless they are open already.
     ///
     /// # Errors
     ///
@@ -162,7 +162,8 @@ impl Disks {
     }
 }
 
-/// The size of a disk, without opening it as one: its user has locked it.
+/// Returns a disk's size in sectors without opening it as an image, because another process holds
+/// its lock.
 fn sectors(file: &Path) -> Result<u64, DiskError> {
     let length = || -> io::Result<u64> {
         let mut disk = File::open(file)?;
@@ -187,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_length_of_a_disk_in_use_is_known() {
+    fn size_of_locked_disk_can_be_read() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk");
         std::fs::write(&path, [0; 1025]).unwrap();

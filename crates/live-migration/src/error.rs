@@ -3,7 +3,8 @@
 use crate::section::SectionError;
 use crate::wire::{PartError, Refusal};
 
-/// An error of the other side. The connection is closed; the migration may continue over another.
+/// A protocol error or timeout caused by the peer. The connection is closed; the migration may
+/// continue over another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum LinkError {
     /// A message that is not valid in this state.
@@ -15,7 +16,7 @@ pub enum LinkError {
     /// An invalid set of pages.
     #[error(transparent)]
     Set(#[from] PartError),
-    /// A set of pages with another size than announced.
+    /// The set of missing pages differs in size from what the peer announced.
     #[error("the destination announced {said} missing pages and listed {found}")]
     Missing {
         /// The size of the set.

@@ -53,7 +53,7 @@ impl std::fmt::Debug for PageSet {
     }
 }
 
-/// The word of a page, and its bit. The words of an existing set can be counted by `usize`.
+/// Returns a page's word index and bit. The index fits in `usize`, because the set is in memory.
 fn word_and_bit(page: u64) -> (usize, u64) {
     let word = usize::try_from(page / 64).unwrap_or(usize::MAX);
     (word, 1 << (page % 64))
@@ -142,8 +142,8 @@ impl PageSet {
         self.or_words(0, &other.words);
     }
 
-    /// Adds pages by words of 64 bits, the first bit of the first being page `64 * first_word`.
-    /// This is the form of KVM's dirty log. Bits of pages that the guest does not have are ignored.
+    /// Adds pages from a bitmap in the format of KVM's dirty log. Its first bit is page
+    /// `64 * first_word`. Bits of pages that the guest does not have are ignored.
     pub fn or_words(&mut self, first_word: u64, words: &[u64]) {
         let first = usize::try_from(first_word).unwrap_or(usize::MAX);
         let pages = self.pages;

@@ -2,8 +2,7 @@
 
 use crate::{PageRange, PageSet};
 
-/// The order in which pages are sent that the guest did not request. Requested pages are sent
-/// before all others.
+/// The order in which unrequested pages are pushed. Requested pages are sent before all others.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Prepaging {
     /// From the first page to the last.
@@ -48,7 +47,7 @@ pub struct Prepager {
 }
 
 impl Prepager {
-    /// The initial state. `around` neighbours are sent with each requested page.
+    /// Creates a prepager that sends `around` neighbours with each requested page.
     pub fn new(policy: Prepaging, around: u32) -> Self {
         Self {
             policy,
@@ -60,9 +59,10 @@ impl Prepager {
         }
     }
 
-    /// The guest waits for `page`. Takes it from `left`, if it is there, with its neighbours.
+    /// Handles a fault on `page`: removes it and its neighbours from `left`, if present, and
+    /// returns them.
     pub fn ask(&mut self, page: u64, left: &mut PageSet) -> Vec<PageRange> {
-        // A page in transit also shows where the guest is.
+        // A fault on a page in transit also shows where the guest is working.
         match self.policy {
             Prepaging::Bubble { pivots } => self.learn(page, pivots.max(1).into()),
             Prepaging::ForwardFrom => self.next = page,

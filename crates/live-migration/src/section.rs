@@ -11,7 +11,7 @@ pub struct Section {
     pub bytes: Vec<u8>,
 }
 
-/// The sections end at a wrong place, or have invalid names.
+/// The encoded sections are truncated or have invalid names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("section {0} of the devices' state is malformed")]
 pub struct SectionError(pub usize);

@@ -21,7 +21,7 @@ use preparation::Preparation;
 /// An event at the source.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum SourceEvent {
-    /// There is a connection with this many channels. An encoder that sends deltas must be reset.
+    /// A connection with `channels` channels was established. Reset any encoder that sends deltas.
     LinkUp {
         /// The number of channels, at least one.
         channels: u16,
@@ -87,7 +87,7 @@ pub enum SourceAction {
     Close(LinkError),
     /// A round of copying has ended.
     Report(Round),
-    /// The guest and all its memory are at the destination, or it runs here and stays.
+    /// The migration is over: the guest and all its memory have moved, or it keeps running here.
     Finished(Result<(), Failure>),
 }
 
@@ -122,7 +122,7 @@ enum Link {
     Up,
 }
 
-/// A request to the VMM that was not answered yet.
+/// A pending request to the VMM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum VmmRequest {
     Dirty,
@@ -231,17 +231,18 @@ pub struct Source {
     reported_missing: PageSet,
     /// The time after which the destination has been silent for too long.
     deadline: u64,
-    /// The time since which there has been no connection with a message from the destination.
+    /// When contact with the destination was lost, if no new connection has carried a message
+    /// since.
     lost_at: Option<u64>,
     fence_asked: bool,
-    /// Whether data that reaches the paused guest is sent with it.
+    /// Whether input that arrives while the guest is paused is forwarded to the destination.
     arrivals: bool,
     preparation: Preparation,
 }
 
 impl Source {
-    /// A migration that waits for its first connection. `session` must be a number that no other
-    /// migration has ever had.
+    /// Creates a source that waits for its first connection. `session` must be a number that no
+    /// other migration has ever had.
     pub fn new(config: Config, layout: Layout, session: u128) -> Result<Self, ConfigError> {
         config.check(&layout)?;
         Ok(Self {
@@ -277,8 +278,8 @@ impl Source {
         })
     }
 
-    /// Sends data that reaches the guest while it is paused, such as network frames, with it. The
-    /// driver must send it as [`Message::State`] before [`Message::Commit`]. Destinations of older
+    /// Forwards input that arrives while the guest is paused, such as network frames. The caller
+    /// must send it as [`Message::State`] before [`Message::Commit`]. Destinations of older
     /// releases reject this.
     #[must_use]
     pub fn with_arrivals(mut self) -> Self {

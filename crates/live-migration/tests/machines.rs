@@ -1,4 +1,4 @@
-//! The answers of each side to a faulty peer, and the course of a migration step by step.
+//! Step-by-step tests of both state machines, including their reactions to a faulty peer.
 
 use live_migration::wire::{Holds, Refusal, VERSION};
 use live_migration::{
@@ -160,7 +160,7 @@ fn timeout_closes_connection_then_aborts() {
     let closed = [SourceAction::Resume, SourceAction::Close(LinkError::Silent)];
     assert_eq!(source.step(SourceEvent::Tick, late), closed);
     let late = source.next_deadline().unwrap();
-    // A connection without a message does not count.
+    // A new connection does not reset the timeout until it carries a message.
     source.step(SourceEvent::LinkUp { channels: 1 }, late - 2);
     source.step(SourceEvent::LinkDown, late - 1);
     assert_eq!(source.next_deadline(), Some(late));
@@ -173,7 +173,7 @@ fn timeout_closes_connection_then_aborts() {
 }
 
 #[test]
-fn a_refused_or_cancelled_guest_stays() {
+fn guest_stays_at_source_after_refusal_or_cancel() {
     let mut source = Source::new(Config::PRE_COPY, LAYOUT, 5).unwrap();
     source.step(SourceEvent::LinkUp { channels: 1 }, 0);
     let refusal = Refusal::Layout(Layout::of_bytes(0));
@@ -200,7 +200,7 @@ fn a_refused_or_cancelled_guest_stays() {
 }
 
 #[test]
-fn a_configuration_must_fit_the_pages() {
+fn config_is_validated_against_memory_layout() {
     let check = |config: &Config, page_size| {
         config.check(&Layout {
             page_size,
@@ -434,7 +434,7 @@ fn input_during_pause_is_migrated() {
 fn early_sections_are_not_final_state() {
     let mut destination = Destination::new(Accepts::new(LAYOUT));
     let state = |bytes: &[u8]| Message::State(bytes.to_vec());
-    // Version 0 of a section without a name, and a byte in it.
+    // A section with an empty name, version 0 and one byte of data.
     let section = [&[0; 5][..], &1u64.to_le_bytes(), &[7]].concat();
     destination.step(heard(1, hello(1, 1, Features::default())), 0);
     destination.step(heard(1, state(&section[..9])), 0);

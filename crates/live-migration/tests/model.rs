@@ -1,5 +1,6 @@
-//! Every order of events in small worlds, with the production state machines: a connection that is
-//! lost between any two messages, and sides that are killed between any two steps.
+//! Model checks the production state machines on small configurations, in every order of events.
+//! The connection may be lost between any two messages, and either side killed between any two
+//! steps.
 
 mod explore;
 mod world;
@@ -12,7 +13,8 @@ use world::{Budget, World};
 fn small(config: Config) -> Config {
     Config {
         live_rounds: config.live_rounds.min(2),
-        // The clock does not advance, so that every prediction is 0: rounds end by their number.
+        // The clock does not advance, so every predicted downtime is 0 and only the round limit
+        // ends pre-copy.
         downtime_goal: 0,
         fault_around: 0,
         batch_pages: 1,
@@ -30,7 +32,7 @@ const STRATEGIES: [(&str, Config); 4] = [
     ("hybrid", Config::HYBRID),
 ];
 
-/// Larger worlds, which take minutes, if `MIGRATION_MODEL` is set.
+/// Whether `MIGRATION_MODEL` is set, which selects larger models that take minutes.
 fn large() -> bool {
     std::env::var_os("MIGRATION_MODEL").is_some()
 }

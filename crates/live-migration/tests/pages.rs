@@ -16,7 +16,7 @@ fn page_set_respects_bounds() {
 }
 
 #[test]
-fn pages_are_taken_in_order_from_anywhere() {
+fn take_from_returns_pages_in_order_from_any_start() {
     let mut set = PageSet::new(200);
     for page in [3, 4, 5, 100, 101, 199] {
         set.insert(page);

@@ -51,7 +51,7 @@ proptest! {
     }
 }
 
-/// Pages continue from where the guest requests them, in the direction in which it moves there.
+/// Pushing continues from each fault location, in the direction of the guest's accesses there.
 #[test]
 fn bubble_prepaging_follows_access_direction() {
     let mut left = PageSet::full(10_000);

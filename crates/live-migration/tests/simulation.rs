@@ -1,5 +1,5 @@
-//! Whole migrations over bytes: random guests, strategies, channels, cuts and flipped bits, all
-//! from a seed.
+//! Seeded simulations of whole migrations at the byte level, with random guests, strategies,
+//! channels, disconnects and bit flips.
 
 mod hosts;
 

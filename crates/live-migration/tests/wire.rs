@@ -116,7 +116,7 @@ fn read(mut bytes: &[u8]) -> Result<usize, FrameError> {
 }
 
 #[test]
-fn each_flipped_bit_is_found() {
+fn every_single_bit_flip_is_detected() {
     let mut bytes = Vec::new();
     let mut writer = FrameWriter::new(1);
     writer.message(&Message::State(b"devices".to_vec()), &mut bytes);

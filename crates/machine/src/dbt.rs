@@ -63,7 +63,7 @@ pub struct DbtEngine {
 /// The CPU features advertised to the guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CpuModel {
-    /// Features that cost a guest nothing if it ignores them.
+    /// Only features that add no overhead for a guest that does not use them.
     #[default]
     Default,
     /// All implemented features.
@@ -414,7 +414,8 @@ impl DbtEngine {
     /// Panics for settings with which a replay would differ from its recording.
     #[cfg(feature = "replay")]
     pub(crate) fn assert_can_replay(&self) {
-        // Replays begin at snapshots. These lack the shadow, whose stale entries a guest can see.
+        // A replay starts from a snapshot, which omits the shadow page tables. The guest could
+        // observe their stale entries.
         assert!(
             (self.processors.cpus()).all(|cpu| cpu.mmu().shadow_config().is_none()),
             "runs on shadow page tables cannot be recorded or replayed; disable shadow paging"

@@ -298,7 +298,8 @@ impl KvmEngine {
     }
 
     /// Whether KVM may still hold a vector of the board's PIC. No ioctl reads or clears it. The
-    /// guest has taken it once it has exited, IF is clear, or KVM is ready for another.
+    /// vector has been delivered once the vCPU has exited, IF is clear, or KVM is ready for another
+    /// interrupt.
     fn holds_extint(&mut self) -> bool {
         let run = self.vcpu.get_kvm_run();
         self.is_extint_queued &= run.ready_for_interrupt_injection == 0 && run.if_flag != 0;
@@ -371,6 +372,6 @@ const TICK: Duration = Duration::from_millis(4);
 const IDENTITY_MAP: u64 = 0xfeff_c000;
 const TSS_ADDRESS: usize = 0xfeff_d000;
 const RFLAGS_IF: u64 = 1 << 9;
-/// How long a run may exceed its limit, so that it ends in a state that can be replaced by a
-/// snapshot: without a vector of the PIC in KVM.
+/// How long a run may exceed its limit, so that KVM can deliver a queued PIC vector. No snapshot
+/// can be restored while one is queued.
 const EXTINT_GRACE: Duration = Duration::from_millis(100);

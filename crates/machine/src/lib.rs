@@ -37,7 +37,7 @@ pub use stop::Stop;
 pub use vm_replay;
 pub use {pc_board, vm_snapshot, x86_dbt};
 
-/// What a kernel finds when it starts: registers, ACPI tables and the PC's address map.
+/// The state that a kernel finds at boot: registers, ACPI tables and the PC's address map.
 pub mod boot {
     pub use guest_boot::{AcpiTables, DescriptorTable, PciRoot, Segment, StartState};
     pub use pc_board::layout;

@@ -17,7 +17,7 @@ use crate::stop::{EngineError, Stop};
 pub struct Lockstep {
     subject: Instance,
     reference: Instance,
-    /// The reference's devices; the subject's are the caller's.
+    /// The interpreting machine's board. The caller owns the translating machine's.
     board: Board,
     budgets: BudgetRng,
     compared: u64,
@@ -69,7 +69,7 @@ impl Lockstep {
         &self.subject.engine
     }
 
-    /// How often the machines were compared.
+    /// The number of comparisons so far.
     #[must_use]
     pub fn compared(&self) -> u64 {
         self.compared
@@ -168,7 +168,7 @@ fn diverged(from: u64, to: u64, difference: String) -> EngineError {
     }
 }
 
-/// Instructions between two comparisons at most.
+/// The maximum number of instructions between comparisons.
 const BUDGET_MAX: u64 = 3000;
 /// Instructions between two comparisons of all memory.
 const MEMORY_INTERVAL: u64 = 1 << 26;

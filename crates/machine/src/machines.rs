@@ -185,7 +185,7 @@ impl Machines {
         self.now
     }
 
-    /// The network between them.
+    /// The simulated network between the machines.
     #[must_use]
     pub fn lan(&self) -> &Lan {
         &self.lan
@@ -384,7 +384,7 @@ impl Machines {
         let arrivals = self.in_flight.iter().map(|frame| frame.at);
         let next = self.status.iter().map(|status| status.next);
         let earliest = next.chain(arrivals).min().unwrap_or(u64::MAX);
-        // Until then no machine sends anything.
+        // No machine sends a frame before this time.
         let earliest = earliest.max(self.now);
         let ahead = self.lan.lookahead().min(MAX_STEP_NS);
         let until = earliest.saturating_add(ahead).min(end);

@@ -13,7 +13,7 @@ use vm_memory::{
 use crate::stop::EngineError;
 pub(crate) use pc_board::memory::is_zero;
 
-/// First address and length of each region.
+/// Returns the start address and length of each memory region.
 pub(crate) fn regions(ram: &Ram) -> Vec<(u64, u64)> {
     ram.iter()
         .map(|region| (region.start_addr().0, region.len()))
@@ -47,7 +47,7 @@ fn is_hole(region: &GuestRegionMmap, offset: u64) -> bool {
     let file = region
         .file_offset()
         .filter(|_| is_shared && end <= region.len());
-    // Only files in memory have seals. Others may not report their dirty mapped pages as data.
+    // Only memory-backed files have seals. Other files may report dirty mapped pages as holes.
     let file = file.filter(|file| fcntl_get_seals(file.file()).is_ok());
     file.is_some_and(
         |file| match seek(file.file(), SeekFrom::Data(file.start() + offset)) {

@@ -259,7 +259,7 @@ impl VcpuSet {
         Ok(())
     }
 
-    /// Whether no vCPU has decoded a block yet, so that no cached code can be stale.
+    /// Whether all code caches are still empty, so that none can be stale.
     pub(crate) fn have_decoded_nothing(&self) -> bool {
         self.cpus().all(|cpu| cpu.counters().blocks_decoded == 0)
     }
@@ -294,7 +294,7 @@ impl Vcpu {
         platform: &mut P,
         budget: u64,
     ) -> (ExitReason, bool) {
-        // Callers that do not ask for debug events run past them.
+        // Discard the debug events, since the caller did not ask for them.
         self.cpu.pending_exits().for_each(drop);
         let first = match native {
             Some(native) => native.resume(&mut self.cpu, platform, budget),

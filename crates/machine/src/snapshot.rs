@@ -111,7 +111,7 @@ impl<M> Snapshot<M> {
         self.made_by.0.as_deref()
     }
 
-    /// The names of its devices, by slot.
+    /// The names of the snapshot's devices, in slot order.
     pub fn devices(&self) -> impl Iterator<Item = &str> {
         self.state.board.devices()
     }

@@ -43,7 +43,7 @@ pub enum EngineError {
     Exit {
         /// KVM's exit.
         exit: String,
-        /// The instruction it stopped at.
+        /// The guest's RIP at the exit.
         rip: u64,
     },
     /// Translated code and the interpreter disagree.
@@ -53,7 +53,7 @@ pub enum EngineError {
     Diverged {
         /// Instructions retired when both still agreed.
         from: u64,
-        /// Instructions retired when they did not.
+        /// Instructions retired when the mismatch was found.
         to: u64,
         /// A description of the mismatch.
         difference: String,

@@ -34,7 +34,7 @@ pub enum TapError {
     /// The host lacks the TUN driver or denies access to it.
     #[error("/dev/net/tun cannot be opened")]
     Open(#[source] io::Error),
-    /// The interface is in use, is no tap device, or must be created by a user with the right to:
+    /// The interface is in use, is not a TAP device, or must first be created by a privileged user:
     /// `ip tuntap add dev NAME mode tap user USER`.
     #[error(
         "cannot use the tap device {name}: it needs CAP_NET_ADMIN, or root runs `ip tuntap add dev {name} mode tap user $USER` once"

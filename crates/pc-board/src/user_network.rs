@@ -71,7 +71,7 @@ impl Default for UserNetwork {
 }
 
 impl UserNetwork {
-    /// A network at time zero.
+    /// Creates a network at time zero.
     #[must_use]
     pub fn new() -> Self {
         Self::started((0, 0), UserNetworkCounts::default())

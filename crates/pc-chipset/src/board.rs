@@ -185,7 +185,7 @@ impl Board {
         self.was_due
     }
 
-    /// Changes the guest time that each further instruction takes. Call between runs.
+    /// Sets the guest time per instruction from now on. Call between runs.
     pub fn set_ns_per_instruction(&mut self, ns: NonZeroU16) {
         self.clock.set_rate(ns);
     }

@@ -13,8 +13,8 @@ pub use resident::ResidentMemory;
 /// Guest memory.
 pub type Ram = GuestMemoryMmap<()>;
 
-/// Makes memory zero. Pages that are zero already are not written, so that the host need not
-/// allocate them.
+/// Zeroes a range of guest memory. Pages that are already zero are not written, so that the host
+/// need not allocate them.
 ///
 /// # Errors
 ///

@@ -61,8 +61,7 @@ pub enum BarError {
     },
 }
 
-/// The initial values of the two registers (low and high) of a BAR of this kind, and their writable
-/// bits.
+/// The initial values and writable bits of a BAR's low and high registers.
 pub(crate) struct Layout {
     pub(crate) flags: u32,
     pub(crate) writable: [u32; 2],

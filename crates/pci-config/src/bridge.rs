@@ -33,8 +33,7 @@ const CONTROL_WRITABLE: u16 = 0x7f;
 const CONTROL_RESET: u16 = 1 << 6;
 
 impl ConfigSpace {
-    /// Creates a bridge, with base address registers 0 and 1 at most. Its header has no place for
-    /// subsystem ids.
+    /// Creates a bridge. Its header has only base address registers 0 and 1, and no subsystem IDs.
     #[must_use]
     pub fn new_bridge(header: Header) -> Self {
         let mut space = Self::new(Header {

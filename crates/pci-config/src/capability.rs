@@ -97,7 +97,7 @@ impl ConfigSpace {
         self.bytes[at + 4..end].copy_from_slice(contents);
         self.writable[at + 4..end].copy_from_slice(writable);
         if let Some(last) = self.last_extended {
-            // Bits 31:20 of a header are the offset of the next one.
+            // Bits 31:20 of a capability header hold the offset of the next capability.
             let link = self.u16(last + 2) & 0xf | offset << 4;
             self.put_u16(last + 2, link);
         }

@@ -40,8 +40,8 @@ pub enum InterruptPin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("saved configuration space: byte {offset:#x} differs in bits that cannot be written")]
 pub struct InvalidState {
-    /// Offset of the first byte that differs; the length of the configuration space if that of the
-    /// saved one is wrong.
+    /// Offset of the first byte that differs, or the size of the configuration space if the sizes
+    /// differ.
     pub offset: usize,
 }
 
@@ -55,8 +55,8 @@ pub struct ConfigSpaceState {
 
 /// A function's configuration space: the values, and which bits the guest can change.
 ///
-/// Three masks select the bits that the guest writes, those that it clears by writing ones, and
-/// the device's. MSI and MSI-X return a message or keep it pending.
+/// Three masks select the guest-writable bits, the write-1-to-clear bits, and the bits that the
+/// device changes. MSI and MSI-X return a message or keep it pending.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(
@@ -348,7 +348,7 @@ impl ConfigSpace {
     }
 
     /// Restores saved bytes. The function must have the same layout as the saved one, but may have
-    /// extended capabilities that it lacked: they are then as after a reset.
+    /// additional extended capabilities, which get their reset values.
     ///
     /// The bytes do not distinguish a size probe from the highest address. A BAR counts as probed
     /// if it ends at 4 GiB, where a PC has its firmware, or if its upper half is all ones.

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offset_names_bus_device_function_and_register() {
+    fn offset_decodes_to_bus_device_function_and_register() {
         let mut bus = Bus::default();
         bus.insert(Bdf::new(1, 2, 3).unwrap(), Echo).unwrap();
         let ecam = Ecam::new(2);

@@ -1,4 +1,4 @@
-//! Where a VMM has mapped a function's BARs, and where the guest wants them.
+//! Tracks where the VMM has mapped a function's BARs, and detects when the guest moves them.
 
 use crate::bar::{Bar, BarKind};
 use crate::config_space::ConfigSpace;
@@ -22,14 +22,15 @@ pub struct BarMove {
     pub kind: BarKind,
 }
 
-/// The addresses of a function's BARs and ROM, for VMMs that keep them mapped and only move them.
+/// The addresses at which a function's BARs and ROM are mapped, for VMMs that move the mappings
+/// instead of removing them.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(from = "Addresses", into = "Addresses"))]
 pub struct BarPlaces {
     addresses: [Option<u64>; ROM + 1],
-    /// The last move of each range, the newest last. Ranges can overlap, so an address alone does
-    /// not identify one.
+    /// The latest move of each BAR, newest last. BARs can overlap, so an address alone does not
+    /// identify one.
     moves: Vec<BarMove>,
 }
 
@@ -83,11 +84,11 @@ impl BarPlaces {
         space.set_address(index, address);
     }
 
-    /// Returns the range that [`update`](Self::update) has moved to `to` to its address `from`,
-    /// because the VMM could not map it there.
+    /// Reverts a move that [`update`](Self::update) reported but the VMM could not carry out. The
+    /// BAR goes back from address `to` to address `from`.
     ///
-    /// Snapshots contain no moves. If one is restored between the two calls and several ranges are
-    /// at `to`, nothing changes: use [`put`](Self::put) with [`BarMove::index`] then.
+    /// Snapshots do not store moves. If one is restored between `update` and this call, and several
+    /// BARs are at `to`, nothing changes: use [`put`](Self::put) with [`BarMove::index`] then.
     pub fn undo(&mut self, space: &mut ConfigSpace, from: u64, to: u64) {
         let recorded = self
             .moves

@@ -108,7 +108,8 @@ impl Msi {
         }
     }
 
-    /// The guest may request more vectors than the function has. It then gets all that there are.
+    /// The number of enabled vectors, capped at what the function supports, since the guest may
+    /// request more.
     fn enabled_vectors(self, space: &ConfigSpace) -> u32 {
         let control = space.u16(self.at + CONTROL);
         let (capable, enabled) = (control >> 1 & 7, control >> 4 & 7);

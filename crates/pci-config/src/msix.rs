@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_capability_names_table_and_pending_bits() {
+    fn capability_reports_table_and_pba_offsets() {
         let (mut space, _) = function(3);
         let mut data = [0; 12];
         space.read(0x40, &mut data);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn the_function_mask_covers_all() {
+    fn function_mask_masks_all_vectors() {
         let (mut space, mut table) = function(1);
         table.write_table(12, &[0; 4]);
         enable(&mut space, true);

@@ -4,7 +4,7 @@ use crate::bar::{Bar, BarError, BarKind};
 use crate::config_space::ConfigSpace;
 use crate::registers::*;
 
-/// Bit 0: the device answers at the address.
+/// Bit 0 enables decoding of the ROM's address range.
 const ENABLE: u32 = 1;
 const ADDRESS: u32 = !0x7ff;
 
@@ -28,8 +28,8 @@ impl ConfigSpace {
         Ok(())
     }
 
-    /// The expansion ROM as the guest has programmed it; `None` if there is none. While the guest
-    /// asks for the size, the ROM is not enabled: all bits of its address are ones.
+    /// The expansion ROM as the guest has programmed it; `None` if there is none. The ROM counts as
+    /// disabled while the guest probes its size by writing all ones.
     #[must_use]
     pub fn rom(&self) -> Option<Bar> {
         let size = self.rom?;
@@ -62,7 +62,7 @@ impl ConfigSpace {
             Some(Some((BarKind::Memory64 { .. }, _))) => self.write(at, &[low, high].concat()),
             Some(Some(_)) => self.write(at, &low),
             None if self.rom.is_some() => {
-                // The bit that enables the ROM stays.
+                // Preserve the ROM's enable bit.
                 let enable = self.bytes[usize::from(at)] & 1;
                 self.write(at, &[low[0] | enable, low[1], low[2], low[3]]);
             }

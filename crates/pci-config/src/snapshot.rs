@@ -1,10 +1,11 @@
-//! A whole configuration space as data, for VMMs that make their devices from snapshots alone.
+//! Serializes a complete configuration space, for VMMs that rebuild their devices from a snapshot
+//! alone.
 
 use crate::bar::BarKind;
 use crate::config_space::{ConfigSpace, Header};
 use crate::registers::*;
 
-/// All that is needed to make a [`ConfigSpace`]; untrusted until it is converted.
+/// The serialized form of a [`ConfigSpace`]; untrusted until it is converted.
 #[derive(serde::Serialize, serde::Deserialize)]
 pub(crate) struct Whole {
     bytes: Vec<u8>,

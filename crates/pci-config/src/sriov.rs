@@ -88,7 +88,7 @@ pub struct PhysicalFunctionState {
 
 impl PhysicalFunction {
     /// Adds the capability to `space`, which should also have the capability of
-    /// [`add_express`](crate::add_express). Other extended capabilities must be there before.
+    /// [`add_express`](crate::add_express). Add any other extended capabilities first.
     ///
     /// # Errors
     ///
@@ -319,7 +319,8 @@ impl PhysicalFunction {
         self.lay_out();
     }
 
-    /// Each range is at least one page, and has no address after the page size has changed.
+    /// Lays out the VF BARs for the current system page size. Each range is at least one page, and
+    /// loses its address when the page size changes.
     fn lay_out(&mut self) {
         let page = u64::from(self.page_size) * PAGE;
         self.windows = windows(&self.config.bars, page).expect("a page is a size for a window");
@@ -378,7 +379,8 @@ impl Function for PhysicalFunction {
     }
 }
 
-/// After the last extended capability there are zeros (PCI Express Base 5.0, 7.6.2).
+/// Reads configuration space, which is zero after the last extended capability (PCI Express Base
+/// 5.0, 7.6.2).
 fn read_or_zeros(space: &mut ConfigSpace, offset: u16, data: &mut [u8]) {
     let length = data.len();
     let own = length.min(space.length().saturating_sub(offset.into()));

@@ -1,4 +1,4 @@
-//! Functions with a ROM, with extended capabilities, and bridges; and ranges that guests move.
+//! Tests of expansion ROMs, extended capabilities, bridges and BAR moves.
 
 use pci_config::{
     BarKind, BarPlaces, Bdf, CapabilityError, ConfigSpace, Function, Header, PhysicalFunction,
@@ -71,7 +71,7 @@ fn extended_capabilities_form_a_list_from_0x100() {
 }
 
 #[test]
-fn a_state_from_before_extended_capabilities_is_restored() {
+fn state_saved_without_extended_capabilities_is_restored() {
     let mut old = ConfigSpace::new(Header::default());
     old.set_interrupt_line(5);
     let mut new = ConfigSpace::new(Header::default());
@@ -188,7 +188,7 @@ fn bar_moves_ignore_size_probes() {
 
 #[cfg(feature = "serde")]
 #[test]
-fn a_function_is_made_from_its_snapshot_alone() {
+fn config_space_is_rebuilt_from_its_snapshot_alone() {
     let mut space = ConfigSpace::new(Header::default());
     space.add_bar(1, MEMORY, 0x1000).unwrap();
     space.add_rom(0x800).unwrap();

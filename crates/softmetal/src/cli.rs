@@ -119,7 +119,7 @@ fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
     }
 }
 
-/// Answers `softmetal docker ps` with the line that the user means.
+/// Adds the correct command line to the usage error for input such as `softmetal docker ps`.
 fn with_docker_advice(mut error: clap::Error, line: &[OsString]) -> clap::Error {
     let word = error
         .get(ContextKind::InvalidSubcommand)

@@ -89,7 +89,7 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
     complain(&comparison);
     let passes = comparison.regressions() == 0 && !comparison.is_disjoint();
     if let Some(file) = &options.results {
-        // Otherwise a second attempt would pass.
+        // Keep the baseline after a failure, or a second attempt would pass.
         if !passes && baseline.is_some_and(|baseline| is_same_file(baseline, file)) {
             warn(format_args!(
                 "the baseline is unchanged; to accept the new counts, delete {}",
@@ -159,7 +159,7 @@ fn run_pass(config: &Config, pass: Option<&Pass>) -> Result<Counted<PassResults>
     outcome.map(Ok).map_err(anyhow::Error::msg)
 }
 
-/// The other side of [`run_pass`].
+/// Runs a pass in the subprocess that [`run_pass`] started.
 fn serve_pass(config: &Config, path: &Path) -> Result<ExitCode> {
     subprocess::end_with_parent()?;
     let pass = serde_json::from_slice(&fs::read(path)?)?;

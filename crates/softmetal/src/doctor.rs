@@ -22,7 +22,8 @@ fn gap(problem: impl Display, remedy: &'static str) -> Gap {
     Gap { problem, remedy }
 }
 
-/// Succeeds despite gaps, because none of them rules out every use.
+/// Prints the report. It succeeds despite missing features, because none of them rules out every
+/// use.
 pub(crate) fn run(kvm_library: Option<&[u8]>) -> ExitCode {
     let cache = cache::directory().map(|dir| dir.display().to_string());
     let library = kvm_launcher::library_path(kvm_library).map(|path| path.display().to_string());
@@ -87,7 +88,7 @@ fn native_execution() -> Result<String, Gap> {
 const SANDBOX_REMEDY: &str = "Use Linux 6.2 or later with landlock in its lsm= list, and allow the seccomp\n\
     and landlock_* calls in the container's profile.";
 
-/// Confines a thread, which then ends.
+/// Tests the sandbox by applying it to a temporary thread.
 fn try_sandbox() -> Result<(), Gap> {
     let thread = limits::spawn(|| Sandbox::new().enter_thread());
     let entered = thread.and_then(|thread| thread.join().expect("entering does not panic"));

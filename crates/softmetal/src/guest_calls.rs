@@ -8,7 +8,7 @@ pub(crate) fn vcpu(engine: &mut DbtEngine, number: usize) -> &mut Cpu {
     cpu.expect("the engine has named it")
 }
 
-/// Text in the guest's memory, as far as it is mapped.
+/// Reads a string from guest memory, up to the first unmapped page.
 pub(crate) fn string(cpu: &Cpu, address: u64, length: u64) -> String {
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
     let length = cpu.read_linear(address, &mut bytes);

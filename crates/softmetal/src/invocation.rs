@@ -22,7 +22,7 @@ pub(crate) fn subcommand() -> Option<&'static str> {
     name().strip_prefix("softmetal ")
 }
 
-/// How to type `subcommand` with the program that the user has started.
+/// Formats the command line for `subcommand`, using the program name that the user invoked.
 pub(crate) fn command(subcommand: &str) -> String {
     match (name(), subcommand) {
         ("boot", "run") => "boot".to_owned(),

@@ -19,7 +19,8 @@ static READ_ERROR: OnceLock<io::Error> = OnceLock::new();
 /// Reads standard input on a thread. A terminal that feeds the console is in raw mode until drop.
 #[derive(Debug)]
 pub(crate) struct Keyboard {
-    /// `None` while this is a background job, which reading the terminal would stop.
+    /// The input channel. `None` while this is a background job, because reading the terminal would
+    /// stop it.
     typed: Option<Receiver<Vec<u8>>>,
     for_console: bool,
     raw: bool,
@@ -147,7 +148,8 @@ impl Drop for Keyboard {
     }
 }
 
-/// Any process that shares standard input, such as Node.js or ssh, may make it non-blocking.
+/// Reads, waiting on `WouldBlock`: any process that shares standard input, such as Node.js or ssh,
+/// may make it non-blocking.
 fn read_blocking(bytes: &mut [u8]) -> io::Result<usize> {
     loop {
         match io::stdin().read(bytes) {
@@ -161,7 +163,8 @@ fn read_blocking(bytes: &mut [u8]) -> io::Result<usize> {
     }
 }
 
-/// A service's standard input may be its listening socket, which has no data to lose.
+/// Whether the error means an unconnected socket. A service's standard input may be its listening
+/// socket, which has no data to lose.
 fn is_unconnected(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::EINVAL))
         && fstat(io::stdin()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_socket())

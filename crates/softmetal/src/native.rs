@@ -95,7 +95,7 @@ fn is_default(config: &Config) -> bool {
     runs_host_programs && config.state.save.is_none() && is_usual && is_emulated() && has_stubs()
 }
 
-/// Why this host does not allow native execution, if it does not.
+/// The reason why this host does not allow native execution, if any.
 pub(crate) fn host_obstacle() -> Option<String> {
     // The limit would apply to the file that backs guest memory.
     match getrlimit(Resource::Fsize).current {

@@ -47,10 +47,11 @@ pub(crate) struct NetworkProcess {
 }
 
 impl NetworkProcess {
-    /// Also returns the host's port for each of `forwards`.
+    /// Starts the process. Also returns the host port for each of `forwards`.
     pub(crate) fn start(forwards: &[Forward]) -> Result<(Self, Vec<u16>)> {
         let (socket, other) = UnixStream::pair()?;
-        // Without the terminal's signals, so that a command that cleans up still has a network.
+        // Shield the child from terminal signals, so that the command still has a network while it
+        // cleans up.
         let child = Command::new(env::current_exe()?)
             .arg0(NAME)
             .env_clear()
@@ -133,7 +134,7 @@ impl Wire for NetworkProcess {
 }
 
 impl Drop for NetworkProcess {
-    /// Waits, so that the next VM can listen at the same ports.
+    /// Waits for the process to exit, so that the next VM can listen on the same ports.
     fn drop(&mut self) {
         self.socket.take();
         let _ = self.child.wait();

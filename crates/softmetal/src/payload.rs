@@ -154,7 +154,8 @@ pub(crate) fn random<const N: usize>() -> anyhow::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// A user who writes `--memory 2` means gigabytes.
+/// Adds a hint about units to the error, since a user who writes `--memory 2` probably means
+/// gigabytes.
 fn with_memory_advice(error: GuestError) -> anyhow::Error {
     match error {
         GuestError::Load(LoadError::TooLittleMemory { needed, given })
@@ -329,7 +330,8 @@ fn flavour(config: &Config) -> Flavour {
     Flavour::Full
 }
 
-/// A snapshot may need the full kernel where a cold start has the cloud kernel.
+/// Obtains Debian's kernel. A snapshot may need the full kernel where a cold start uses the cloud
+/// kernel.
 fn debian_kernel(
     config: &Config,
     obtain: &dyn Fn(Flavour) -> anyhow::Result<debian::Files>,

@@ -42,7 +42,7 @@ fn run(arguments: &[OsString]) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Goes through the options of `run`, so that their limits and conflicts apply here, too.
+/// Converts the VM to options of `run`, so that their limits and conflicts apply here too.
 fn convert(vm: qemu_compat::VmConfig) -> Result<Config> {
     let (cmdline, firmware) = match vm.kernel {
         Some(_) => (Some(vm.cmdline.unwrap_or_default()), None),

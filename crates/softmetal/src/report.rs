@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_grouped_from_the_right() {
+    fn numbers_get_thousands_separators() {
         assert_eq!(grouped(7), "7");
         assert_eq!(grouped(1_234), "1,234");
         assert_eq!(grouped(420_000_000), "420,000,000");

@@ -41,7 +41,7 @@ fn run_warm(config: &Config) -> Result<ExitCode> {
         // The caller raises the signal again.
         Err(_) if signals::has_arrived() => Ok(ExitCode::FAILURE),
         Err(error) => {
-            // The held lines name the packages, which matter if the boot has failed.
+            // The buffered lines name the packages, which matter if the boot has failed.
             let program = &config.program;
             if program.warm && program.warm_into.is_none() && !error.is::<warm::TimedOut>() {
                 output::let_out();

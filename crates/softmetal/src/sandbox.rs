@@ -30,7 +30,7 @@ const OWN_VARIABLES: [&str; 10] = [
     "XDG_CACHE_HOME",
 ];
 
-/// Why `--isolate` is refused on this host, if it is.
+/// The reason why this host cannot support `--isolate`, if any.
 pub(crate) fn isolation_obstacle() -> Option<&'static str> {
     match Landlock::of_host() {
         Landlock::NONE => Some("Landlock is disabled, or blocked by a seccomp profile"),
@@ -83,7 +83,8 @@ pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
     Err(error).context("--isolate cannot restart this program")
 }
 
-/// The VMM gets the whole directory of a snapshot or recording, which must not expose other files.
+/// Checks that the directory of a snapshot or recording exposes no other files, since the VMM gets
+/// access to all of it.
 fn check_output_directories(config: &Config) -> Result<()> {
     let (state, shares) = (&config.state, config.shared_dirs()?);
     let log = state.record.as_deref().map(recording::log_path);
@@ -217,7 +218,7 @@ mod tests {
 
     use super::*;
 
-    /// Tries what the VMM could do for a guest, on a thread in the VMM's sandbox.
+    /// Probes which operations the sandbox for `options` permits, on a confined thread.
     fn rights(options: &str) -> [bool; 5] {
         let [share, temporary] = [(); 2].map(|()| tempfile::tempdir_in("/tmp").unwrap());
         fs::write(temporary.path().join("file"), "").unwrap();

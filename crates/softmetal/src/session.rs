@@ -71,7 +71,8 @@ impl Session {
         code
     }
 
-    /// Closes the devices, and leaves the emulator's heap to the end of the process.
+    /// Closes the devices, but does not free the emulator's heap, since the process is about to
+    /// exit.
     pub(crate) fn close(self) {
         if let Engine::Dbt(engine) = self.engine {
             engine.leak();
@@ -176,7 +177,7 @@ impl Session {
         ExitCode::from(code)
     }
 
-    /// Prints only as much as the user needs to find the cause of this end.
+    /// Prints just enough of a quiet run's output to explain why it ended.
     fn explain_quiet_end(&self, end: ExitReason, code: u8, has_losses: bool, verdict: &str) {
         let (is_expected, blames_guest) = match end {
             ExitReason::Signal | ExitReason::Interrupted | ExitReason::Expected => (true, false),
@@ -193,7 +194,7 @@ impl Session {
         if blames_guest {
             complain(self.console.last_lines());
         }
-        // The held lines name the packages and the engine, which matter if the boot has failed.
+        // The buffered lines name the packages and the engine, which matter if the boot has failed.
         let is_boot_failure =
             blames_guest && !self.status.has_started() && end != ExitReason::TimedOut;
         if is_boot_failure || self.save_failed {

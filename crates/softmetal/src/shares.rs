@@ -78,8 +78,8 @@ fn virtio_fs_obstacle(config: &Config) -> Option<&'static str> {
         .find_map(|(applies, text)| applies.then_some(text))
 }
 
-/// Whether 9p directories are mounted without a cache. Where none is writable, a cache loses
-/// nothing and stays, because stored digests and counts depend on it.
+/// Whether 9p directories are mounted without a cache. If none is writable, caching is safe and
+/// stays enabled, because stored digests and counts depend on it.
 pub(crate) fn use_uncached_9p(config: &Config) -> bool {
     config.storage.share_protocol != Some(ShareProtocol::P9Mmap)
         && config
@@ -151,7 +151,8 @@ impl Shares {
                 .take(device_count(config))
                 .skip(shares.over_virtio_fs.len())
             {
-                // Never mounted, and with no access that the guest would otherwise lack.
+                // Spare devices are never mounted, and grant no access that the guest would
+                // otherwise lack.
                 let spare = Directory::open(&first.path, true)?.with_guest(&guest);
                 shares
                     .over_virtio_fs

@@ -50,8 +50,8 @@ impl SnapshotWriter {
         signals::take(&self.requested)
     }
 
-    /// Writes the snapshot, and replaces an older file atomically. `code` is the command's, if it
-    /// has ended: a restored guest does not report it again.
+    /// Writes the snapshot, and replaces an older file atomically. `code` is the command's exit
+    /// code, if it has ended: a restored guest does not report it again.
     pub(crate) fn save(
         &self,
         engine: &mut Engine,
@@ -83,7 +83,7 @@ pub(crate) fn save_to(
     Ok(())
 }
 
-/// Returns the file's size.
+/// Writes the snapshot in place of the old file, and returns its size.
 fn replace(engine: &mut Engine, board: &mut Board, options: &[String], path: &Path) -> Result<u64> {
     let new = NewFile::create(path)?;
     write(engine, board, options, new.file())?;
@@ -210,7 +210,7 @@ pub(crate) fn settle(engine: &mut Engine, board: &mut Board) {
     }
 }
 
-/// A changed image is rejected, but only samples of a large one are compared.
+/// Warns about large disk images, of which only samples are compared to detect a change.
 fn warn_of_images(saved: &StoredMachine<File>, storage: &StorageArgs) {
     let Some(saved_at) = saved.saved_at() else {
         return;

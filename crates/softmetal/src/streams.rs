@@ -173,7 +173,8 @@ impl GuestStatus {
         self.state().has_unsent_data.then(|| text.to_owned())
     }
 
-    /// The first names in the home directory below which the command has changed something.
+    /// The first few entries of the home directory under which the command's changes were
+    /// discarded.
     pub(crate) fn discarded(&self) -> Vec<String> {
         self.state().discarded.clone()
     }

@@ -20,7 +20,7 @@ pub(crate) fn run(
     wait(command(option, options, guest_command))
 }
 
-/// This subcommand with `option` before `options`.
+/// Builds a command that reruns this subcommand with `option` before `options`.
 pub(crate) fn command(
     (option, value): (&str, &Path),
     options: &[OsString],

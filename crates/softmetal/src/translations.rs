@@ -7,7 +7,7 @@ use machine::x86_dbt::jit::TranslationStore;
 use crate::config::Config;
 use crate::{engines, private_cache};
 
-/// Global like the sandbox, which forbids opening it later.
+/// Global, like the sandbox. It cannot be opened once the process is confined.
 static STORE: OnceLock<Option<TranslationStore>> = OnceLock::new();
 
 /// Opens the store, if the run can use one. Call it before the process is confined.
@@ -32,7 +32,7 @@ pub(crate) fn store() -> Option<&'static TranslationStore> {
     STORE.get()?.as_ref()
 }
 
-/// Call when the guest has ended.
+/// Flushes new translations to the store. Call it when the guest has ended.
 pub(crate) fn flush() {
     store().inspect(|store| store.flush());
 }

@@ -16,12 +16,12 @@ use crate::{engines, payload, shares, signals, snapshot};
 pub(crate) use create::TimedOut;
 
 /// The options with which a restored guest behaves like one that has just booted. Any other option,
-/// and so each new one, makes a run boot cold unless it has `--warm`.
+/// including one added later, makes a run boot cold unless it has `--warm`.
 const EQUIVALENT_OPTIONS: &str = "--append --counters --cpu --cpus --direct --engine --env \
     --forward --grace --guest --host-tools --isolate --kernel --memory --net --net-outside \
     --no-sandbox --no-translation-cache --perf-map --rdrand --setup --share --threads --timeout \
     --timeout-code --translate-after --user --x86-64-v3";
-/// About ten snapshots.
+/// The cache's size limit: about ten snapshots.
 const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// The approximate heap size for the decoded code of a short command.
 const HEAP: usize = 16 << 20;
@@ -34,7 +34,8 @@ pub(crate) fn is_wanted(config: &Config) -> bool {
     config.program.warm || config.program.warm_into.is_some() || is_default(config)
 }
 
-/// A guest that is not quiet shows its boot. One on KVM has the host's CPU, which no snapshot has.
+/// Whether a warm start is the default. It is not if boot messages are shown, or on KVM, whose
+/// guest has the host's CPU model.
 fn is_default(config: &Config) -> bool {
     let is_equivalent = |given: &String| EQUIVALENT_OPTIONS.split(' ').any(|name| name == given);
     config.program.quiet
@@ -57,7 +58,8 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
     let is_deterministic = config.profile() == Profile::Deterministic;
     let is_requested = config.program.warm || is_deterministic;
     let files = match payload::files(&waiting) {
-        // Linux before virtio-fs may be unable to reseed. The cold boot explains an error.
+        // Kernels older than virtio-fs may be unable to reseed. On an error, the cold boot reports
+        // the cause.
         Ok(files) if !is_requested && !shares::use_virtio_fs(config, &files) => return Ok(None),
         Err(_) if !is_requested => return Ok(None),
         files => files?,
@@ -76,7 +78,8 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
         Ok(start) => Ok(Some(start)),
         Err(error) if error.is::<TimedOut>() || signals::has_arrived() => Err(error),
         Err(error) if is_requested && error.is::<create::BootFailed>() => Err(error),
-        // Its digest and counts differ from those of a cold boot.
+        // A deterministic run must not fall back, because a cold boot has a different digest and
+        // counts.
         Err(_) if is_deterministic => {
             let file = tempfile::NamedTempFile::new().context("cannot store the snapshot")?;
             create::in_subprocess(config, &file, &name, is_requested)?;
@@ -89,11 +92,11 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
     }
 }
 
-/// The VM that the snapshot holds.
+/// Derives the configuration of the snapshot's VM, which boots and waits for a command.
 fn waiting(config: &Config) -> Config {
     let mut waiting = config.clone();
     if config.program.streams != Some(StreamsArg::Terminal) {
-        // This mode has the ports of all others.
+        // This stream mode has the ports that every other mode needs.
         waiting.program.streams = Some(StreamsArg::Input);
     }
     waiting.program.run = None;
@@ -125,12 +128,13 @@ fn from_cache(config: &Config, name: &str, is_requested: bool) -> Result<WarmSta
     let file = cache.create().with_context(unwritable)?;
     create::in_subprocess(config, &file, name, is_requested)?;
     let start = open(File::open(&file)?, config)?;
-    // This run has its snapshot in any case.
+    // Best effort: this run can use its snapshot even if caching it fails.
     let _ = cache.publish(file, name);
     Ok(start)
 }
 
-/// Checks every page now: once the command runs, it is too late to start again.
+/// Opens a snapshot and verifies every page now, since it is too late to fall back once the command
+/// runs.
 fn open(file: File, config: &Config) -> Result<WarmStart> {
     let (saved, config) = snapshot::open(file, config.clone())?;
     saved.verify()?;
@@ -142,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_equivalent_runs_are_warm_by_default() {
+    fn warm_start_is_default_only_if_equivalent_to_cold_boot() {
         let is_warm = |options: &str| {
             let config = Config::from_line(&format!("boot --direct=off --engine={options}"));
             is_wanted(&config.resolve().unwrap())

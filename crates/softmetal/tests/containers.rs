@@ -58,7 +58,7 @@ fn long_an_unprivileged_container_works_and_its_memory_limit_is_reported() {
         "true",
     ];
     require!("root", works(&probe));
-    // The packages must be in the cache, which is all that stays writable.
+    // The packages must already be cached, since only the cache stays writable.
     assert!(works(&[BOOT, "--", "true"]));
     let cache = linux_guests::cache::directory().unwrap();
     // The limit is a file of this mount namespace, and is not enforced.

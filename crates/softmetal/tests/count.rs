@@ -238,7 +238,7 @@ fn long_counts_whole_program_without_markers() {
     assert!(counts["page_faults"].as_u64() > Some(10));
     assert!(!ended.errors.contains("warning"), "{ended:?}");
 
-    // Another program has no count in common with that baseline, and gets no input.
+    // Another program shares no section with that baseline. It also gets no input.
     let mut other = boot(&[
         "--count",
         "--cpus=2",

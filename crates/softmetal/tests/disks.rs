@@ -107,7 +107,7 @@ fn file_names_may_be_non_utf8() {
 
 #[test]
 #[ignore = "system test"]
-fn the_entropy_device_feeds_linux() {
+fn linux_reads_from_the_entropy_device() {
     require!(program "apt-get");
     let commands = "cat /sys/class/misc/hw_random/rng_current; head -c 100 /dev/hwrng | wc -c";
     let ended = run(&["--rng", "--icount", "--run", commands]);

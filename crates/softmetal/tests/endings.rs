@@ -265,7 +265,7 @@ for_each_account!(ends_properly);
 
 #[test]
 #[ignore = "long test"]
-fn long_each_end_with_each_output() {
+fn long_every_exit_path_works_with_every_kind_of_output() {
     let Some(account) = &Account::new(false, "6.1") else {
         return;
     };

@@ -110,7 +110,7 @@ fn linux_gets_an_address_in_qemu_mode() {
 
 /// The driver has no SLU, one descriptor, a short frame without padding, and 16-bit stores.
 #[test]
-fn only_qemu_mode_serves_a_driver_that_bends_the_manual() {
+fn only_qemu_mode_accepts_a_driver_that_violates_the_datasheet() {
     let (ring, bar) = (0x50_0000_u32, |register| {
         u64::from(NETWORK_MEMORY + register)
     });

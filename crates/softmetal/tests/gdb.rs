@@ -43,7 +43,7 @@ printf "second %#lx\n", $rip
 kill
 "#;
 
-/// A guest that waits for gdb, and its address.
+/// A guest that waits for gdb, and its gdb server's address.
 struct PausedGuest {
     guest: Child,
     address: String,
@@ -52,7 +52,7 @@ struct PausedGuest {
 }
 
 impl PausedGuest {
-    /// `None` where there is no gdb.
+    /// Starts the guest. Returns `None` if gdb is not installed.
     fn new(arguments: &[&str]) -> Option<Self> {
         require!(program "gdb");
         let mut guest = boot(&[arguments, &["--gdb", "0"]].concat())

@@ -53,7 +53,7 @@ fn serve(status: &'static str, body: Vec<u8>) -> String {
 
 #[test]
 #[ignore = "system test"]
-fn one_line_downloads_and_installs_the_archive() {
+fn install_script_downloads_and_installs_the_archive() {
     require!(program "xz");
     require!(program "curl");
     let dir = tempfile::tempdir().unwrap();

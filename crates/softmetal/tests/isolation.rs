@@ -13,7 +13,8 @@ use vmm_sandbox::bpf::Filter;
 use crate::common::account::{Account, for_each_account};
 use crate::common::{TempFile, boot, kernel, run};
 
-/// Prints what it reaches, and waits. `host-files` is the export without the guest's mounts.
+/// A script that prints which host resources it can reach, and then waits. `host-files` is the
+/// export without the guest's mounts.
 const PROBE: &str = r#"
 exported=/proc/1/root/host-files
 cat "$exported$1/private" "$exported$2" 2> /dev/null

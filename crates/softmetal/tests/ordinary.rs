@@ -20,7 +20,8 @@ const ANYWHERE: &str = include_str!("ordinary/anywhere.sh");
 const GUEST_ROOT: &str = include_str!("ordinary/guest_root.sh");
 const GUEST_ROOT_OUTPUT: &str = "0\ncgroup2fs\nbpf_fs\ndebugfs\ntracefs\nmqueue\n\
     /sys/class/net/test\n/sys/module/tun\n999:998\n999:998\n999:998\n";
-/// Runs its arguments with attributes that no guest has by default, and with pipes of its own user.
+/// A wrapper that runs its arguments with non-default process attributes, and with pipes that its
+/// own user owns.
 const CALLER: &str = "set -o pipefail; umask 027; ulimit -Sn 777; ulimit -Sc 24; trap '' USR2
     { echo input | nice -n 1 \"$@\" 2>&1 >&3 | cat >&2; } 3>&1 | cat";
 

@@ -43,7 +43,7 @@ fn only_deterministic_runs_repeat() {
 }
 
 #[test]
-fn a_replay_repeats_but_a_restore_does_not() {
+fn replay_repeats_rdrand_values_but_restore_does_not() {
     let guest = guest();
     let [first, second] =
         ["first", "second"].map(|name| guest.dir().join(name).display().to_string());

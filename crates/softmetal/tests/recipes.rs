@@ -92,7 +92,7 @@ fn home_is_writable_but_not_kept(account: &Account) {
 for_each_account!(recipes_work);
 
 #[test]
-fn refusals_name_the_next_step() {
+fn errors_suggest_a_remedy() {
     for (line, advice) in [
         ("--install hello --share missing -- hello", "use --run"),
         ("--guest embedded --memory 1", "--memory 1G"),

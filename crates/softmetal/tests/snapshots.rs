@@ -43,7 +43,7 @@ fn snapshot_restores_repeatedly() {
     assert_eq!(saved.code, Some(0), "{}", saved.errors);
     assert!(saved.errors.contains("saved:   "), "{}", saved.errors);
     for (number, threads) in [("6", &[][..]), ("7", &["--threads"])] {
-        // From each vCPU, and so on each pair of queues.
+        // Send traffic from each vCPU, and so on each queue pair.
         let text = format!(
             "echo is $(({number} * 7)); taskset 1 ping -c 1 10.0.2.2; taskset 2 ping -c 1 10.0.2.2
             grep virtio /proc/interrupts; poweroff\n"

@@ -15,7 +15,7 @@ const TALK: &str = "ip address add 10.9.0.2/24 dev eth0; ping -c 2 10.9.0.1; nc 
 
 /// Moves this thread and its children into a new network namespace with the device `tap0`.
 fn enter_network() -> Result<(), String> {
-    // SAFETY: this thread's table of files stays the one of all.
+    // SAFETY: the file descriptor table stays shared with the other threads.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.map_err(|error| error.to_string())?;
     let address = format!("address add {HOST}/24 dev tap0");
     for arguments in ["tuntap add dev tap0 mode tap", &address, "link set tap0 up"] {

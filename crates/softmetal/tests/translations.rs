@@ -31,7 +31,8 @@ fn cached_code_does_not_change_the_digest() {
     );
 }
 
-/// For each descriptor of the cache that the VMM has while its guest runs, whether it is writable.
+/// Returns whether each of the VMM's open descriptors for the cache is writable while its guest
+/// runs.
 fn descriptors(options: &[&str]) -> Vec<bool> {
     let mut command = boot(&[options, &["--", "sh", "-c", "echo; cat"]].concat());
     let mut vmm = command
@@ -57,7 +58,7 @@ fn descriptors(options: &[&str]) -> Vec<bool> {
 
 #[test]
 #[ignore = "system test"]
-fn isolated_vmm_only_reads() {
+fn isolated_vmm_opens_the_cache_read_only() {
     require!("landlock", Landlock::of_host() >= Landlock::TRUNCATION);
     assert!(descriptors(&[]).contains(&true));
     assert_eq!(descriptors(&["--isolate", "--share", ".:ro"]), [false]);

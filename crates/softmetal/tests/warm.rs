@@ -13,7 +13,7 @@ use test_support::require;
 use crate::common::account::Account;
 use crate::common::{BOOT, RunOutput, boot, run};
 
-/// All that a command can tell about its start, other than by the time.
+/// A script that prints everything that a command can observe about its start, except the time.
 const DESCRIBE: &str = "uname -a; env | sort; id; umask; ls /proc/self/fd /dev /run /sys/bus/pci/devices
     cat /proc/cmdline /proc/self/limits; cut -d ' ' -f 1-3 /proc/mounts; cut -d ' ' -f 1 /proc/modules
     grep -e ^flags -e '^Sig[BI]' /proc/cpuinfo /proc/self/status; printf 'a\\r\\nb\\r' >&2; exit 3";
@@ -48,7 +48,7 @@ fn clock_and_random_numbers_are_fresh() {
 
 #[test]
 #[ignore = "system test"]
-fn spare_devices_of_a_snapshot_serve_writable_directories() {
+fn snapshot_uses_spare_devices_for_writable_directories() {
     require!(program "apt-get");
     assert_eq!(run(&["--", "true"]).code, Some(0));
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
@@ -99,7 +99,7 @@ fn connection_gets_the_data_that_was_sent_just_before_the_end() {
 
 #[test]
 #[ignore = "long test"]
-fn long_data_that_a_peer_never_accepts_fails_both_ends() {
+fn long_undelivered_tcp_data_fails_the_run_and_the_peer() {
     require!(program "apt-get");
     require!(program "python3");
     let (mut child, mut peer) = connect_to_sender(32 << 20);
@@ -204,7 +204,7 @@ fn programs_start_as_from_a_shell() {
 #[test]
 #[ignore = "system test"]
 fn state_of_the_cache_changes_no_result() {
-    // Only another user has a cache of the test's own.
+    // Only another user gets a cache that is private to this test.
     require!("root", rustix::process::geteuid().is_root());
     let Some(account) = Account::new(false, "6.12") else {
         return;
@@ -310,7 +310,7 @@ fn each_kernel_reads_the_input_file() {
 
 #[test]
 #[ignore = "system test"]
-fn timeout_of_the_boot_has_the_timeout_code() {
+fn timeout_during_boot_exits_with_the_timeout_code() {
     require!(program "apt-get");
     // This guest never gets ready for commands.
     let options = [

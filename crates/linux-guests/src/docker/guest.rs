@@ -96,7 +96,7 @@ impl Guest {
     }
 }
 
-/// As [`Guest::run`], from any thread; returns the output.
+/// Like [`Guest::run`], but callable from any thread. Returns the output.
 pub(super) fn output(ports: &Ports, action: &str, script: &str) -> Result<String> {
     let script = format!(
         ". /etc/docker.sh\n(\nset -e\n{script}\n) < /dev/null 2>&1\necho \"{STATUS}$?\"; exit\n"
@@ -139,7 +139,8 @@ fn resumed(
         }
         Ok(engine)
     };
-    // A snapshot that was made on tmpfs and copied elsewhere is too compact to be mapped.
+    // A snapshot created on tmpfs omits zero pages, so it cannot be mapped even if copied
+    // elsewhere.
     let point = match system.direct || is_on_tmpfs(&file) {
         true => None,
         false => ForkPoint::open(File::open(saved)?).ok(),

@@ -6,7 +6,8 @@ use super::api::Api;
 use super::guest;
 use crate::initramfs::quoted;
 
-/// The reason to refuse a request, if it is `docker cp` into a container with such a mount.
+/// Returns an error message if the request is a `docker cp` into a container that mounts an
+/// unshared path.
 pub(super) fn copy_refusal(api: &Api, request: &[u8]) -> Option<String> {
     let path = request
         .strip_prefix(b"PUT /")?

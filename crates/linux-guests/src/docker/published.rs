@@ -24,7 +24,7 @@ pub(super) struct PublishedPorts {
 struct State {
     /// The forwarded ports, each with the PID of its guest proxy, if any.
     open: BTreeMap<Binding, Option<u32>>,
-    /// Containers that were killed as the host refused a port, and why.
+    /// Containers that were killed because a host port could not be bound, each with the error.
     refused: Vec<(Container, String)>,
 }
 
@@ -50,9 +50,10 @@ struct Port {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Binding {
     address: SocketAddr,
-    /// The host's connections arrive at the guest's 127.0.0.1, where this port is not published.
+    /// Forwarded connections arrive at the guest's 127.0.0.1, where this port is not published, so
+    /// a proxy is needed.
     needs_proxy: bool,
-    /// Docker adds `::` by itself, also if the host has no IPv6.
+    /// A bind failure is ignored: Docker adds `::` by itself, even if the host has no IPv6.
     is_optional: bool,
 }
 
@@ -106,7 +107,8 @@ impl PublishedPorts {
         Self { api, state }
     }
 
-    /// Follows containers that start and end without a request through the host's socket.
+    /// Watches Docker's event stream for containers that start or stop without a request through
+    /// the host's socket.
     pub(super) fn follow_events(self: &Arc<Self>) -> io::Result<()> {
         let mut events = self.api.send("GET", EVENTS)?;
         // Wait for the response header, after which no event can be missed.
@@ -127,15 +129,15 @@ impl PublishedPorts {
         !self.state().open.is_empty()
     }
 
-    /// Why a container was killed since the last call, if it was.
+    /// Takes the bind error for which the named container was killed, if any.
     pub(super) fn take_refusal(&self, name: &str) -> Option<String> {
         let refused = &mut self.state().refused;
         let found = refused.iter().position(|(one, _)| one.is_called(name))?;
         Some(refused.remove(found).1)
     }
 
-    /// Opens and closes ports of the host. A container whose port is in use is killed: its clients
-    /// would talk to another program.
+    /// Opens and closes host ports to match the running containers. A container whose port is
+    /// already in use is killed, because its clients would reach another program.
     pub(super) fn update(&self) {
         let mut state = self.state();
         // A daemon that is stopping does not answer.

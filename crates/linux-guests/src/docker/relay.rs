@@ -121,7 +121,7 @@ impl Relay {
     }
 }
 
-/// Copies through `filter` to the end, or until it returns `None`.
+/// Copies data through `filter` until EOF, or until the filter returns `None`.
 fn copy(
     mut from: &UnixStream,
     mut to: &UnixStream,

@@ -1,5 +1,5 @@
 //! Free space on the host. The disk is a sparse file, so even deleting an image needs some. A
-//! reserve file holds it back until the host's file system is full.
+//! reserve file sets space aside, and is released when the host's file system is full.
 
 use std::fs::{self, File};
 use std::path::Path;

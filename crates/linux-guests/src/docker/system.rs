@@ -79,7 +79,7 @@ impl System {
         let file = new.file().try_clone().at(saved)?;
         let section = Section::new(1, &());
         let written = match self.direct || is_on_tmpfs(&file) {
-            // This file is read instead of mapped, so its zeros are left out.
+            // This file is read instead of mapped, so zero pages can be omitted.
             true => machine.save_to(file, &section),
             false => machine.save_to_map(file, &section),
         };

@@ -264,7 +264,7 @@ impl<'s> DebugTarget<'s> {
         found.is_some()
     }
 
-    /// Which instruction of the run wrote to an address last.
+    /// Finds the instruction that last wrote to `address`.
     pub(super) fn writer(&mut self, address: u64) -> Result<Writer, Failure> {
         let now = self.engine.ticks();
         self.set_stops(&[], &[watchpoint(address, 1, WatchKind::Write)]);

@@ -27,7 +27,7 @@ pub(super) struct Worker {
     template: Arc<TemplateVm>,
     counts: Arc<Counts>,
     policy: Policy,
-    /// A refusal has been logged since a guest was last started.
+    /// Whether a refused client has been logged since the last guest was started.
     is_full: bool,
 }
 

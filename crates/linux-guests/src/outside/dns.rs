@@ -27,7 +27,7 @@ pub(super) struct Forwarder {
 struct Query {
     client: Client,
     message: Vec<u8>,
-    /// Connected, because only those report ICMP errors.
+    /// These sockets are connected, because unconnected ones do not report ICMP errors.
     sockets: Vec<(UdpSocket, SocketAddr)>,
     next_server: usize,
     sent_at: u64,
@@ -127,7 +127,7 @@ impl Forwarder {
         responses
     }
 
-    /// A local name has one A record, and none of any other type.
+    /// Answers a query for a local name, which has one A record and no other records.
     fn local_response(&self, query: &[u8]) -> Option<Vec<u8>> {
         let (name, kind) = question(query)?.split_last_chunk()?;
         let mut names = self.local_names.iter();
@@ -213,7 +213,7 @@ const NOERROR: u8 = 0;
 const SERVFAIL: u8 = 2;
 const NOTIMP: u8 = 4;
 const REFUSED: u8 = 5;
-/// As in the C library.
+/// The maximum number of name servers, as in the C library.
 const SERVERS_MAX: usize = 3;
 const QUERIES_MAX: usize = 256;
 /// Short enough to try all servers within a resolver's usual timeout of 5 s.

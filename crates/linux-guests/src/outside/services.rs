@@ -41,5 +41,5 @@ impl Services {
     }
 }
 
-/// A guest must not fill the host with processes.
+/// Limits the number of service processes that a guest can start on the host.
 const RUNNING_MAX: usize = 256;

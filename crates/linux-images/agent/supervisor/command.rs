@@ -8,10 +8,10 @@ use super::processes::{self, Leader};
 use super::streams::{Input, Output};
 use crate::linux::*;
 
-/// The interval at which processes that are no children are looked for.
+/// The polling interval for processes that are not children of the supervisor.
 const POLL_INTERVAL_MS: i64 = 20;
 const FILTER_TIMEOUT_MS: i64 = 10_000;
-/// For leftover processes, after SIGTERM and again after SIGKILL.
+/// How long leftover processes get to exit, after SIGTERM and again after SIGKILL.
 const EXIT_TIMEOUT_MS: i64 = 1000;
 const PIPE_CAPACITY: usize = 64 << 10;
 /// A shell's exit code for a program that it cannot start.
@@ -21,7 +21,7 @@ pub struct Command<'a> {
     ports: &'a Ports,
     /// The control port, until it hangs up.
     requests: Fd,
-    /// Readable after SIGCHLD. Negative without `CONFIG_SIGNALFD`.
+    /// A signalfd for SIGCHLD, or negative if the kernel lacks `CONFIG_SIGNALFD`.
     children: Fd,
     kernel_log: Result<Fd>,
     input: Input,
@@ -31,7 +31,7 @@ pub struct Command<'a> {
     buffer: &'static mut [u8],
     leader: Leader,
     code: Option<i32>,
-    /// The host has sent a signal, and the grace period lasts.
+    /// The host has sent a signal, and the grace period has not ended yet.
     is_signalled: bool,
 }
 
@@ -149,7 +149,7 @@ impl<'a> Command<'a> {
                 let line = Text::of(format_args!(
                     "softmetal: ending {name}, whose output may be unfinished: wait for it\n"
                 ));
-                // Not through the pipe, which may be full.
+                // Bypass the pipe, which may be full.
                 let stream = if self.streams[2] == self.streams[1] {
                     1
                 } else {

@@ -4,11 +4,11 @@ use super::ports::Ports;
 use crate::linux::*;
 
 const POLL_INTERVAL_MS: i64 = 20;
-/// For connections that have sent all their data, and only await the end of the handshake.
+/// The timeout for connections that have sent all data and only await the closing handshake.
 const CLOSE_TIMEOUT_MS: i64 = 2000;
-/// For peers that accept no more data.
+/// The timeout for peers that accept no more data.
 const STALL_TIMEOUT_MS: i64 = 10_000;
-/// About 100,000 sockets.
+/// The maximum size of the socket table: about 100,000 sockets.
 const TABLE_MAX: usize = 16 << 20;
 
 /// Waits as long as the peers accept data, and reports a loss to the host.

@@ -5,13 +5,13 @@ use core::fmt::Arguments;
 
 use crate::linux::*;
 
-/// `Streams::PIECE`.
+/// The maximum chunk size, which equals the host's `Streams::PIECE`.
 pub const CHUNK_MAX: usize = 32 << 10;
 pub const CONSOLE: Fd = 1;
 
 pub struct Ports {
     pub control: Fd,
-    /// For stdin, stdout and stderr, unless the command uses the console.
+    /// The ports for stdin, stdout and stderr, unless the command uses the console.
     pub streams: Option<[Fd; 3]>,
 }
 
@@ -34,12 +34,12 @@ impl Ports {
         Ok(Self { control, streams })
     }
 
-    /// The host fails a run whose exit code does not arrive.
+    /// Sends a line on the control port. The host fails a run whose exit code does not arrive.
     pub fn report(&self, line: Arguments<'_>) {
         let _ = write_all(self.control, Text::of(format_args!("{line}\n")).as_bytes());
     }
 
-    /// Returns the plan's length. Its last chunk is the first that is not full.
+    /// Reads the plan, which ends with the first short chunk, and returns its length.
     pub fn receive_plan(&self, buffer: &mut [u8]) -> Result<usize> {
         let mut total = 0;
         loop {
@@ -63,7 +63,7 @@ impl Ports {
         Ok(())
     }
 
-    /// Waits until the host has all that was written.
+    /// Waits until the host has received all output.
     pub fn drain(&self) {
         let streams = self.streams.into_iter().flatten();
         streams.chain([CONSOLE, self.control]).for_each(drain);

@@ -13,7 +13,7 @@ const TICK_MS: i64 = 10;
 /// The command's first process.
 #[derive(Clone, Copy, Default)]
 pub struct Leader {
-    /// Zero in that process itself.
+    /// The process ID, or zero in the leader itself.
     pub pid: i64,
     start_tick: i64,
 }
@@ -25,7 +25,7 @@ impl Leader {
     }
 }
 
-/// Calls `visit` with the ID and group of each live process since `leader`.
+/// Calls `visit` with the ID and group of each live process started since `leader`.
 pub fn for_each(leader: Leader, mut visit: impl FnMut(i64, i64)) {
     // Lower IDs are reused after a wrap or a write to `ns_last_pid`. Most are kernel threads, which
     // `getpgid` rules out much faster than `/proc`. `tgkill` rules out a process's other threads.
@@ -47,7 +47,7 @@ pub fn for_each(leader: Leader, mut visit: impl FnMut(i64, i64)) {
     });
 }
 
-/// Returns whether there is any such process.
+/// Sends the signal to every process of the command. Returns `false` if none is left.
 pub fn signal_all(leader: Leader, signal: i64) -> bool {
     let mut is_any_left = false;
     for_each(leader, |pid, _| {
@@ -68,8 +68,8 @@ fn group_if_live(pid: i64, since_tick: i64) -> Option<i64> {
     (!is_dead && !is_system && field(22)? >= since_tick).then_some(group)
 }
 
-/// A filter, as in `exec > >(tee log)`, outlives the command, and has the last of its output. It is
-/// a process whose input is a pipe without writers, other than the command's own `input`.
+/// Finds an output filter, as in `exec > >(tee log)`, that has outlived the command: a process
+/// whose stdin is a pipe without writers, other than the command's own `input`.
 pub fn find_filter(leader: Leader, input: Fd) -> Option<i64> {
     let mut filter = None;
     for_each(leader, |pid, _| {

@@ -12,7 +12,7 @@ const SHELL: [&CStr; 4] = [c"/bin/sh", c"-c", c"exec \"$@\"", c"sh"];
 /// More than the kernel and init pass on.
 const INHERITED_MAX: usize = 64;
 
-/// The environment of the next program. It has all its memory before any resource limit applies.
+/// The next program's environment. Its memory is allocated before any resource limit applies.
 pub struct Environment {
     inherited: [Option<&'static CStr>; INHERITED_MAX],
     pointers: &'static mut [[u8; 8]],
@@ -29,7 +29,7 @@ impl Environment {
         })
     }
 
-    /// `variable` is a field of the plan.
+    /// Applies `variable`, a field of the plan: sets `NAME=VALUE`, or removes `NAME`.
     pub fn set(&mut self, variable: &[u8]) {
         let name = variable
             .split(|&byte| byte == b'=')
@@ -46,7 +46,7 @@ impl Environment {
         }
     }
 
-    /// Returns only after a failure.
+    /// Executes the program that `fields` describe. Returns only on failure.
     pub fn execute(&mut self, mut fields: Fields<'_>) -> Result<()> {
         self.push(self.inherited.into_iter().flatten().map(Argument::register));
         self.push([0]);

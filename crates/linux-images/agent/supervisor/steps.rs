@@ -38,7 +38,7 @@ impl<'a> Iterator for Steps<'a> {
 pub struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
-    /// A number, or the address of bytes.
+    /// Reads the next field as a number. A byte string yields its address.
     pub fn number(&mut self) -> i64 {
         self.field().unwrap_or_default().0
     }

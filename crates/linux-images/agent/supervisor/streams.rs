@@ -21,7 +21,7 @@ impl Output {
         last_byte: 0,
     };
 
-    /// Returns the command's end.
+    /// Connects a new pipe to `port`, and returns the command's end of it.
     pub fn connect(&mut self, port: Fd) -> Result<Fd> {
         let [reader, writer] = pipe()?;
         syscall!(FCNTL, reader, F_SETFL, O_NONBLOCK)?;
@@ -33,7 +33,7 @@ impl Output {
         [self.pipe as i32, POLLIN]
     }
 
-    /// Returns whether there was any output.
+    /// Copies pending output to the port. Returns whether there was any.
     pub fn copy(&mut self, buffer: &mut [u8]) -> bool {
         let length = buffer.len() as i64;
         match syscall!(READ, self.pipe, &mut *buffer, length) {
@@ -58,7 +58,7 @@ impl Output {
         write_all(self.port, &bytes[sent..])
     }
 
-    /// The command's next write gets SIGPIPE.
+    /// Closes the pipe, so that the command's next write gets SIGPIPE.
     pub fn close(&mut self) {
         close(core::mem::replace(&mut self.pipe, CLOSED));
     }
@@ -81,7 +81,7 @@ impl Input {
         })
     }
 
-    /// Returns the command's end.
+    /// Connects a new pipe to `port`, and returns the command's end of it.
     pub fn connect(&mut self, port: Fd, ports: &Ports) -> Result<Fd> {
         let [reader, writer] = pipe()?;
         syscall!(FCNTL, writer, F_SETFL, O_NONBLOCK)?;

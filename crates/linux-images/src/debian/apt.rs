@@ -45,7 +45,7 @@ impl Apt {
         })
     }
 
-    /// For the packages of another architecture, which have their own index and cache.
+    /// Opens apt for another architecture, with a separate index and cache.
     pub(super) fn foreign(cache: &Path, architecture: &'static str) -> Result<Self> {
         let cache = cache.join(architecture);
         fs::create_dir_all(&cache).at(&cache)?;
@@ -57,7 +57,7 @@ impl Apt {
         Ok(apt)
     }
 
-    /// For the packages of one line of `sources.list`, which have their own index and cache.
+    /// Opens apt for one line of `sources.list`, with a separate index and cache.
     pub(super) fn with_source(cache: PathBuf, source: String) -> Result<Self> {
         let mut apt = Self::new(cache)?;
         let path = apt.cache.join(SOURCES);
@@ -354,8 +354,9 @@ const APT_CACHES: [(&str, &str); 2] = [
     ("srcpkgcache", "srcpkgcache.bin"),
 ];
 
-/// Other distributions have apt without sources, or an `apt-get` that wraps their own tool. A
-/// positive answer is cached, because the query would delay each start.
+/// Whether apt has package sources. Other distributions have apt without sources, or an `apt-get`
+/// that wraps their own tool. A positive answer is cached, because the query would delay each
+/// start.
 pub(super) fn has_sources() -> bool {
     let Ok(mut apt) = programs::command("apt-get") else {
         return false;

@@ -39,8 +39,8 @@ pub(super) fn named_by(metas: &[&str], output: &str) -> Vec<String> {
     Vec::new()
 }
 
-/// The images among the names of packages, except those whose separate modules are missing.
-/// Backports keeps a superseded kernel's signed packages after it has removed the modules.
+/// Selects the kernel images from a list of package names, skipping those whose module package is
+/// missing. Backports keeps a superseded kernel's signed packages after it has removed the modules.
 pub(super) fn complete_images(names: &str) -> Vec<&str> {
     let all: HashSet<_> = names.lines().collect();
     let is_complete = |release: &str| {
@@ -53,7 +53,7 @@ pub(super) fn complete_images(names: &str) -> Vec<&str> {
         .collect()
 }
 
-/// The newest image of a version, such as 6.1, among the names of packages.
+/// Selects the newest kernel image of a version, such as 6.1, from a list of package names.
 pub(super) fn of_version<'a>(
     version: &str,
     cloud_flavour: bool,
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn debian_14_has_the_kernel_and_its_modules_apart() {
+    fn debian_14_has_separate_kernel_and_module_packages() {
         let output = "linux-image-amd64\n  Depends: linux-base-amd64\n  Depends: linux-image-7.2-amd64\n\
                       linux-base-amd64\n  Depends: linux-base-7.2-amd64\n\
                       linux-image-7.2-amd64\n  Depends: <linux-initramfs-tool>\n    dracut\n  Depends: linux-base-7.2-amd64\n  \
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn ubuntu_has_other_names() {
+    fn ubuntu_kernel_package_names_are_recognized() {
         let output = "linux-image-generic\n  Depends: linux-image-6.8.0-31-generic\n  \
                       Depends: linux-modules-extra-6.8.0-31-generic\n  Depends: linux-firmware\n\
                       linux-image-6.8.0-31-generic\n  Depends: linux-modules-6.8.0-31-generic\n";

@@ -28,7 +28,7 @@ const NOT_INDEXED: [&str; 8] = [
     "sound/pci",
     "sound/soc",
 ];
-/// Changes whenever the content of an index does.
+/// The index format's version. Increment it whenever the index's contents change.
 const FORMAT: u32 = 1;
 /// Lines of `PATH MAJOR MINOR`.
 const DEVICES: &str = "devices";

@@ -90,7 +90,7 @@ impl Modules {
     }
 }
 
-/// The relative path of each module, followed by a zero.
+/// Lists the relative path of each module, NUL-terminated.
 fn list(tree: &Path) -> Result<String> {
     let mut listing = String::new();
     let mut skipped = SkippedFiles::default();

@@ -9,11 +9,13 @@ use super::{Files, busybox, kernel_in};
 use crate::output::{complain, say};
 use crate::{Flavour, Net, Result, cache};
 
-/// An offline host would otherwise wait for apt in each run.
+/// How long to skip a kernel that was unavailable, so that an offline host does not wait for apt in
+/// each run.
 const RETRY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// Like [`obtain_version`](super::obtain_version), from the host's own sources. If they lack
-/// `version` or its download fails, says so and acts like [`obtain`](super::obtain) for a day.
+/// `version` or its download fails, prints a notice and acts like [`obtain`](super::obtain) for a
+/// day.
 ///
 /// # Errors
 ///
@@ -49,7 +51,7 @@ fn prefer<T>(
         Ok(None) => "apt's sources lack it".to_owned(),
         Err(error) => error.to_string(),
     };
-    // A host without any kernel gets no note, and so has the wanted one once it is online.
+    // If the fallback fails too, write no note, so that the next run retries the preferred kernel.
     let found = fallback()?;
     let message =
         format!("package: using the distribution's kernel instead of {version}: {reason}");
@@ -57,7 +59,7 @@ fn prefer<T>(
         true => say(&message),
         false => complain(&message),
     }
-    // Without the note, the next run only tries again.
+    // Best effort: without the note, the next run merely retries.
     let _ = fs::write(note, message);
     Ok(found)
 }

@@ -11,7 +11,7 @@ use crate::{Error, Flavour, Result, cache};
 /// The version that stands for the newest kernel of Debian unstable.
 pub const LATEST: &str = "latest";
 
-/// In the order of the search. Code names would need an update with each release.
+/// The suites in search order. Code names would need an update with each release.
 const SUITES: [&str; 6] = [
     "stable",
     "unstable",

@@ -82,7 +82,7 @@ impl Caller {
         self
     }
 
-    /// Adds the steps that set everything but the groups.
+    /// Adds plan steps that apply all attributes except the supplementary groups.
     pub(super) fn apply(&self, plan: &mut Plan) {
         if let Some(files) = self.nr_open {
             plan.append("/proc/sys/fs/nr_open", 0, &files.to_string());

@@ -97,7 +97,8 @@ impl RamDisk<'_> {
         let virtio_fs = self.virtio_fs_mount_points();
         let virtio_fs: Vec<_> = virtio_fs.iter().map(|path| quoted(path)).collect();
         let script = streams.script(self.is_full(), &virtio_fs);
-        // The agent is no leftover of the commands. Other guests' digests depend on the plain text.
+        // The agent must not be killed as a leftover process. Guests without it need the unchanged
+        // script, because their digests depend on it.
         match self.share_agent {
             true => script.replace("$name in ''", &format!("$name in /{AGENT_PATH}* | ''")),
             false => script,

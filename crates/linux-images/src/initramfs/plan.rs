@@ -5,7 +5,7 @@ pub(super) mod code;
 
 use super::CANNOT;
 
-/// The guest's numbers, which do not depend on the host.
+/// x86-64 Linux system call numbers, independent of the host's architecture.
 #[derive(Clone, Copy)]
 pub(super) enum Call {
     Write = 1,
@@ -41,7 +41,7 @@ pub(super) enum Field<'a> {
 
 use Field::{Bytes, Number, Text};
 
-/// As in a shell script, a step that fails does not end the plan.
+/// An encoded list of steps. As in a shell script, a failed step does not end the plan.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Plan {
     pub(super) bytes: Vec<u8>,
@@ -65,13 +65,13 @@ impl Plan {
         self
     }
 
-    /// A shell's `&&`.
+    /// Makes the next step conditional on the previous one's success, like a shell's `&&`.
     pub(super) fn and(&mut self) -> &mut Self {
         self.condition = Some(code::AFTER_SUCCESS);
         self
     }
 
-    /// A shell's `||`.
+    /// Makes the next step conditional on the previous one's failure, like a shell's `||`.
     pub(super) fn or(&mut self) -> &mut Self {
         self.condition = Some(code::AFTER_FAILURE);
         self

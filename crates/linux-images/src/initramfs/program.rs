@@ -24,7 +24,8 @@ impl Program {
     /// the variable.
     pub const DIRECTORIES: [&str; 2] = ["TMPDIR", "XDG_RUNTIME_DIR"];
 
-    /// The first argument is searched in `PATH`. Of two variables with one name, the later applies.
+    /// Describes a program. The first argument is looked up in `PATH`. If a variable is given
+    /// twice, the later value applies.
     #[must_use]
     pub fn new(
         arguments: Vec<OsString>,
@@ -71,7 +72,7 @@ impl Program {
         plan.step(code::EXECUTE, &fields);
     }
 
-    /// The places where the program may be.
+    /// The candidate paths of the program.
     fn paths(&self) -> Vec<OsString> {
         let program = self.arguments.first().cloned().unwrap_or_default();
         if program.as_encoded_bytes().contains(&b'/') {

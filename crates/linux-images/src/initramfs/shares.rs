@@ -28,7 +28,7 @@ impl RamDisk<'_> {
         Some(command)
     }
 
-    /// The same for a shell.
+    /// Returns the shell command that starts the agent.
     pub(super) fn start_share_agent(&self) -> Option<String> {
         let words = self.share_agent_command()?.into_iter();
         let command: String = words.map(|word| quoted(&word) + " ").collect();
@@ -65,7 +65,7 @@ impl HostFiles {
         all
     }
 
-    /// Returns commands that mount them.
+    /// Returns the commands that mount all shares.
     pub(super) fn mounts(&self, disk: &RamDisk<'_>) -> String {
         let mount = match disk.virtio_fs {
             true => "mount -t virtiofs".to_owned(),

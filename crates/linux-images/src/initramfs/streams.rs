@@ -216,7 +216,8 @@ exec 8> /dev/ttyS3
     done 2> /dev/null
 ) < /dev/ttyS3 & readers=$!
 ";
-/// A signal changes the state of a waiting thread from `S` to `D`.
+/// Handles the host's virtio-fs requests. A signal changes the state of a waiting thread from `S`
+/// to `D`.
 const VIRTIO_FS_REQUESTS: &str = "            sync) sync; echo flushed ;;
             refresh) eval \"share=\\${$number}\"; true < \"$share/$id\" ;;
             waiter) read -r state < /proc/$number/stat &&
@@ -235,7 +236,8 @@ const VIRTIO_FS_AGENT: &str = "\
     done
 ) < /dev/ttyS3 > /dev/ttyS3 2> /dev/null & readers=$!
 ";
-/// In a subshell, because a session leader would make the port its controlling terminal.
+/// Sets the clock from the host. It runs in a subshell, because a session leader would make the
+/// port its controlling terminal.
 const SET_TIME: &str = "\
 (
     echo time-request && read -r now && [ $now != none ] && exec date -s @$now +time-set
@@ -254,10 +256,10 @@ echo started > /dev/ttyS3
 if [ -n \"$early\" ]; then (exit 130); else /etc/run; fi
 code=$?
 ";
-/// `stty` waits for pending output. SIGTTOU is ignored because a killed shell may have left one of
-/// its jobs in the foreground.
+/// Drains the console: `stty` waits for pending output. SIGTTOU is ignored because a killed shell
+/// may have left one of its jobs in the foreground.
 const DRAIN_CONSOLE: &str = "trap '' TTOU\nstty cs8\n";
-/// The kernel logs these events below the level that a quiet console shows.
+/// Reports causes of failure that the kernel logs below the level that a quiet console shows.
 const REPORT_CAUSES: &str = "\
 log=$(dmesg -r)
 case $log in *'trap invalid opcode'*) echo illegal > /dev/ttyS3 ;; esac

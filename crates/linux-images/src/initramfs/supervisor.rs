@@ -1,6 +1,6 @@
 //! The plan for the agent that mounts shared directories, starts the commands, passes the host's
-//! signals on, and reports their end. It replaces the scripts of the other guests, which must keep
-//! their bytes.
+//! signals on, and reports their end. Guests without a supervisor use shell scripts instead, whose
+//! bytes must not change.
 
 use std::io;
 
@@ -189,7 +189,8 @@ impl RamDisk<'_> {
         }
         let mut script = self.script(commands);
         if self.user.is_none() && !exports.is_empty() {
-            // In place of the first line, since a shell's messages have line numbers.
+            // Replace the first line instead of adding one, to keep the line numbers in the shell's
+            // messages.
             script = script.replacen("#!/bin/sh\n", &exports, 1);
         }
         if self.direct_program.is_none() || self.user.is_some() {

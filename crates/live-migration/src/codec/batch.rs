@@ -1,4 +1,4 @@
-//! The reader's side of a batch.
+//! Decodes and validates a batch of pages.
 
 use super::{Form, delta};
 use crate::wire::get_varint;
@@ -127,8 +127,8 @@ impl<'a> PageBatch<'a> {
         Ok(batch)
     }
 
-    /// The number and the pages of a batch of raw pages in one range; `records` is the payload
-    /// without the data.
+    /// Returns the batch number and page range of a batch that is a single range of raw pages.
+    /// `records` is the payload without the page data.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
     pub(crate) fn of_one_range(records: &[u8]) -> Option<(u32, PageRange)> {
         let (rest, length) = records.split_last_chunk()?;
@@ -237,7 +237,7 @@ impl<'a> PageBatch<'a> {
     }
 }
 
-/// Pages of one form that follow one another.
+/// Consecutive pages with the same encoding.
 #[derive(Clone, Copy)]
 struct Run {
     first: u64,

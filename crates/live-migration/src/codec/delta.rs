@@ -6,7 +6,8 @@ use twox_hash::XxHash3_64;
 
 use crate::wire::{get_varint, put_varint};
 
-/// The latest sent versions of pages, as far as they fit: the versions that the other side has.
+/// A bounded cache of the last version of each page that was sent, and that the destination
+/// therefore holds.
 #[derive(Clone, Debug)]
 pub struct DeltaCache {
     pages: HashMap<u64, Box<[u8]>>,

@@ -1,4 +1,4 @@
-//! The writer's side of a batch.
+//! Encodes a batch of pages.
 
 use std::hash::Hasher;
 
@@ -37,7 +37,7 @@ pub struct PageEncoder {
 }
 
 impl PageEncoder {
-    /// Sends pages raw, or as zero.
+    /// Creates an encoder that only elides zero pages, and sends all others raw.
     pub fn new(layout: &Layout) -> Self {
         Self {
             page_size: usize::try_from(layout.page_size).expect("at most 2 MiB"),
@@ -49,7 +49,7 @@ impl PageEncoder {
         }
     }
 
-    /// Sends pages as `config` specifies, over a connection with `channels` channels.
+    /// Creates an encoder as `config` specifies, for a connection with `channels` channels.
     pub fn of(config: &Config, layout: &Layout, channels: u16) -> Self {
         let mut encoder = Self::new(layout);
         if config.delta_pages > 0 && channels == 1 {
@@ -77,14 +77,14 @@ impl PageEncoder {
         self
     }
 
-    /// Forgets the versions that the destination has.
+    /// Clears the delta cache.
     pub fn reset(&mut self) {
         if let Some(cache) = &mut self.cache {
             cache.clear();
         }
     }
 
-    /// The frame with the pages of `batch`; `read` copies each of them from the guest's memory.
+    /// Encodes `batch` as a frame. `read` copies each page from guest memory.
     ///
     /// # Panics
     ///
@@ -129,9 +129,9 @@ impl PageEncoder {
         self.cache.is_none() && self.compress.is_none()
     }
 
-    /// The parts of the frame before and after the raw pages of `batch`, for pages that are not
-    /// written meanwhile: they can be sent directly from guest memory. `read` copies a page for
-    /// inspection. Also returns the pages to send, in this order.
+    /// Builds the frame's header and trailer, so that the raw pages of `batch` can be sent directly
+    /// from guest memory. The pages must not change meanwhile. `read` copies a page for inspection.
+    /// Also returns the pages to send, in this order.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
     pub(crate) fn frame_around(
         &mut self,
@@ -185,7 +185,7 @@ impl PageEncoder {
     }
 }
 
-/// Writes the shortest form of the page in `space` to its beginning, and returns that form and its
+/// Encodes the page in `space` in place, in its shortest form, and returns that form and its
 /// length.
 fn shorten(
     page: u64,
@@ -199,7 +199,7 @@ fn shorten(
     let mut form = if zero { Form::Zero } else { Form::Raw };
     packed.clear();
     if let Some(cache) = cache.filter(|_| delta) {
-        // Only if it saves half of the page is a delta worth the destination's work.
+        // A delta is worth decoding only if it saves at least half of the page.
         let old = cache.get(page).filter(|_| !zero);
         if old.is_some_and(|old| delta::encode(old, space, space.len() / 2, packed)) {
             form = Form::Delta;

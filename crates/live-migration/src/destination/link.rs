@@ -5,7 +5,7 @@ use crate::wire::{Features, Hello, Holds, Refusal, SetPart, VERSION};
 use crate::{Failure, LinkError, Message};
 
 impl Destination {
-    /// A source opens a connection.
+    /// Handles the handshake of a new connection from a source.
     pub(super) fn handle_hello(
         &mut self,
         hello: &Hello,
@@ -26,9 +26,9 @@ impl Destination {
         self.is_awaited = hello.features.has(Features::PREPARED_AHEAD);
         self.connected = true;
         let holds = match self.phase {
-            // A source that has sent pages has received an answer to its handshake, and knows that
-            // this side began with nothing. Without pages, it may still rely on an earlier
-            // destination, which this one has replaced.
+            // A source that has sent pages has completed a handshake with this destination, and
+            // knows that it started empty. A source that has sent none may still assume the state
+            // of an earlier destination, which this one has replaced.
             DestinationPhase::Receiving if !self.has_pages => Holds::Nothing,
             DestinationPhase::Receiving | DestinationPhase::Loading => Holds::Pages,
             DestinationPhase::Prepared | DestinationPhase::Fencing => Holds::Prepared,
@@ -83,7 +83,8 @@ impl Destination {
         out.push(DestinationAction::Close(error));
     }
 
-    /// Ends the migration, unless the guest runs here or was given to this side: it never will.
+    /// Fails the migration for good, unless the guest already runs here or was handed over to this
+    /// side.
     pub(super) fn give_up(&mut self, failure: Failure, out: &mut Vec<DestinationAction>) {
         let given = matches!(
             self.phase,

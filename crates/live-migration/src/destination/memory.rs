@@ -65,8 +65,8 @@ impl Destination {
         }
     }
 
-    /// The source has sent the set of missing pages. A device from an earlier load that waits for
-    /// one still waits.
+    /// Handles the complete set of missing pages from the source. A device from an earlier load
+    /// that waits for one of them keeps waiting.
     pub(super) fn discard(&mut self, out: &mut Vec<DestinationAction>) {
         if !self.missing.is_empty() {
             out.push(DestinationAction::Discard);

@@ -4,7 +4,8 @@ use super::{Destination, DestinationAction, DestinationPhase};
 use crate::{Failure, LinkError, Message, section};
 
 impl Destination {
-    /// The guest is paused at the source: data from an earlier pause is void.
+    /// Handles the source's notice that the guest is paused, and discards the data of any earlier
+    /// pause.
     pub(super) fn switch(&mut self) -> Result<(), LinkError> {
         match self.phase {
             DestinationPhase::Receiving | DestinationPhase::Prepared => {}
@@ -78,7 +79,7 @@ impl Destination {
         }
     }
 
-    /// The source has handed the guest over.
+    /// Handles the source's commit, which hands the guest over to this side.
     pub(super) fn committed(&mut self, out: &mut Vec<DestinationAction>) -> Result<(), LinkError> {
         match self.phase {
             DestinationPhase::Prepared if self.fence || self.takes_over => {

@@ -32,7 +32,7 @@ impl fmt::Debug for Channel {
 }
 
 impl Channel {
-    /// Any stream. `close` must end one direction or both, and make a waiting read return.
+    /// Wraps any stream. `close` must shut down one or both directions, and unblock a pending read.
     pub fn new(
         reader: impl Read + Send + 'static,
         writer: impl Write + Send + 'static,
@@ -66,7 +66,7 @@ impl Channel {
         Ok(Self { socket, ..channel })
     }
 
-    /// The time limit of a read, if this is a socket. `None` for no limit.
+    /// Sets the read timeout, if this is a socket. `None` disables it.
     pub(super) fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         if let Some(socket) = &self.socket {
             sockopt::set_socket_timeout(socket, Timeout::Recv, timeout)?;
@@ -87,5 +87,5 @@ impl Channel {
 
 /// The time without an answer after which a TCP connection is closed.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time limit for the first message after a connection by a socket.
+/// The timeout for the first message on a new socket.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -20,7 +20,7 @@ pub(super) struct Memory {
     touched: Mutex<PageSet>,
     /// Set once pages are missing.
     faults: Mutex<Option<Arc<Faults>>>,
-    /// Pages that have not arrived yet, and the one that is likely to be next.
+    /// The pages that have not arrived yet, and the one expected next.
     due: Mutex<(PageSet, u64)>,
 }
 
@@ -64,7 +64,8 @@ impl Memory {
         socket::receive(socket, &self.ram, pages, sum)
     }
 
-    /// The bytes that were read to these pages by a wrong guess, to be written to the right place.
+    /// Returns the bytes that were received into these pages after a misprediction, so that they
+    /// can be written to the right place.
     pub(super) fn misplaced(&self, pages: PageRange) -> Vec<u8> {
         let mut bytes = vec![0; self.page_size * pages.count as usize];
         let places = pages.pages().zip(bytes.chunks_mut(self.page_size));
@@ -82,8 +83,8 @@ impl Memory {
         }
     }
 
-    /// Makes threads wait that access a page of `missing`. Returns the source of fault events, if
-    /// there was none before.
+    /// Makes accesses to the pages in `missing` block until they arrive. The first call returns the
+    /// source of fault events.
     pub(super) fn discard(&self, missing: &PageSet) -> io::Result<Option<Arc<Faults>>> {
         let mut faults = lock(&self.faults);
         let watched = match &*faults {
@@ -110,7 +111,7 @@ impl Memory {
         }
     }
 
-    /// No page is missing any more, or no further one will arrive.
+    /// Stops handling page faults, because all pages have arrived or no more will.
     pub(super) fn stop_watching(&self) -> io::Result<()> {
         match lock(&self.faults).take() {
             Some(faults) => faults.stop(),
@@ -118,8 +119,8 @@ impl Memory {
         }
     }
 
-    /// Writes the pages of a batch that are in `wanted`. Without `replace`, pages with contents are
-    /// unchanged.
+    /// Writes the pages of a batch that are in `wanted`. Without `replace`, pages that are already
+    /// present stay unchanged.
     pub(super) fn write(
         &self,
         batch: &PageBatch<'_>,
@@ -186,7 +187,7 @@ impl Memory {
         Ok(())
     }
 
-    /// New memory is already zero, and no pages need to be allocated for it.
+    /// Zeroes pages. Untouched memory is already zero, and is skipped so that it stays unallocated.
     fn put_zeros(&self, pages: PageRange, scratch: &mut [u8]) {
         let touched = lock(&self.touched);
         let mut old = touched.at_or_after(pages.first);
@@ -197,7 +198,7 @@ impl Memory {
         }
     }
 
-    /// Sets the contents of pages, some of which may already have contents.
+    /// Fills pages, some of which may already be present.
     fn place(
         &self,
         mut page: u64,
@@ -209,7 +210,7 @@ impl Memory {
             let placed = faults.place(page, bytes)?;
             bytes = &bytes[placed * self.page_size..];
             page += placed as u64;
-            // The next page already has contents.
+            // The next page is already present.
             if let Some((old, rest)) = bytes.split_at_checked(self.page_size) {
                 if replace {
                     self.ram.write(page, old);

@@ -28,7 +28,7 @@ pub trait DestinationVmm: Send + Sync + 'static {
     /// connection is lost meanwhile, memory changes during the call, its result is ignored, and it
     /// will be called again.
     fn load(&self, state: Vec<Section>) -> bool;
-    /// The guest still runs at the source; the data is that of
+    /// Prepare for the guest while it still runs at the source, using the data from
     /// [`SourceVmm::ahead`](super::SourceVmm::ahead). This is called on a thread of its own for
     /// each connection, while memory is being received; [`load`](Self::load) does not wait for it.
     /// A source [with preparation](super::Sender::with_preparation) leaves the guest running until
@@ -43,17 +43,17 @@ pub trait DestinationVmm: Send + Sync + 'static {
     fn take_over(&self) -> bool {
         true
     }
-    /// The data that [`SourceVmm::arrivals`](super::SourceVmm::arrivals) has sent, if there was
-    /// any. This is called before [`take_over`](Self::take_over), and before any other data reaches
-    /// the guest here.
+    /// Accept the input that [`SourceVmm::arrivals`](super::SourceVmm::arrivals) collected while
+    /// the guest was paused, if any. This is called before [`take_over`](Self::take_over), and
+    /// before any other data reaches the guest here.
     fn arrived(&self, _arrivals: Vec<u8>) {}
-    /// Test and set: whether the guest belongs to this side. Only called if the source uses a
-    /// fence.
+    /// Ask the fence, an atomic test-and-set, whether this side gets the guest. Only called if the
+    /// source uses a fence.
     fn ask_fence(&self) -> bool {
         false
     }
-    /// The guest, or a device that is being loaded, waits for this page until the source has sent
-    /// it.
+    /// Called when the guest, or a device that is being loaded, blocks on a page that has not
+    /// arrived.
     fn waits_for(&self, _page: u64) {}
 }
 
@@ -92,9 +92,9 @@ impl Link {
 }
 
 impl<V: DestinationVmm> Receiver<V> {
-    /// Waits for a source with equal memory and machine. The contents of `ram` will be overwritten,
-    /// and from now on only this receiver may write to it. Memory that was populated before
-    /// receives pages faster.
+    /// Creates a receiver for a source with the same memory layout and machine. The contents of
+    /// `ram` will be overwritten, and from now on only this receiver may write to it. Memory that
+    /// was populated before receives pages faster.
     ///
     /// If the kernel does not permit this user to use userfaultfd, a source that requires
     /// [`Features::POST_COPY`] is rejected.
@@ -133,8 +133,8 @@ impl<V: DestinationVmm> Receiver<V> {
         self.0.act(DestinationEvent::Cancel, Pages::None);
     }
 
-    /// An operator decides which side the guest belongs to, if the source is lost permanently: see
-    /// [`DestinationEvent::Fence`].
+    /// Applies an operator's decision on which side owns the guest, if the source is lost
+    /// permanently: see [`DestinationEvent::Fence`].
     pub fn decide(&self, is_ours: bool) {
         self.0.act(DestinationEvent::Fence(is_ours), Pages::None);
     }
@@ -358,7 +358,7 @@ impl<V: DestinationVmm> Shared<V> {
         Ok(())
     }
 
-    /// Lets a separate thread determine an event for the state machine.
+    /// Runs `find` on a separate thread, and passes the resulting event to the state machine.
     fn answer(self: &Arc<Self>, find: impl FnOnce(&Self) -> DestinationEvent + Send + 'static) {
         let shared = Arc::clone(self);
         std::thread::spawn(move || {
@@ -385,7 +385,7 @@ impl<V: DestinationVmm> Shared<V> {
         })
     }
 
-    /// Reports to the state machine which pages are waited for, until none is missing.
+    /// Reports page faults to the state machine until no page is missing.
     fn watch(self: &Arc<Self>, faults: &Faults) {
         while let Ok(Some(pages)) = faults.wait() {
             for page in pages {
@@ -484,7 +484,7 @@ impl<V: DestinationVmm> Shared<V> {
         Ok(())
     }
 
-    /// Reports the time to the state machine, until the connection is over.
+    /// Sends timer ticks to the state machine until the connection ends.
     fn run_timer(self: &Arc<Self>, is_over: &mpsc::Receiver<()>) {
         loop {
             let deadline = lock(&self.destination).next_deadline();

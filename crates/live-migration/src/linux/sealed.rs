@@ -149,7 +149,7 @@ impl Reader {
     /// Decrypts the next record. Returns `false` at the end of the stream.
     fn next(&mut self) -> io::Result<bool> {
         let mut length = [0; 2];
-        // An end within a record is an error, as within a frame.
+        // EOF inside a record is an error, as it is inside a frame.
         if self.stream.read(&mut length[..1])? == 0 {
             return Ok(false);
         }

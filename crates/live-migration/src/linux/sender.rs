@@ -23,9 +23,9 @@ pub trait SourceVmm: Send {
     fn track_dirty(&mut self) -> io::Result<()>;
     /// The pages that were written since the last call.
     fn read_dirty(&mut self) -> io::Result<PageSet>;
-    /// Data by which the destination's VMM can [prepare](super::DestinationVmm::prepare) while the
-    /// guest still runs here. Called once for each connection, unless the guest is paused
-    /// immediately.
+    /// Return the data with which the destination's VMM can
+    /// [prepare](super::DestinationVmm::prepare) while the guest still runs here. Called once for
+    /// each connection, unless the guest is paused immediately.
     fn ahead(&mut self) -> Vec<Section> {
         Vec::new()
     }
@@ -39,10 +39,10 @@ pub trait SourceVmm: Send {
     fn pause(&mut self) -> io::Result<Vec<Section>>;
     /// Run the guest again, with all resources that [`give_away`](Self::give_away) released.
     fn resume(&mut self);
-    /// From now on the paused guest belongs to the destination: release the resources that only one
-    /// side can have, such as disks that are written in place. Everything written to them must be
-    /// on the storage since [`pause`](Self::pause). This may be called again after a lost
-    /// connection, and [`resume`](Self::resume) may follow if the destination cannot run the guest.
+    /// Hand the paused guest over to the destination: release exclusive resources, such as disks
+    /// that are written in place. Everything written to them must be on the storage since
+    /// [`pause`](Self::pause). This may be called again after a lost connection, and
+    /// [`resume`](Self::resume) may follow if the destination cannot run the guest.
     fn give_away(&mut self) {}
     /// All data that has reached the guest from outside since [`pause`](Self::pause), such as
     /// network frames. Called after [`give_away`](Self::give_away), with [`Sender::with_arrivals`];
@@ -52,11 +52,12 @@ pub trait SourceVmm: Send {
     }
     /// Throttle the guest's writing by this many thousandths of its time.
     fn throttle(&mut self, _thousandths: u16) {}
-    /// Test and set: whether the guest belongs to this side. Only called with [`Config::fence`].
+    /// Ask the fence, an atomic test-and-set, whether this side keeps the guest. Only called with
+    /// [`Config::fence`].
     fn ask_fence(&mut self) -> bool {
         false
     }
-    /// A round of copying has ended.
+    /// Called at the end of each round of copying.
     fn report(&mut self, _round: Round) {}
 }
 
@@ -81,13 +82,13 @@ struct Shared<V> {
     source: Mutex<Source>,
     vmm: Mutex<Tracked<V>>,
     ram: GuestRam,
-    /// Whether guest memory is not written here: the guest is paused or has moved.
+    /// Whether guest memory can no longer change, because the guest is paused or has moved.
     is_quiescent: AtomicBool,
-    /// Whether data that reaches the paused guest is sent with it.
+    /// Whether input that arrives while the guest is paused is forwarded to the destination.
     arrivals: bool,
     /// Whether memory is copied while the guest runs.
     copies_live: bool,
-    /// How long the guest waits until the destination has prepared, in nanoseconds.
+    /// The maximum wait for the destination's preparation, in nanoseconds.
     preparation: u64,
     clock: Clock,
 }
@@ -114,7 +115,7 @@ impl Control {
         self.send_event(SourceEvent::PostCopyNow);
     }
 
-    /// An operator decides which side the guest belongs to, after a hand-over that was not
+    /// Applies an operator's decision on which side owns the guest, after a hand-over that was not
     /// confirmed: see [`SourceEvent::Fence`].
     pub fn decide(&self, is_ours: bool) {
         self.send_event(SourceEvent::Fence(is_ours));
@@ -156,8 +157,8 @@ impl Link<'_> {
 }
 
 impl<V: SourceVmm> Sender<V> {
-    /// A migration that waits for its first connection. `machine` must be the same number on both
-    /// sides, and `session` a number that no other migration has ever had.
+    /// Creates a sender that waits for its first connection. `machine` must be the same number on
+    /// both sides, and `session` a number that no other migration has ever had.
     pub fn new(
         config: Config,
         ram: GuestRam,
@@ -199,8 +200,8 @@ impl<V: SourceVmm> Sender<V> {
     }
 
     /// Leaves the guest running until [`DestinationVmm::prepare`](super::DestinationVmm::prepare)
-    /// has returned, if [`SourceVmm::ahead`] returned data to prepare by. The delay is limited to
-    /// `most` after the time at which the guest could have moved, plus up to a second.
+    /// has returned, if [`SourceVmm::ahead`] returned any data. The delay is limited to `most`
+    /// after the time at which the guest could have moved, plus up to a second.
     #[must_use]
     pub fn with_preparation(mut self, most: Duration) -> Self {
         self.shared.preparation = nanoseconds(most);
@@ -217,8 +218,8 @@ impl<V: SourceVmm> Sender<V> {
         lock(&self.shared.source).phase()
     }
 
-    /// Why the VMM kept its guest, if [`Failure::Cancelled`](crate::Failure::Cancelled) was not
-    /// requested: the error of the last [`SourceVmm`] operation that failed.
+    /// Takes the error of the last failed [`SourceVmm`] operation. It explains a
+    /// [`Failure::Cancelled`](crate::Failure::Cancelled) that nobody requested.
     pub fn take_error(&mut self) -> Option<io::Error> {
         lock(&self.shared.failed).take()
     }
@@ -288,8 +289,8 @@ impl<V: SourceVmm> Sender<V> {
         self.end()
     }
 
-    /// Waits between connections, for as long as the migration can wait. Call this until another
-    /// connection is possible.
+    /// Waits between connections, and ends the migration if it times out. Call this repeatedly
+    /// until a new connection can be opened.
     pub fn wait(&mut self, time: Duration) -> End {
         let link = Link::none(&self.layout);
         let until = self.shared.clock.now().saturating_add(nanoseconds(time));
@@ -391,7 +392,7 @@ impl<V: SourceVmm> Shared<V> {
             | SourceAction::ReadDirty
             | SourceAction::Pause
             | SourceAction::AskFence => {
-                // A VMM whose operation fails keeps its guest.
+                // If a VMM operation fails, the migration is cancelled and the guest stays here.
                 let answer = lock(&self.vmm).answer(&action, &self.ram);
                 let is_quiescent = matches!(answer, Ok(Some(SourceEvent::Paused { .. })));
                 self.is_quiescent.fetch_or(is_quiescent, Ordering::Release);
@@ -489,7 +490,7 @@ impl<V: SourceVmm> Shared<V> {
         ahead
     }
 
-    /// Reports the time to the state machine, until the connection is over.
+    /// Sends timer ticks to the state machine until the connection ends.
     fn run_timer(&self, is_over: &mpsc::Receiver<()>, link: &Link<'_>) {
         let mut last = false;
         loop {

@@ -5,7 +5,7 @@ use crate::convergence::{Decision, Round, decide, downtime};
 use crate::{Batch, Failure, LinkError, PageRange, PageSet, PostCopy};
 
 impl Source {
-    /// Does everything that is possible now.
+    /// Emits all actions that the current phase and send window allow.
     pub(super) fn make_progress(&mut self, now: u64, out: &mut Vec<SourceAction>) {
         let idle = self.left.is_empty() && self.in_flight.is_empty();
         if self.phase == SourcePhase::Serving && idle {
@@ -59,7 +59,7 @@ impl Source {
         self.cursor = 0;
     }
 
-    /// All pages were sent, and those in `dirty` must be sent again.
+    /// Ends a round in which all pages were sent. Those in `dirty` must be sent again.
     pub(super) fn round_over(&mut self, dirty: &PageSet, now: u64, out: &mut Vec<SourceAction>) {
         self.left.union_with(dirty);
         if self.asked != Some(VmmRequest::Dirty) {
@@ -111,7 +111,7 @@ impl Source {
         }
     }
 
-    /// Pages that are sent before others, as far as they are still to be sent.
+    /// Takes the prioritized pages that have not been sent yet.
     fn take_first(&mut self, most: u32) -> Vec<PageRange> {
         let mut pages = Vec::new();
         while pages.is_empty() && !self.first.is_empty() {
@@ -125,8 +125,8 @@ impl Source {
         pages
     }
 
-    /// Sends pages after the guest has moved, on other channels than requested pages if there are
-    /// several.
+    /// Pushes pages during post-copy. With several channels, it avoids the one that carries
+    /// requested pages.
     fn push(&mut self, out: &mut Vec<SourceAction>) {
         let config = &self.config;
         let (batch, window) = (config.push_batch_pages, config.push_window_pages);
@@ -138,7 +138,7 @@ impl Source {
         }
     }
 
-    /// The guest waits for `page`: it is sent immediately, even if the window is full.
+    /// Handles a request for `page`, which is sent immediately even if the window is full.
     pub(super) fn requested(&mut self, page: u64, out: &mut Vec<SourceAction>) {
         let paused = SourcePhase::Switching { post_copy: true };
         let serves = self.phase == paused

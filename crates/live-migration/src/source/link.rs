@@ -1,4 +1,4 @@
-//! Connections: their beginning, their end, and the state that persists between them.
+//! Connection setup and teardown, and the state that survives a reconnect.
 
 use super::{Link, Source, SourceAction, SourcePhase};
 use crate::wire::{Features, Hello, Holds, VERSION};
@@ -22,7 +22,8 @@ impl Source {
         out.push(SourceAction::Send(Message::Hello(self.hello(0))));
     }
 
-    /// The first message of each channel of the current connection. That of channel 0 is an action.
+    /// Returns the handshake message for a channel of the current connection. Channel 0's is
+    /// emitted as an action.
     pub fn hello(&self, channel: u16) -> Hello {
         let mut features = Features::default();
         if self.config.post_copy != PostCopy::Never {
@@ -51,7 +52,8 @@ impl Source {
         }
     }
 
-    /// The destination has reported its state of the guest.
+    /// Handles the destination's reply to the handshake, which reports how much of the guest it
+    /// holds.
     pub(super) fn accepted(
         &mut self,
         holds: Holds,
@@ -94,8 +96,7 @@ impl Source {
         Ok(())
     }
 
-    /// The connection was lost. If the guest was not handed over yet, it runs here again; otherwise
-    /// a lost connection alone never causes that.
+    /// Handles a lost connection. The guest resumes here only if it has not been handed over yet.
     pub(super) fn connection_lost(&mut self, out: &mut Vec<SourceAction>) {
         self.link = Link::Down;
         self.is_request_stale = self.asked.is_some();

@@ -1,5 +1,5 @@
-//! Waiting until the destination has prepared: meanwhile the guest still runs here, as it would be
-//! slow there.
+//! Delays the switchover until the destination has prepared, because the guest would be slow there
+//! before that.
 
 use super::{Source, SourceAction};
 
@@ -26,12 +26,12 @@ impl Preparation {
         self.is_refused = true;
     }
 
-    /// Resets the state: there is a new connection, or none, or the guest is paused.
+    /// Resets the state after a connect, a disconnect or a pause of the guest.
     pub(super) fn begin(&mut self) {
         (self.is_over, self.until) = (false, None);
     }
 
-    /// The time until which the guest waits, if it does.
+    /// The deadline of the delayed switchover, if it is being delayed.
     pub(super) fn until(&self) -> Option<u64> {
         self.until
     }
@@ -45,14 +45,14 @@ impl Preparation {
 }
 
 impl Source {
-    /// From the next connection on, the guest is not paused before the destination has prepared by
-    /// the data sent ahead, but at most `most` nanoseconds after it could have moved. 0 disables
-    /// this. It has no effect with post-copy, or if the destination does not support it.
+    /// Delays the switchover by up to `most` nanoseconds, until the destination has processed the
+    /// preparation data. This applies from the next connection on. 0 disables this. It has no
+    /// effect with post-copy, or if the destination does not support it.
     pub fn wait_for_preparation(&mut self, most: u64) {
         self.preparation.most = most;
     }
 
-    /// The destination has prepared, or has exceeded the time limit. Pages that the guest has
+    /// Ends the delay, because the destination has prepared or timed out. Pages that the guest has
     /// written meanwhile are sent before it is paused.
     pub(super) fn prepared_ahead(&mut self, now: u64, out: &mut Vec<SourceAction>) {
         self.preparation.is_over = true;

@@ -14,7 +14,7 @@ impl Source {
         out.push(SourceAction::Pause);
     }
 
-    /// The guest is paused: the rest of its memory and its devices are sent.
+    /// Sends the remaining memory and the device state once the guest is paused.
     pub(super) fn paused(
         &mut self,
         dirty: &PageSet,
@@ -48,8 +48,8 @@ impl Source {
         out.push(SourceAction::Send(Message::Load { pages }));
     }
 
-    /// The guest is ready to run at the destination. From here on it belongs to the destination,
-    /// even if the connection is lost.
+    /// Commits the hand-over once the destination is ready to run the guest. From then on the
+    /// destination owns it, even if the connection is lost.
     pub(super) fn prepared(&mut self, out: &mut Vec<SourceAction>) -> Result<(), LinkError> {
         let SourcePhase::Switching { post_copy } = self.phase else {
             return Err(LinkError::Unexpected("that the guest can run"));
@@ -83,7 +83,7 @@ impl Source {
         Ok(())
     }
 
-    /// The fence, or an operator, has given the guest to one side.
+    /// Applies the decision of the fence or an operator on which side owns the guest.
     pub(super) fn fenced(&mut self, won: bool, out: &mut Vec<SourceAction>) {
         match self.phase {
             SourcePhase::Committed if won => self.keep_guest(Failure::LinkLost, out),
@@ -92,8 +92,8 @@ impl Source {
         }
     }
 
-    /// The destination does not run the guest and never will: this resolves an unconfirmed
-    /// hand-over.
+    /// Resolves an unconfirmed hand-over in favour of the source, once the destination is known
+    /// never to run the guest.
     pub(super) fn keep_guest(&mut self, failure: Failure, out: &mut Vec<SourceAction>) {
         if self.phase == SourcePhase::Committed {
             self.phase = SourcePhase::Switching { post_copy: false };
@@ -101,7 +101,7 @@ impl Source {
         self.fail(failure, out);
     }
 
-    /// The guest runs here from now on, if it was not handed over.
+    /// Fails the migration. The guest resumes here unless it was handed over.
     pub(super) fn fail(&mut self, failure: Failure, out: &mut Vec<SourceAction>) {
         let paused = matches!(self.phase, SourcePhase::Switching { .. });
         if !paused && self.phase != SourcePhase::Live {

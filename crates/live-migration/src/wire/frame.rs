@@ -192,7 +192,7 @@ impl FrameReader {
         Ok(true)
     }
 
-    /// Continues with the next frame if this is the payload's checksum.
+    /// Verifies `sum` against the payload's checksum, and advances to the next frame.
     fn check(&mut self, sum: u64) -> Result<(), FrameError> {
         let sequence = self.sequence;
         if sum != u64_at(&self.header, PAYLOAD_SUM) {
@@ -211,8 +211,8 @@ impl FrameReader {
         (kind == Kind::Pages && self.have == HEADER_LEN && length > 0).then_some(length)
     }
 
-    /// If this is not a frame, but an encrypted connection: the number of missing bytes of its
-    /// first record.
+    /// If the peer sent an encrypted handshake instead of a frame, returns the number of unread
+    /// bytes of its first record.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
     pub(crate) fn sealed(&self) -> Option<usize> {
         let rest = self.header.strip_prefix(&super::SEAL)?;
@@ -220,8 +220,8 @@ impl FrameReader {
         Some((length + 2).saturating_sub(rest.len()))
     }
 
-    /// The expected payload was read to another place, and has this checksum. Returns the frame's
-    /// connection.
+    /// Completes a frame whose payload was read into another buffer and has this checksum. Returns
+    /// the frame's connection epoch.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
     pub(crate) fn read_elsewhere(&mut self, sum: u64) -> Result<u32, FrameError> {
         self.check(sum)?;
@@ -230,7 +230,7 @@ impl FrameReader {
         Ok(self.epoch.unwrap_or_default())
     }
 
-    /// The frame that the last bytes have completed, if they did.
+    /// Returns the frame that was just completed, if any.
     pub fn frame(&self) -> Option<Frame<'_>> {
         let (length, kind) = self.announced.filter(|_| self.is_whole())?;
         Some(Frame {

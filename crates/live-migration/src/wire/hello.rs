@@ -22,13 +22,13 @@ pub struct Layout {
     pub pages: u64,
     /// The size of a page in bytes: a power of two from 64 to 2 MiB.
     pub page_size: u32,
-    /// Everything else that must be equal on both sides, as one number: the addresses of memory in
-    /// the guest, its devices, its processor. Use a hash of a description.
+    /// A hash of all other configuration that must be equal on both sides: guest memory addresses,
+    /// devices and CPU model.
     pub machine: u64,
 }
 
 impl Layout {
-    /// Memory of `bytes` in pages of 4 KiB.
+    /// Returns the layout for `bytes` of memory in 4 KiB pages.
     pub fn of_bytes(bytes: u64) -> Self {
         Self {
             pages: bytes.div_ceil(4096),
@@ -113,7 +113,7 @@ pub enum Refusal {
     /// The destination takes part in another migration.
     #[error("the destination takes part in another migration")]
     Busy,
-    /// A later connection exists.
+    /// A newer connection has replaced this one.
     #[error("connection {0} is not the latest")]
     Stale(u32),
 }

@@ -3,7 +3,7 @@
 use super::hello::{Hello, Refusal};
 use super::parts::SetPart;
 
-/// The destination's state of the guest when a connection begins.
+/// How much of the guest the destination holds when a connection begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Holds {
     /// The destination does not know this migration.

@@ -1,4 +1,4 @@
-//! Sets of pages on the wire: parts of them, each a list of runs of equal words and of other words.
+//! Wire encoding of page sets. A set is split into parts, each a run-length encoded bitmap.
 
 use super::{get_varint, put_varint};
 use crate::PageSet;
@@ -17,8 +17,8 @@ const LITERAL: u64 = 2;
 pub struct SetPart {
     /// The number of the part's first page, divided by 64.
     pub first_word: u64,
-    /// Runs of words. They are decoded into an existing set, so that their claims cannot cause
-    /// allocations.
+    /// Runs of words. They are decoded into an existing set, so that a forged run length cannot
+    /// cause an allocation.
     pub bytes: Vec<u8>,
 }
 
@@ -42,7 +42,7 @@ fn kind(word: u64) -> u64 {
 }
 
 impl SetPart {
-    /// The parts of `set`, without empty ones.
+    /// Splits `set` into parts, omitting empty ones.
     pub fn of(set: &PageSet) -> Vec<Self> {
         let parts = set.words().chunks(PART_WORDS).enumerate();
         parts

@@ -103,7 +103,7 @@ impl Processor {
         assert_eq!(found, [expected; 3], "page {page}");
     }
 
-    /// The contents of three places in the page, and the expected ones.
+    /// Returns the actual and the expected contents of three places in the page.
     fn sample_page(&self, memory: &GuestMemoryMmap, page: u64) -> ([u64; 3], u64) {
         let version = self.versions[usize::try_from(page).unwrap()];
         let expected = if version == 0 {
@@ -248,7 +248,7 @@ impl SourceVmm for Source {
     }
 }
 
-/// Data by which the destination prepares: longer than one message.
+/// Preparation data for the destination, long enough to need several messages.
 pub(crate) fn hint() -> Vec<Section> {
     vec![Section {
         name: "hint".into(),
@@ -289,8 +289,8 @@ impl DestinationVmm for DestinationHost {
     fn load(&self, state: Vec<Section>) -> bool {
         assert_eq!((&*state[0].name, state.len()), ("cpu0", 1));
         let processor = Processor::load(&state[0].bytes);
-        // A device that reads the guest's memory while it is loaded. If the connection is lost
-        // meanwhile, that changes.
+        // Simulates a device that reads guest memory while it is loaded. The memory may change if
+        // the connection is lost meanwhile.
         let (found, expected) = processor.sample_page(&self.memory, 17);
         *self.loaded.lock().unwrap() = Some(processor);
         found == [expected; 3]

@@ -1,4 +1,4 @@
-//! Encrypted connections: which ends they accept, and which errors they detect.
+//! Encrypted connections: which peers they accept, and which errors they detect.
 
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
@@ -49,7 +49,7 @@ fn records_resist_replay_reordering_and_tampering() {
     let mut out = [0; 64];
     assert_eq!(opener.open(&one, &mut out), Ok(10));
     assert_eq!(&out[..10], b"number one");
-    // The second record is expected, then the third: a connection fails at the first wrong one.
+    // Records must arrive in order: a connection fails at the first one out of sequence.
     assert_eq!(opener.open(&one, &mut out), Err(SealError::Broken));
     two[5] ^= 1;
     assert_eq!(opener.open(&two, &mut out), Err(SealError::Broken));
@@ -73,7 +73,7 @@ fn encrypted_migration_survives_repeated_disconnects() {
     });
 }
 
-/// The results of both ends, for each pair of secrets.
+/// Checks the result at both ends, for each pair of secrets.
 #[test]
 fn wrong_secret_is_rejected_before_memory_transfer() {
     let (one, other) = (

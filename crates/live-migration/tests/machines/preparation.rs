@@ -8,8 +8,8 @@ use live_migration::{
 
 use super::{LAYOUT, MS, heard, hello, pages, said, send_pages};
 
-/// The actions of a source that waits for its destination, for at most 10 ms after everything
-/// except `pages` 5 and 6 was copied.
+/// Runs the pre-copy round, in which the guest dirties pages 5 and 6, and returns the source's
+/// actions. The source then waits up to 10 ms for its destination.
 fn waiting(epoch: u32, source: &mut Source, now: u64) -> Vec<SourceAction> {
     source.step(said(epoch, Message::Accept(Holds::Nothing)), now);
     let ack = |batch| Message::Ack { batch, bytes: 4096 };

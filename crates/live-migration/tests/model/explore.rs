@@ -1,4 +1,4 @@
-//! Breadth-first search over worlds.
+//! Breadth-first search of the model's state space.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -18,7 +18,7 @@ pub(crate) struct Found {
 /// Visits every state, and checks that each is consistent and that from each the guest can reach a
 /// state in which it runs permanently.
 ///
-/// States are identified by their hash: with a hundred thousand states, two are confused once in
+/// States are identified by their hash: with a hundred thousand states, a collision occurs once in
 /// four billion searches.
 pub(crate) fn explore(start: World) -> Found {
     let hasher = RandomState::new();
@@ -67,7 +67,7 @@ pub(crate) fn explore(start: World) -> Found {
     found
 }
 
-/// The names of all changes from `start` to the state of this number.
+/// Returns the names of the transitions from `start` to the state with this number.
 fn path(start: World, from: &[(usize, usize)], mut number: usize) -> String {
     let mut changes = Vec::new();
     while number != 0 {

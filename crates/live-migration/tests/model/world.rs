@@ -49,7 +49,7 @@ pub(crate) struct World {
     destination: Option<Destination>,
     /// Whether the connection transfers data.
     link: bool,
-    /// Whether the sides assume that there is a connection.
+    /// Whether each side believes that it is connected.
     told: [bool; 2],
     to_destination: Vec<VecDeque<Frame>>,
     to_source: VecDeque<(u32, Message)>,
@@ -57,7 +57,7 @@ pub(crate) struct World {
     jobs: VecDeque<Job>,
     runs: [bool; 2],
     memory: [Vec<u8>; 2],
-    /// The pages with contents at the destination.
+    /// The pages that are present at the destination.
     present: PageSet,
     dirty: PageSet,
     /// The memory as the guest wrote it, and its number of writes: the state of its vCPU.
@@ -135,8 +135,8 @@ impl World {
         self
     }
 
-    /// The guest must never run twice, and never with other memory or another vCPU state than it
-    /// had.
+    /// Checks the safety invariants: the guest never runs on both sides, and its memory and vCPU
+    /// state are preserved.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         if self.runs == [true; 2] {
             return Err("the guest runs twice");
@@ -191,7 +191,7 @@ impl World {
             && (matches!(phase, Some(SourcePhase::Failed(_))) || self.destination.is_none())
     }
 
-    /// The side with the guest, or with memory that it lacks, was killed.
+    /// Whether the side that holds the guest, or pages that it still needs, was killed.
     pub(crate) fn is_lost(&self) -> bool {
         let source = self.source.is_none()
             && !(self.runs[1] && self.present.len() == self.truth.len() as u64);
@@ -214,7 +214,7 @@ impl World {
         };
         for (channel, queue) in self.to_destination.iter().enumerate() {
             let greeting = matches!(queue.front(), Some(Frame::Message(_, Message::Hello(_))));
-            // A connection begins once nothing from the last one is being written.
+            // A new connection starts only after all writes from the previous one have finished.
             let waits = greeting && self.is_writing();
             if !queue.is_empty() && !waits {
                 add(format_args!("destination gets {:?}", queue[0]), &|world| {
@@ -337,7 +337,7 @@ impl World {
             });
         }
         let deadline = self.source.as_ref().and_then(Source::next_deadline);
-        // A lost connection stays lost for any time.
+        // A lost connection may stay down indefinitely.
         let patient = self.told[0] && self.budget.ticks == 0;
         if let Some(deadline) = deadline.filter(|_| !patient) {
             add(format_args!("source loses patience"), &|world| {

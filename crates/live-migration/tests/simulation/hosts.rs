@@ -11,7 +11,7 @@ use live_migration::{
 
 const SIZE: usize = 64;
 
-/// A fault in the data, counted over all channels together.
+/// An injected fault, at a byte offset that counts all channels together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkFault {
     None,

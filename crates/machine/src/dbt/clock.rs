@@ -8,9 +8,9 @@ use pc_board::Board;
 
 use super::{DbtEngine, IdleTime};
 
-/// Tells when a kernel calibrates its clocks, which a jump of the guest clock would corrupt: during
-/// the first [`CALIBRATION_NS`] with paging. Firmware and boot loaders run without paging, for any
-/// length of time, and often spin until a timer expires.
+/// Detects when the kernel calibrates its clocks, which a jump of the guest clock would corrupt.
+/// Calibration is assumed during the first [`CALIBRATION_NS`] with paging. Firmware and boot
+/// loaders run without paging, for any length of time, and often spin until a timer expires.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BootPhase {
     is_firmware: bool,
@@ -113,7 +113,7 @@ impl DbtEngine {
         self.tracks_host = true;
     }
 
-    /// Whether the guest clock may cover its lag in one step.
+    /// Whether the guest clock may make up its whole lag in one step.
     pub(super) fn may_jump(&self, late: Duration) -> bool {
         self.tracks_host && late <= IDLE_STEP_SHORT
     }
@@ -244,13 +244,14 @@ const CR0_PG: u64 = 1 << 31;
 const CALIBRATION_NS: u64 = 800_000_000;
 /// Instructions between checks of the host clock, for a guest clock that tracks it.
 const CATCH_UP_SLICE: u64 = 100_000;
-/// Firmware keeps flags beside its code, so its busy waits are interpreted. Even then, this many
-/// instructions take less host time than [`BUSY_STEP`].
+/// The slice length while firmware runs. Firmware keeps variables beside its code, so its busy
+/// waits are interpreted. Even then, this many instructions take less host time than [`BUSY_STEP`].
 const FIRMWARE_SLICE: u64 = 2_000;
-/// No longer than any common timer tick.
+/// The usual step of a busy guest's clock. It is no longer than any common timer tick.
 const BUSY_STEP: Duration = Duration::from_millis(1);
 const BUSY_STEP_MAX: Duration = Duration::from_millis(16);
-/// About the host time of one slice, so that the guest keeps a fair share of the CPU.
+/// The host time that one clock jump may take: about one slice, so that the guest keeps a fair
+/// share of the CPU.
 const JUMP_HOST_TIME_MAX: Duration = Duration::from_micros(200);
 /// How long to sleep when only input can wake the guest.
 const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -324,7 +325,7 @@ mod tests {
             (5 * SECOND + 1, true, true),
             (5 * SECOND + CALIBRATION_NS, true, true),
             (5 * SECOND + CALIBRATION_NS + 1, true, false),
-            // A call of the BIOS does not start it again.
+            // A later BIOS call does not restart the calibration phase.
             (7 * SECOND, false, false),
             (7 * SECOND + 1, true, false),
         ] {

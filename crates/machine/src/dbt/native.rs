@@ -15,7 +15,7 @@ pub(crate) struct NativeConfig {
 }
 
 impl DbtEngine {
-    /// Native execution, if all of it happens on this thread.
+    /// The native execution state, unless the vCPUs have their own threads.
     pub(crate) fn native_programs(&mut self) -> Option<&mut NativePrograms> {
         self.direct.as_mut().filter(|_| self.workers.is_none())
     }

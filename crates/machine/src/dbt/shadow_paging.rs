@@ -7,7 +7,8 @@ use super::DbtEngine;
 
 impl DbtEngine {
     /// Runs the guest on [shadow page tables](x86_dbt::mmu::Mmu::set_shadow_paging), or with `None`
-    /// on its own. Snapshots do not store this setting; it stays when one is restored.
+    /// directly on the guest's page tables. Snapshots do not store this setting; it stays when one
+    /// is restored.
     ///
     /// Make all other settings first: a later one that conflicts with this one panics. So do
     /// recording, replay and replication, since a restored guest may not repeat the saved run.
@@ -30,7 +31,7 @@ impl DbtEngine {
             .set_shadow_paging(config)
     }
 
-    /// Gives a BSP that may be new the setting of its predecessor.
+    /// Reapplies the shadow paging setting to the BSP, which may have been replaced.
     pub(super) fn keep_shadow_paging(&mut self, config: Option<Config>) {
         if self.processors.bootstrap().mmu().shadow_config() != config
             && let Err(error) = self.set_shadow_paging(config)

@@ -8,7 +8,7 @@ use pc_board::Board;
 use super::{failed, ioctls};
 use crate::stop::EngineError;
 
-/// The kind of in-kernel irqchip, and what it was last told.
+/// The kind of in-kernel irqchip, and the state last forwarded to it.
 pub(super) enum Irqchip {
     Full { lines: u32 },
     Split { routes: Vec<(u32, MsiMessage)> },

@@ -119,7 +119,7 @@ impl KvmEngine {
         self.with_model(DbtEngine::with_x86_64_v3)
     }
 
-    /// Likewise enables RDRAND and RDSEED, which the host's processor executes.
+    /// Enables RDRAND and RDSEED, which the host's processor executes. Call before the first run.
     ///
     /// # Errors
     ///
@@ -284,7 +284,7 @@ impl KvmEngine {
     ) -> Result<(), MachineStateError> {
         // Otherwise KVM would complete the pending I/O into the restored registers.
         self.complete_pending_io(board)?;
-        // The restored guest would take that vector.
+        // A queued PIC vector would be delivered to the restored guest.
         if self.holds_extint() {
             return Err(KvmStateError::Busy.into());
         }

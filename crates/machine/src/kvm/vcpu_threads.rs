@@ -45,7 +45,7 @@ struct BarrierState {
     bsp: Option<SignalTarget>,
     /// The board's PIC has an interrupt for the BSP.
     has_extint: bool,
-    /// The BSP has seen that, and needs no kick.
+    /// The BSP has seen `has_extint`, so it needs no kick.
     is_extint_seen: bool,
 }
 
@@ -92,7 +92,7 @@ impl VcpuThreads {
                 irqchip.forward(vm, board)
             };
             let mut serve = |board: &mut Board, wait: Duration| {
-                // Even after a failure the vCPU gets its response, or it could not be joined.
+                // Respond to the vCPU even after a failure, or its thread could not be joined.
                 let forwarded = forward(board);
                 let Ok((index, pending)) = pending.recv_timeout(wait) else {
                     return forwarded.map(|()| None);

@@ -195,7 +195,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
         Self { initrd, ..self }
     }
 
-    /// The kernel's command line; `console=ttyS0 panic=-1` unless set.
+    /// Sets the kernel command line. Default: `console=ttyS0 panic=-1`.
     #[must_use]
     pub fn command_line(self, text: &str) -> Self {
         let command_line = text.to_owned();
@@ -205,7 +205,8 @@ impl<E: MachineEngine> MachineBuilder<E> {
         }
     }
 
-    /// Bytes of memory; 256 MiB unless set. A guest that is [loaded](Machine::loaded) has its own.
+    /// Sets the memory size in bytes. Default: 256 MiB. A [loaded](Machine::loaded) guest keeps its
+    /// existing memory.
     #[must_use]
     pub fn memory(mut self, bytes: u64) -> Self {
         if let Guest::Kernel(_) = self.guest {

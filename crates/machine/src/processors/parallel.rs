@@ -286,7 +286,7 @@ impl VcpuHandle {
         self.pending.load(Ordering::SeqCst) != 0
     }
 
-    /// Waits for an event without sleeping; returns whether one has come before `end`.
+    /// Polls for an event without sleeping. Returns whether one arrived before `end`.
     fn poll(&self, end: Instant) -> bool {
         while !self.has_event() && Instant::now() < end {
             thread::yield_now();

@@ -71,7 +71,7 @@ fn seeded(seed: u64, number: usize, ticks: u64) -> u64 {
     }
 }
 
-/// The first random number of `seed`.
+/// Returns the first pseudorandom number generated from `seed`.
 fn mix(mut seed: u64) -> u64 {
     seeded_rng::splitmix64(&mut seed)
 }

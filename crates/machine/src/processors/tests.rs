@@ -19,7 +19,7 @@ const BSP_ENTRY: u64 = 0x1_0000;
 const AP_ENTRY: u64 = 0x1_1000;
 /// The page that the SIPI vector selects.
 const START_UP: u64 = 0x8000;
-/// `add rbx, n; ret`, and where `n` is.
+/// The address of a function, `add rbx, n; ret`, and of its immediate `n`.
 const FUNCTION: u64 = 0x1_2000;
 const OPERAND: u64 = FUNCTION + 3;
 /// Variables shared by the vCPUs.
@@ -110,7 +110,8 @@ macro_rules! asm {
 mod schedules;
 mod stops;
 
-/// From real mode to [`AP_ENTRY`] in 64-bit mode, with the tables of the boot protocol.
+/// Emits code that switches from real mode to 64-bit mode with the boot protocol's tables, and
+/// jumps to [`AP_ENTRY`].
 fn to_64_bit() -> Vec<u8> {
     const TABLE: u64 = START_UP + 0xf0;
     let mut code = assembled(16, START_UP, |a| {
@@ -385,7 +386,7 @@ fn contenders(after: Option<u32>, timer_mode: i32) -> Machine {
     });
     let others = assembled(64, AP_ENTRY, |a| {
         set_up(a);
-        // Divide by one; vector 0x41; some thousand nanoseconds, different for each.
+        // Timer divisor 1, vector 0x41, and a period of a few microseconds that differs per vCPU.
         asm!(a;
             mov(dword_ptr(rdi + 0x3e0), 0xb);
             mov(dword_ptr(rdi + 0x320), timer_mode | 0x41);

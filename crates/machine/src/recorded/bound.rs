@@ -120,7 +120,7 @@ impl WithMachine<'_, Replay> {
     }
 }
 
-/// Errors are those of [`Travel::new`].
+/// These methods fail with the same errors as [`Travel::new`].
 #[expect(clippy::missing_errors_doc, reason = "said once for all of them")]
 impl WithMachine<'_, Travel> {
     /// See [`Travel::run_to`].

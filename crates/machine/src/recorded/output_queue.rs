@@ -15,7 +15,7 @@ pub enum Output {
 }
 
 impl Output {
-    /// The bytes, of either kind.
+    /// The bytes of the frame or text.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         match self {

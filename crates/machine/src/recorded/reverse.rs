@@ -344,7 +344,7 @@ fn ticks_of(engine: &DbtEngine, processor: usize) -> u64 {
         .map_or(0, Cpu::ticks)
 }
 
-/// Instructions between two checks whether to continue the search.
+/// Instructions between checks for cancellation of a search.
 const CANCEL_POLL_TICKS: u64 = 4_000_000;
 /// Instructions between two checkpoints: some 50 ms.
 const SPACING: u64 = 24_000_000;

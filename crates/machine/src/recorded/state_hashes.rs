@@ -104,5 +104,5 @@ const GPR: [&str; 16] = [
     "RAX", "RCX", "RDX", "RBX", "RSP", "RBP", "RSI", "RDI", "R8", "R9", "R10", "R11", "R12", "R13",
     "R14", "R15",
 ];
-/// Chunks of memory in each comparison.
+/// The number of memory chunks that each state check hashes.
 const WINDOW: usize = 4;

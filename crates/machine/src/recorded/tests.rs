@@ -70,7 +70,7 @@ fn replay_reproduces_console_input() {
 
 #[test]
 #[should_panic = "RDRAND from the host"]
-fn recording_refuses_the_hosts_entropy() {
+fn recording_rejects_unseeded_rdrand() {
     let (engine, mut board) = machine();
     let mut engine = engine
         .with_rdrand(x86_dbt::cpuid::RandomSource::Host)
@@ -171,7 +171,7 @@ fn reverse_execution_reproduces_states() {
             (*ticks, state)
         );
     }
-    // `in al, dx` is 13 bytes from where the loop begins, once in 2,006 instructions.
+    // `in al, dx` is at offset 13 of the loop, and runs once every 2,006 instructions.
     let at = 0x10_0078 + 13;
     let now = engine.ticks();
     engine.processor().debug_mut().set_breakpoints(&[at]);

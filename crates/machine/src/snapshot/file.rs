@@ -113,7 +113,7 @@ impl SavedMachine {
         Ok(writer.finish()?.1)
     }
 
-    /// Writes all but the memory.
+    /// Writes all sections except guest memory.
     fn begin_file<W: Write>(
         &self,
         out: W,
@@ -339,8 +339,8 @@ impl<S> std::fmt::Debug for FileMemory<S> {
     }
 }
 
-/// Room for one run, on a page boundary. With the offset of 16 bytes that a large allocation has,
-/// reading a file takes four times as long on some AMD processors.
+/// Allocates a page-aligned buffer for one run of pages. At the usual 16-byte offset of a large
+/// allocation, reading a file takes four times as long on some AMD processors.
 pub(super) fn run_buffer(storage: &mut Vec<u8>) -> &mut [u8] {
     *storage = vec![0; RUN_BYTES + PAGE];
     let start = storage.as_ptr().addr().wrapping_neg() % PAGE;

@@ -13,7 +13,7 @@ use crate::stop::EngineError;
 
 /// Saved guest memory that can be restored into RAM with the same layout.
 pub trait KeptMemory {
-    /// First address and length of each region.
+    /// Returns the start address and length of each memory region.
     fn regions(&self) -> &[(u64, u64)];
 
     /// Restores the saved contents into `ram`.

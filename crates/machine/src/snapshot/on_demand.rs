@@ -52,7 +52,7 @@ impl StoredMachine<File> {
         Ok(board.compare_contents(&self.origin.contents)?)
     }
 
-    /// Returns `false` if the memory must be copied.
+    /// Maps the snapshot's memory on demand. Returns `false` if it must be copied instead.
     fn map_memory(&self, engine: &mut DbtEngine) -> Result<bool, MachineStateError> {
         let ram = engine.ram().clone();
         compare_regions(&ram, &self.memory.regions)?;

@@ -74,7 +74,7 @@ impl fmt::Debug for BoardConfig {
 }
 
 impl Board {
-    /// A board at time zero, as firmware would hand it over.
+    /// Creates a board at time zero, initialized as firmware would leave it.
     ///
     /// # Panics
     ///
@@ -104,7 +104,7 @@ impl Board {
         if let Some(network) = config.network {
             let (place, kind) = (place(NETWORK_SLOT, 0), Some(DeviceKind::Network));
             let make = |socket: &Socket| Network::new(network, socket);
-            // The slot is free on a new board, so only the lack of PCI can fail this.
+            // The slot is free on a new board, so this fails only if the board has no PCI.
             let added = board.0.put_at(place, NETWORK_IRQ, kind, make);
             added.map_err(|_| BoardError::NeedsAcpi("a network"))?;
         }

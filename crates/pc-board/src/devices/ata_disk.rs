@@ -241,5 +241,5 @@ fn as_pio_4(board: &mut Context<'_>) {
     board.set_access_ns(board.access_ns() / 8);
 }
 
-/// Set in the ports of the first channel, and clear in those of the second.
+/// The port address bit that is set for the primary channel, and clear for the secondary.
 const FIRST_CHANNEL: u16 = 0x80;

@@ -7,7 +7,7 @@ use std::io;
 use disk_image::{BLOCK, SECTOR};
 use twox_hash::XxHash3_64;
 
-/// Sectors of a block.
+/// The number of sectors per block.
 const SECTORS: u64 = 8;
 /// The largest image that is hashed in full, in blocks: 16 MiB.
 const WHOLE: u64 = 4096;

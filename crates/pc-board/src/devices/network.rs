@@ -57,7 +57,7 @@ pub struct NetworkConfig {
 }
 
 impl Default for AdapterKind {
-    /// A virtio device that offers all but packed queues.
+    /// A virtio device that offers all features except packed queues.
     fn default() -> Self {
         Self::Virtio(NetFeatures::ALL.without(NetFeatures::RING_PACKED))
     }
@@ -119,7 +119,7 @@ struct SavedParts {
 }
 
 impl Network {
-    /// The adapter, and its function on the bus.
+    /// Creates the adapter and its PCI function.
     pub(crate) fn new(config: NetworkConfig, socket: &Socket) -> (Self, Claims) {
         let memory = socket.memory(&config.ram);
         let (card, mut function) = NicModel::new(&config, &memory, socket.processors());

@@ -10,8 +10,8 @@ use pc_chipset::{
 };
 use virtio_console::Terminal;
 
-/// A further serial port, to be [added](crate::Board::plug) to the board, whose other end is a
-/// [`Terminal`].
+/// An additional serial port that is connected to a [`Terminal`]. [Add](crate::Board::plug) it to
+/// the board.
 pub struct SerialTerminal {
     port: SerialPort,
     output: OutputBuffer,

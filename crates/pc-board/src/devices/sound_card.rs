@@ -10,8 +10,8 @@ use pc_chipset::{
 };
 use pci_config::{BarKind, ConfigSpace, Header, InterruptPin, MsiMessage};
 
-/// An 82801AA, which Linux drives by `snd-intel8x0`. [`Board::add_sound`](crate::Board::add_sound)
-/// puts one on the board.
+/// An Intel 82801AA AC'97 controller, for Linux's `snd-intel8x0` driver.
+/// [`Board::add_sound`](crate::Board::add_sound) puts one on the board.
 #[derive(Debug)]
 pub struct SoundCard {
     card: Ac97,

@@ -24,7 +24,7 @@ pub struct VirtioExits {
     pub kicks: [u64; 3],
 }
 
-/// The function's registers and queues, and the device behind them.
+/// A virtio NIC with its PCI transport: registers, queues and device model.
 #[derive(Debug)]
 pub struct VirtioPci {
     net: VirtioNet,

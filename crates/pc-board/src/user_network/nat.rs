@@ -96,7 +96,7 @@ impl Nat {
     /// The address at which the guest reaches the host.
     pub const HOST: std::net::Ipv4Addr = ROUTER;
 
-    /// A network at time zero.
+    /// Creates a network at time zero.
     #[must_use]
     pub fn new() -> Self {
         Self::with_addresses(UserAddresses::default())
@@ -167,7 +167,7 @@ impl Nat {
         }
     }
 
-    /// Connects to a port of the guest's; `None` when there are too many connections.
+    /// Opens a connection to a guest port. Returns `None` if there are too many connections.
     pub fn open(&mut self, port: u16) -> Option<ConnectionId> {
         if self.count() >= Self::CONNECTIONS_MAX {
             return None;
@@ -430,7 +430,7 @@ impl fmt::Debug for Nat {
 const EPHEMERAL: u16 = 32_768;
 /// The minimum polling interval.
 const POLL_NS: u64 = 50_000;
-/// With 1,000 connections, each stack holds about 15.
+/// The number of TCP stacks. With 1,000 connections, each holds about 15.
 const STACKS: u64 = 64;
 /// Maximum number of queued requests; further datagrams are dropped.
 const REQUESTS_MAX: usize = 8192;

@@ -90,7 +90,7 @@ impl InstructionClock {
         (self.sharers == 1).then(|| (self.base_ns.wrapping_sub(before), self.ns_per_instruction))
     }
 
-    /// Moves to `ns` at the present instruction; an earlier time changes nothing.
+    /// Advances the clock to `ns` at the current instruction. An earlier time changes nothing.
     pub(super) fn skip_to(&mut self, ns: u64) {
         let skipped = ns.saturating_sub(self.now());
         self.base_ns = self.base_ns.saturating_add(skipped);

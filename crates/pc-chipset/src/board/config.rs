@@ -112,7 +112,7 @@ pub enum BoardError {
 }
 
 impl Board {
-    /// A board at time zero, as firmware would hand it over.
+    /// Creates a board at time zero, initialized as firmware would leave it.
     ///
     /// # Panics
     ///

@@ -390,7 +390,8 @@ fn remap(remapping: Option<&Remapping>, source: u16, message: MsiMessage) -> Opt
     }
 }
 
-/// Returns whether a local APIC accepted the message, which is assumed of a hypervisor's.
+/// Delivers an MSI, and returns whether a local APIC accepted it. A hypervisor's APICs are assumed
+/// to accept it.
 fn deliver_msi(
     message: MsiMessage,
     lapics: &mut [LocalApic],

@@ -16,7 +16,7 @@ pub(crate) enum Remapping {}
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum UnitState {}
 
-/// No device has this view of memory.
+/// A placeholder: without an IOMMU, no device has translated memory.
 pub(super) type TranslatedRam = LoggedRam;
 
 impl Remapping {

@@ -296,7 +296,7 @@ impl Board {
         self.interrupts.read(window, offset, data);
         // Small kernels read the APIC ID on every lock operation; that read has no side effects.
         if (window, offset) != (ApicRegion::LocalApic, LAPIC_ID) {
-            // A read may raise an error interrupt, and bringing the timer to now may raise its own.
+            // Both the read and advancing the timer may raise an interrupt.
             self.propagate();
         }
     }

@@ -106,7 +106,7 @@ impl Remapping {
         std::mem::take(&mut *changed)
     }
 
-    /// Brings a copy of a device's mappings up to date.
+    /// Updates a device's shadow copy of its IOMMU mappings.
     pub(crate) fn copy(
         &self,
         shadow: &mut Shadow,

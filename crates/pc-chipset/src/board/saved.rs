@@ -69,7 +69,7 @@ pub enum SaveError {
         /// The device on this board.
         own: String,
     },
-    /// A disk's image has changed, or is another one of the same size.
+    /// A disk's image has changed, or was replaced by another of the same size.
     #[error(
         "{device}: its image has other contents than when the machine was saved; the guest would mix the two"
     )]

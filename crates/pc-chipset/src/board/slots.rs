@@ -264,7 +264,7 @@ impl Slots {
         self.device_where_mut(|_| true)
     }
 
-    /// The first device of a type that `is_wanted`, and its slot.
+    /// The first device of type `T` for which `is_wanted` holds, and its slot.
     pub(super) fn device_where_mut<T: Any>(
         &mut self,
         is_wanted: impl Fn(&T) -> bool,
@@ -295,7 +295,7 @@ impl Slot {
         &*self.device
     }
 
-    /// The device, if it is of this type, also behind [`SlotDevice`](super::SlotDevice).
+    /// Downcasts the device, even if it is wrapped as a [`SlotDevice`](super::SlotDevice).
     fn as_type<T: Any>(&self) -> Option<&T> {
         let device = self.device() as &dyn Any;
         let inner = || Some(&device.downcast_ref::<SlotDeviceAdapter<T>>()?.0);
@@ -338,7 +338,7 @@ impl Slot {
         self.deadline <= now
     }
 
-    /// Brings the device to `now`.
+    /// Advances the device's timers to `now`.
     pub(super) fn advance(&mut self, now: u64, bus: &mut Functions) {
         let (device, mut context) = self.with_context(now, bus);
         device.advance(&mut context);

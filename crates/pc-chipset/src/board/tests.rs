@@ -407,7 +407,7 @@ fn failed_add_releases_resources() {
     let (mut board, _) = board(Chipset::Acpi);
     let functions = board.pci.bus.all.iter().count();
     for is_function in [false, true] {
-        // The second range is the CMOS clock's; in the next, a range is given twice.
+        // The first case overlaps the CMOS clock's ports, and the second claims a range twice.
         for last in [(0x70, 1), (0x2e8, 2)] {
             let refused = board.plug(|_| Listener(vec![(0x2e8, 8), last], is_function));
             assert!(

@@ -94,7 +94,7 @@ pub(crate) struct Assigned {
 }
 
 impl Assigned {
-    /// The device, and its function as firmware would leave it.
+    /// Creates the device and its PCI function, initialized as firmware would leave it.
     pub(crate) fn new(
         config: AssignedConfig,
         socket: &Socket,

@@ -19,7 +19,8 @@ use crate::section::{Section, StateError};
 /// The sink for serial output.
 pub type Console = Box<dyn Write + Send>;
 
-/// The level is read from the registers instead: see [`Com1::level`].
+/// A no-op interrupt trigger. The IRQ level is read from the registers instead: see
+/// [`Com1::level`].
 struct NoTrigger;
 
 impl Trigger for NoTrigger {
@@ -207,7 +208,7 @@ impl SerialPort {
         }
     }
 
-    /// Moves input into the receive FIFO as far as the guest wants it and there is room.
+    /// Moves queued input into the receive FIFO, as much as fits and the driver is ready for.
     fn fill_fifo(&mut self) {
         let (front, _) = self.input.as_slices();
         let room = self.rx_capacity().min(front.len());
@@ -348,7 +349,8 @@ const LCR_DIVISOR: u8 = 1 << 7;
 const MCR_LOOP: u8 = 1 << 4;
 const IIR_NONE: u8 = 1 << 0;
 const IER_RECEIVED: u8 = 1 << 0;
-/// Linux's start-up reads the line status once between other accesses.
+/// Consecutive line status reads that identify a polling driver. Linux's startup does only one
+/// between other accesses.
 const POLLS: u8 = 2;
 /// The size of `vm-superio`'s receive FIFO.
 const FIFO: usize = 64;
@@ -426,8 +428,8 @@ mod tests {
     fn input_survives_driver_probe() {
         let mut com1 = Com1::new(Box::new(io::sink()));
         com1.push_input(b"uname");
-        // As Linux's 8250 driver starts: interrupts tried out, FIFOs cleared, then status, data,
-        // interrupt and modem registers read.
+        // Mimic the startup of Linux's 8250 driver: test interrupts, clear the FIFOs, then read the
+        // status, data, interrupt and modem registers.
         com1.write(COM1 + 1, &[0xf]);
         com1.write(COM1 + 1, &[0]);
         for _ in 0..2 {

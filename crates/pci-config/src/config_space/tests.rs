@@ -93,7 +93,8 @@ fn restore_distinguishes_size_probe_from_address_above_4_gib() {
     let kind = BarKind::Memory64 { prefetchable: true };
     space.add_bar(2, kind, 0x8_0000).unwrap();
     put(&mut space, 4, 2);
-    // VMMs that allocate downwards give the first address to their first device.
+    // VMMs that allocate downwards give their first device the highest address, which resembles a
+    // size probe.
     for (low, high, enabled) in [
         (0xfff8_0000, 0x3fff, true),
         (u32::MAX, 0, false),
@@ -188,7 +189,7 @@ fn capabilities_form_a_list() {
 }
 
 #[test]
-fn a_full_list_is_refused() {
+fn capability_is_rejected_when_space_is_full() {
     let mut space = function();
     space.add_capability(9, &[0; 180], &[0; 180]).unwrap();
     let error = space.add_capability(9, &[0; 20], &[0; 20]).unwrap_err();
@@ -262,7 +263,7 @@ fn restore_rejects_other_function() {
 }
 
 proptest! {
-    /// Any write, then all ones, then any write: a BAR's address is always a multiple of its size.
+    /// A BAR's address stays a multiple of its size after arbitrary writes and size probes.
     #[test]
     fn bar_addresses_are_aligned(shift in 4u32..=31, value: u32, cuts in prop::collection::vec((0u16..8, any::<[u8; 4]>(), 0usize..=4), 0..20)) {
         let mut space = function();

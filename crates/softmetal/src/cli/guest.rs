@@ -112,7 +112,7 @@ fn definition(mode: Mode) -> Command {
         (_, "command") => program(option, mode),
         (Mode::Count, "count") => option.default_value("true"),
         (Mode::Races, "races") => time_limit(option),
-        // This frees the name `--check`.
+        // Rename the lockstep option, so that `--check` is free for the race check.
         (Mode::Races, "check") => option.long("check-engine"),
         (Mode::Races, "check_race") => option.long("check").requires(Reset),
         (Mode::Count, "results" | "baseline" | "threshold" | "sample" | "count_into")

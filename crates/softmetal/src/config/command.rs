@@ -20,7 +20,7 @@ impl Config {
     /// Adds the settings that a host program implies: the host's root, the current directory, and a
     /// script that starts it.
     pub(super) fn with_command(mut self) -> Result<Self> {
-        // Before the script gains the environment.
+        // Do this before the environment is added to the script.
         self.payload.has_distribution_module = self.names_distribution_module();
         if self.program.command.is_empty() {
             // A recording must not depend on this host's environment.

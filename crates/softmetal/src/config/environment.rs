@@ -75,7 +75,7 @@ pub(super) fn exec_with(
     }
     if !by_env.is_empty() {
         by_env.insert_str(0, " /usr/bin/env --");
-        // `env` would take such a program for a variable.
+        // `env` would parse a program name that contains `=` as a variable assignment.
         if command[0].as_encoded_bytes().contains(&b'=') {
             by_env += " nice -n 0";
         }
@@ -98,7 +98,7 @@ pub(super) fn is_shell_name(name: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-/// Quotes any bytes as one word of a script in UTF-8.
+/// Quotes arbitrary bytes as a single shell word that is valid UTF-8.
 fn word(text: &OsStr) -> String {
     if let Some(text) = text.to_str() {
         return quoted(text);

@@ -11,7 +11,7 @@ use linux_guests::debian;
 
 use super::Config;
 
-/// The guest mounts its own file systems here; with the minimal setup, not on the last.
+/// Directories on which the guest mounts its own file systems. The minimal setup omits the last.
 pub(super) const GUEST_DIRECTORIES: [&str; 6] =
     ["/dev", "/proc", "/run", "/sys", "/tmp", "/var/tmp"];
 /// What `--isolate` shows.
@@ -26,7 +26,8 @@ const SYSTEM_DIRECTORIES: [&str; 8] = [
     "/usr",
 ];
 
-/// Whether each path is shown. The longest path decides; `/` is always present.
+/// The visibility of host paths in the guest. The longest matching path decides; `/` is always
+/// present.
 #[derive(Debug)]
 pub(crate) struct Exports(pub(crate) BTreeMap<PathBuf, bool>);
 
@@ -73,7 +74,8 @@ pub(super) fn home() -> Option<PathBuf> {
 }
 
 impl Exports {
-    /// If `path` is a symbolic link, the rule is for its target, and the link is shown.
+    /// Shows or hides `path`. For a symbolic link the rule applies to its target, and the link
+    /// itself is shown.
     fn set(&mut self, path: &Path, is_shown: bool) {
         if let Ok(target) = path.canonicalize() {
             if path.is_absolute() && path.is_symlink() {
@@ -83,7 +85,8 @@ impl Exports {
         }
     }
 
-    /// Shows the public file that `link` leads to, as on WSL, since the guest mounts its own there.
+    /// Shows the target of the resolver's `link` if it is world-readable, as on WSL, because the
+    /// guest mounts its own file over it.
     fn show_resolver(&mut self, link: &Path) {
         let is_public = |file: &PathBuf| {
             file.metadata()

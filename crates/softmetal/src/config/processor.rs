@@ -103,7 +103,7 @@ pub(crate) struct CpuArgs {
 }
 
 impl CpuArgs {
-    /// Stored code would run before a threshold that the user has chosen.
+    /// Whether to use the translation cache. Cached code would ignore a custom `--translate-after`.
     pub(crate) fn uses_translation_cache(&self) -> bool {
         !self.no_translation_cache && self.translate_after == Threshold(Some(16))
     }

@@ -1,4 +1,4 @@
-//! The two kinds of guest.
+//! The two guest profiles: ordinary and deterministic.
 
 use std::path::Path;
 
@@ -44,8 +44,8 @@ impl Config {
         (!keeps_kernel).then_some(PREFERRED_KERNEL)
     }
 
-    /// Whether the command line names module files, and none is known to be built for the preferred
-    /// kernel. Earlier releases gave such a command the distribution's kernel.
+    /// Whether the command line names kernel module files, none of which is known to be built for
+    /// the preferred kernel. Earlier releases gave such a command the distribution's kernel.
     pub(super) fn names_distribution_module(&self) -> bool {
         let command = self.program.command.iter().filter_map(|text| text.to_str());
         let texts = command.chain(self.program.run.as_deref());
@@ -66,8 +66,8 @@ impl Config {
         !modules.is_empty() && !modules.into_iter().any(is_preferred)
     }
 
-    /// Seeds RDRAND if instructions will be executed twice: by a replay, by gdb going back, or by
-    /// the lockstep check. Each run gets its own seed, also from one snapshot.
+    /// Seeds RDRAND if instructions will be executed twice: by a replay, by reverse execution in
+    /// gdb, or by the lockstep check. Each run gets its own seed, also from one snapshot.
     pub(super) fn with_rdrand_seed(mut self) -> anyhow::Result<Self> {
         if self.state.record.is_some() || self.state.gdb.is_some() || self.processor.check.is_some()
         {
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_that_must_repeat_keep_their_kernel() {
+    fn deterministic_runs_keep_the_distribution_kernel() {
         let kernel = |options: &str| {
             let config = Config::from_line(&format!("boot {options}"));
             config.with_setup().unwrap().preferred_kernel()

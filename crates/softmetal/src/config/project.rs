@@ -24,7 +24,8 @@ const GO_OPTIONS: [&str; 3] = [
     "-test.gocoverdir=",
     "-test.fuzzcachedir=",
 ];
-/// Those that name an output file. With a profile or `-o`, the test is outside the work directory.
+/// The `go test` options that name an output file. With a profile or `-o`, the test is outside the
+/// work directory.
 const GO_FILE_OPTIONS: [&str; 7] = [
     "-test.blockprofile=",
     "-test.coverprofile=",
@@ -79,7 +80,7 @@ pub(super) fn writable_dirs(
     others
 }
 
-/// The outermost of the nearest repository, the nearest workspace and the nearest package.
+/// Returns the project root: the outermost of the nearest repository, workspace and package.
 fn root<'a>(ancestors: &[&'a Path]) -> Option<&'a Path> {
     let with_any = |names: &[&str]| {
         ancestors
@@ -105,8 +106,8 @@ fn is_build_dir(dir: &Path) -> bool {
         || read(&dir.join("CACHEDIR.TAG")).contains("created by cargo")
 }
 
-/// The repository of a linked worktree or a submodule, which is outside of it. A guest can write
-/// `.git`, so the repository must link back.
+/// Finds the git directory of a linked worktree or submodule, which lies outside its working tree.
+/// A guest can write `.git`, so the repository must link back.
 fn git_dir(root: &Path) -> Option<PathBuf> {
     let file = root.join(".git");
     let own = root.join(read(&file).strip_prefix("gitdir:")?.trim());

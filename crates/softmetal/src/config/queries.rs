@@ -16,7 +16,8 @@ impl Config {
         self.state.saves_or_restores() || self.program.awaits_commands
     }
 
-    /// Whether nothing depends on the kernel's shutdown: its messages, or a device's last data.
+    /// Whether the kernel's shutdown can be skipped, because neither its messages nor a device's
+    /// final data are needed.
     pub(crate) fn can_skip_shutdown(&self) -> bool {
         self.program.quiet
             && self.storage.disk.is_empty()

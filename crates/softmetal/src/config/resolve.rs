@@ -61,7 +61,8 @@ impl Config {
     }
 }
 
-/// The OOM killer ends a container's process without any message.
+/// Warns if guest memory does not fit the container's limit, since the OOM killer prints no
+/// message.
 fn warn_of_memory(config: &Config) {
     let (wanted, limit) = (config.processor.memory, limits::memory());
     if let Some(limit) = limit

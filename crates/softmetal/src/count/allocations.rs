@@ -78,7 +78,7 @@ impl Allocator {
     }
 }
 
-/// The guest has the host's files under the same paths.
+/// Reads the allocator functions from a library, which the guest sees under its host path.
 fn read(path: &str) -> Option<Vec<Function>> {
     let file = fs::metadata(path).ok()?;
     let is_library = file.is_file() && file.len() < LIBRARY_MAX;
@@ -100,6 +100,6 @@ fn read(path: &str) -> Option<Vec<Function>> {
     Some(functions.collect())
 }
 
-/// The most libraries, and the most breakpoints.
+/// The maximum number of libraries, and of breakpoints.
 const LIMIT: usize = 4096;
 const LIBRARY_MAX: u64 = 64 << 20;

@@ -63,7 +63,7 @@ fn runner(config: &Config, parts: &Path) -> Result<String> {
     ))
 }
 
-/// Hands one program's results to the process that has started cargo.
+/// Appends one program's results to the file that cargo's parent process collects.
 pub(super) fn append(parts: &Path, results: &Results) -> Result<()> {
     let line = serde_json::to_string(results)? + "\n";
     let file = File::options().append(true).open(parts);
@@ -71,14 +71,14 @@ pub(super) fn append(parts: &Path, results: &Results) -> Result<()> {
     written.with_context(|| parts.display().to_string())
 }
 
-/// The variables of cargo with which programs find their files and libraries.
+/// Cargo's environment variables that programs need to find their files and libraries.
 pub(super) fn variables() -> BTreeMap<String, String> {
     let variable = |name: &str| Some((name.to_owned(), env::var(name).ok()?));
     let names = ["CARGO_MANIFEST_DIR", "LD_LIBRARY_PATH"];
     names.into_iter().filter_map(variable).collect()
 }
 
-/// The package and the target that cargo has built `file` of.
+/// Derives the package and target name from the path of an executable that cargo has built.
 pub(super) fn target(file: &str) -> String {
     match (env::var("CARGO_PKG_NAME"), without_hash(file)) {
         (Ok(package), target) if package != target => format!("{package}/{target}"),
@@ -86,7 +86,7 @@ pub(super) fn target(file: &str) -> String {
     }
 }
 
-/// The hash changes with versions and the compiler.
+/// Strips cargo's hash suffix, which changes with dependency and compiler versions.
 fn without_hash(file: &str) -> &str {
     let is_hash = |end: &str| end.len() == 16 && end.bytes().all(|byte| byte.is_ascii_hexdigit());
     match file.rsplit_once('-') {

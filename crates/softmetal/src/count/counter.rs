@@ -19,7 +19,7 @@ use super::results::{Counts, Section};
 use super::warm_up::{self, FirstCalls, WarmUp};
 use crate::guest_calls::{R9, R10, RAX, RBX, RDI, RDX, RSI, RSP, path, string, vcpu};
 
-/// When the program has ended, the guest's shell signals this process, which cannot exist.
+/// A PID that cannot exist. The guest's shell signals it to mark the end of the program.
 pub(super) const END_PROCESS: u64 = 2_147_483_646;
 
 /// Sums over all vCPUs since the VM was restored.
@@ -218,7 +218,8 @@ impl Counter {
         }
     }
 
-    /// Handles the end of a write. The lines of a harness are flushed, so each ends a write.
+    /// Handles a completed write to standard output. A harness flushes each line, so each line ends
+    /// a write.
     fn on_output(&mut self, engine: &mut DbtEngine, text: &str) {
         // `cargo bench` also starts the harness of a library's tests.
         self.is_empty_harness |=

@@ -2,22 +2,22 @@
 //!
 //! With `--test` criterion runs each benchmark once, between the lines `Testing NAME` and
 //! `Success`. It reads the clock four times there: before the setup, before and after the measured
-//! code, and at the end. The second and the last but one stand in for markers.
+//! code, and at the end. The second and the second-to-last readings take the place of markers.
 
 use std::collections::VecDeque;
 
 use super::results::Counts;
 use super::warm_up::FirstCall;
 
-/// A benchmark that runs, with the totals `T` at some of its readings of the clock.
+/// A running benchmark, with the totals `T` at some of its clock readings.
 #[derive(Debug)]
 pub(super) struct Benchmark<T> {
     name: String,
     /// The sum of its markers, which are more exact than the clock.
     pub(super) marked: Option<Counts>,
-    /// The number of lines like its last that the program prints after it.
+    /// The number of lines that the program prints after the benchmark and that look like its end.
     false_ends: usize,
-    /// The results at the latest such lines, one more than `false_ends`.
+    /// The results at each of the latest `false_ends + 1` possible end lines.
     ends: VecDeque<(Counts, FirstCall)>,
     pub(super) call: FirstCall,
     start: T,

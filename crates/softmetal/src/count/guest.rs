@@ -181,7 +181,7 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     Ok((config, setting.into(), preparation))
 }
 
-/// The options of the VM, without those that every counting VM has.
+/// Formats the VM's options, omitting those that are the same for every counting VM.
 fn machine(config: &Config) -> String {
     let is_implied = |option: &String| {
         let implied = ["--icount", "--streams", "--late-interrupts", "--console"];
@@ -210,9 +210,9 @@ fn environment(config: &Config) -> Result<BTreeMap<String, String>> {
     Ok(variables)
 }
 
-/// The shell commands that run the program. Its output goes to files, as a process that forwards it
-/// meanwhile would be counted. Its code is read before, so that loading it is not, and it
-/// starts when the shell is already waiting.
+/// The shell commands that run the program. Output goes to files, because a forwarding process
+/// would be counted. The program's code is read in advance, so that loading it is not counted, and
+/// it starts only once the shell is waiting.
 fn commands(program: &Program, environment: &BTreeMap<String, String>) -> Result<String> {
     let mut variables = match program.is_run_by_cargo {
         true => cargo::variables(),
@@ -247,18 +247,17 @@ const LIBRARIES: &str = "/lib/x86_64-linux-gnu/libc.so.6 /lib/x86_64-linux-gnu/l
     /lib/x86_64-linux-gnu/libgcc_s.so.1 /lib64/libc.so.6 /lib64/libm.so.6 /lib64/libgcc_s.so.1";
 
 const ENVIRONMENT: [(&str, &str); 4] = [
-    // Else criterion starts cargo to find its directory, and reads the results of earlier runs
-    // there.
+    // Otherwise criterion runs cargo to find its directory, and reads earlier results from there.
     ("CRITERION_HOME", "/tmp/criterion"),
     ("HOME", "/tmp"),
     ("LANG", "C.UTF-8"),
     ("PATH", "/usr/local/bin:/usr/bin:/bin"),
 ];
 
-/// Addresses are fixed, and a page fault maps all cached pages of a file around it, so that the
-/// counts hardly depend on where the linker has put a function. During the sleep the kernel
-/// finishes its start. `overlay` mounts a directory of the host whose changes stay in the guest, or
-/// read-only if the kernel has no overlayfs.
+/// The script that prepares the guest. Addresses are fixed, and a page fault maps all cached pages
+/// of a file around it, so that the counts hardly depend on where the linker has put a function.
+/// During the sleep the kernel finishes its start. `overlay` mounts a directory of the host whose
+/// changes stay in the guest, or read-only if the kernel has no overlayfs.
 const PREPARATION: &str = "\
 {
     echo 0 > /proc/sys/kernel/randomize_va_space

@@ -1,4 +1,4 @@
-//! Tells criterion's lines from those that the program prints itself, which may be the same.
+//! Distinguishes criterion's output lines from identical ones that the program prints itself.
 //!
 //! A run with `--list` prints `NAME: benchmark` instead of running each benchmark, and is otherwise
 //! like the run with `--test`. It gives the names in order, and the program's own lines between
@@ -9,14 +9,15 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// The most benchmarks, and the most lines between two of them that resemble criterion's.
+/// The maximum number of benchmarks, and of criterion-like lines between two benchmarks.
 const LINES_MAX: usize = 10_000;
 
 /// The benchmarks that have not begun yet.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Listing {
     entries: VecDeque<Entry>,
-    /// The program's lines since the last entry that might announce the next.
+    /// The program's lines since the last entry that could be mistaken for the next benchmark's
+    /// start.
     announcements: Vec<String>,
     is_too_long: bool,
 }
@@ -25,9 +26,9 @@ pub(super) struct Listing {
 struct Entry {
     /// The name, after any unfinished line of the program.
     text: String,
-    /// How often the program itself prints this benchmark's first line before it.
+    /// How often the program itself prints this benchmark's start line before the benchmark begins.
     false_starts: usize,
-    /// How often it prints the last line after it.
+    /// How often the program itself prints the end line after the benchmark has ended.
     false_ends: usize,
 }
 
@@ -61,7 +62,7 @@ impl Listing {
     }
 
     /// If this line of the run with `--test` begins the next benchmark, returns its name, and the
-    /// number of lines like its last that the program prints after it.
+    /// number of false end lines that follow it.
     pub(super) fn start<'a>(&mut self, line: &'a str) -> Option<(&'a str, usize)> {
         let next = self.entries.front_mut().filter(|_| !self.is_too_long)?;
         let name = announced(line, &next.text)?;
@@ -80,7 +81,8 @@ impl Listing {
 
 const START: &str = "Testing ";
 
-/// An unfinished line before the announcement may differ between the runs, as a time does.
+/// Returns the benchmark name that `line` announces, if it matches `listed`. Text before the
+/// announcement is ignored, since it may differ between runs.
 fn announced<'a>(line: &'a str, listed: &str) -> Option<&'a str> {
     line.match_indices(START).find_map(|(at, _)| {
         let name = &line[at + START.len()..];
@@ -89,7 +91,7 @@ fn announced<'a>(line: &'a str, listed: &str) -> Option<&'a str> {
     })
 }
 
-/// Whether a line looks like a benchmark's last.
+/// Whether a line looks like the end of a benchmark.
 pub(super) fn is_end(line: &str) -> bool {
     line.ends_with("Success")
 }
@@ -99,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_lines_begin_no_benchmark() {
+    fn program_output_is_not_mistaken_for_a_benchmark_start() {
         let mut listing = Listing::default();
         for line in [
             "Testing a",

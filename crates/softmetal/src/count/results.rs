@@ -36,7 +36,7 @@ pub(super) struct Counts {
     pub(super) program: u64,
     /// Instructions for system calls and page faults.
     pub(super) kernel: u64,
-    /// Instructions for interrupts. They depend on when the timer ticks, and are in no total.
+    /// Instructions for interrupts. They depend on timer ticks, so totals exclude them.
     pub(super) interrupts: u64,
     pub(super) page_faults: u64,
     pub(super) system_calls: BTreeMap<String, u64>,

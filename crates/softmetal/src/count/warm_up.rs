@@ -3,7 +3,8 @@
 //!
 //! With `--profile-time 1` criterion calls a benchmark with 1, 2, 4, ... iterations until a second
 //! has passed. The first call reads the clock as often as it did with `--test`, which tells where
-//! the second call begins. Its last reading is moved ahead, so that there is no third.
+//! the second call begins. The second call's last reading is advanced, so that there is no third
+//! call.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,7 @@ impl FirstCall {
     }
 }
 
-/// A benchmark in the second run, with the totals `T` at some of its readings of the clock.
+/// A benchmark in the second run, with the totals `T` at some of its clock readings.
 #[derive(Debug)]
 pub(super) struct WarmUp<T> {
     pub(super) name: String,
@@ -43,7 +44,7 @@ pub(super) struct WarmUp<T> {
     /// The stack pointer at a call's last reading, which distinguishes it from readings by the
     /// measured code.
     last_stack: u64,
-    /// By the number of the reading in the second call.
+    /// The totals, keyed by the index of the clock reading within the second call.
     totals: BTreeMap<usize, T>,
 }
 
@@ -59,13 +60,13 @@ impl<T> WarmUp<T> {
         }
     }
 
-    /// Returns the ticks to add to this reading.
+    /// Handles a clock reading, and returns the ticks to add to it.
     pub(super) fn on_clock_read(&mut self, totals: T, stack: u64) -> u64 {
         let per_call = self.first.readings;
         self.readings += 1;
         let Some(number) = self.readings.checked_sub(per_call + 1) else {
             self.last_stack = stack;
-            // A long first call must not use up the second.
+            // A long first call must not exhaust criterion's one-second budget.
             let starts_long_call = self.readings == 1 && self.first.ticks > SECOND / 2;
             return if starts_long_call {
                 self.first.ticks

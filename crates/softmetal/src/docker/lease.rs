@@ -26,7 +26,7 @@ use super::store::Store;
 pub(super) enum Purpose {
     /// The daemon runs as long as the connection is open.
     Command,
-    /// It runs until `Stop`.
+    /// The daemon keeps running until a `Stop` request.
     Keep,
     Stop,
 }
@@ -42,7 +42,8 @@ pub(super) struct Request {
 /// A note for the user, which may be empty, or an error.
 pub(super) type Response = Result<String, String>;
 
-/// The daemon runs at least as long as this value lives, also if this process is killed.
+/// A claim on the daemon, which keeps running at least until this value is dropped or this process
+/// is killed.
 #[derive(Debug)]
 pub(super) struct Lease(BufReader<UnixStream>);
 
@@ -68,7 +69,7 @@ impl Lease {
             }
             if let Some(child) = &mut server {
                 match child.try_wait()? {
-                    // It has served another invocation in the meantime.
+                    // The daemon has served another invocation in the meantime.
                     Some(status) if status.success() => server = None,
                     Some(status) => {
                         bail!("the daemon's process has ended ({status}){}", log(store))
@@ -84,7 +85,8 @@ impl Lease {
         }
     }
 
-    /// `None` if no daemon runs, or it was about to stop.
+    /// Connects to the store's daemon. Returns `None` if none is running, or if it was about to
+    /// stop.
     fn connect(store: &Store, request: &Request) -> Result<Option<Self>> {
         let Ok(stream) = UnixStream::connect(store.control()) else {
             return Ok(None);
@@ -109,7 +111,7 @@ impl Lease {
     }
 }
 
-/// Stops the daemon if one runs, or has it stop after its last command.
+/// Stops the daemon if one is running, or makes it stop after its last command.
 pub(super) fn stop(store: &Store) -> Result<()> {
     let request = Request {
         purpose: Purpose::Stop,
@@ -172,5 +174,5 @@ pub(super) fn receive<T: DeserializeOwned>(from: &mut impl BufRead) -> Option<T>
 }
 
 const LINE_MAX: u64 = 1 << 20;
-/// A shorter wait is not worth a message.
+/// How long to wait for the daemon before printing a message.
 const QUIET: Duration = Duration::from_secs(2);

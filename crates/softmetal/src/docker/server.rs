@@ -97,7 +97,7 @@ fn start(store: &Store, plan: &Plan, first: &Request, events: Sender<Event>) -> 
 }
 
 impl Leases {
-    /// Returns when the daemon should stop. The remaining clients wait for that.
+    /// Serves leases until the daemon should stop. The remaining clients wait for the shutdown.
     fn serve(&mut self, events: &Receiver<Event>, daemon: &mut Daemon, plan: &Plan) {
         while let Ok(event) = events.recv() {
             match event {
@@ -166,7 +166,7 @@ fn listen(path: &Path) -> Result<UnixListener> {
     UnixListener::bind(path).with_context(|| format!("cannot listen at {}", path.display()))
 }
 
-/// Later invocations wait for the lock, and start the VM again.
+/// Stops accepting clients. Later invocations wait for the lock, and start the VM again.
 fn close(store: &Store) {
     let _ = (
         fs::remove_file(store.control()),

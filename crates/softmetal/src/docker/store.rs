@@ -42,7 +42,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Makes the directory, or checks that it is private and has a known format.
+    /// Creates the directory, or checks that it is private and has a known format.
     pub(super) fn create(&self) -> Result<()> {
         let name = self.dir.display();
         let made = fs::create_dir_all(&self.parent)
@@ -93,8 +93,8 @@ impl Store {
         }
     }
 
-    /// Completes the lock of a process that has inherited the locked directory. Only a process on
-    /// another host can have taken the file in between.
+    /// Takes the lock file in a process that inherited the directory's lock. Only a process on
+    /// another host can have taken it in the meantime.
     pub(super) fn lock_against_other_hosts(&self) -> Result<FileLock> {
         FileLock::try_acquire(&self.dir.join(LOCK)).with_context(|| {
             let name = self.dir.display();
@@ -145,7 +145,7 @@ impl Store {
         Ok(dir)
     }
 
-    /// Deletes the files that were put here, and no others.
+    /// Deletes the store's own files, and no others.
     pub(super) fn remove(&self, keep_images: bool) -> Result<()> {
         if !self.dir.exists() {
             say(format_args!(

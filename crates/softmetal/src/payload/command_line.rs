@@ -11,7 +11,8 @@ pub(crate) fn command_line(config: &Config, files: Option<&Files>) -> String {
     given.unwrap_or_else(|| default_command_line(config, files))
 }
 
-/// Skipping the crypto self-tests cuts a boot to a third of the instructions.
+/// Builds the default command line. Skipping the crypto self-tests cuts a boot to a third of the
+/// instructions.
 fn default_command_line(config: &Config, files: Option<&Files>) -> String {
     let verbosity = if config.program.verbose { "" } else { " quiet" };
     let second = match config.devices.console {
@@ -28,8 +29,8 @@ fn default_command_line(config: &Config, files: Option<&Files>) -> String {
     let remapping = config.devices.iommu.map(IommuArg::kernel_parameter);
     // Linux would otherwise remove its 9,000 LOCK prefixes, and then put them back.
     let processors = starts_aps_late(config).then_some("maxcpus=1 noreplace-smp");
-    // Host programs are the user's own, and hardening a kernel against them slows translated
-    // code. Runs that repeat keep the arguments of earlier releases.
+    // Host programs are the user's own, and hardening a kernel against them slows translated code.
+    // Deterministic runs keep the arguments of earlier releases.
     let is_lean = config.processor.direct.is_some()
         && config.storage.host_tools
         && config.payload.boots_any_debian_kernel();

@@ -123,7 +123,7 @@ pub(super) fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<
     if config.devices.console == ConsoleArg::Virtio {
         names.extend(["virtio_pci", "virtio_console"]);
     }
-    // Also without an overlay, so that one warm snapshot serves all directories.
+    // Load this even without an overlay, so that one warm snapshot serves all directories.
     if config.mirrors_host() && config.storage.host_tools && files.has_module("overlay") {
         names.push("overlay");
     }

@@ -1,4 +1,4 @@
-//! `--check`: whether a search has tested the positions of an earlier race.
+//! `--check`: verifies that a search has preempted at the code locations of an earlier race.
 
 use std::fs;
 use std::path::Path;
@@ -72,7 +72,7 @@ impl Check {
         }
     }
 
-    /// Prints the result of a search that has found this number of races.
+    /// Prints the verdict for a search that found `races` races, and returns the exit code.
     pub(super) fn conclude(&self, races: u32) -> ExitCode {
         if races > 0 {
             complain("check failed: there is still a race");

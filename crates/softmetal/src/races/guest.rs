@@ -191,7 +191,8 @@ fn text(path: &Path) -> Result<&str> {
     text.with_context(|| format!("{} must be UTF-8 to reach the guest", path.display()))
 }
 
-/// The minimal setup lacks these names. A saved race has its own snapshot, so it still replays.
+/// Creates `/dev/stdout` and its siblings, which the minimal setup lacks. A saved race has its own
+/// snapshot, so it still replays.
 const STREAM_NAMES: &str = "\
 ln -sf fd/0 /dev/stdin
 ln -sf fd/1 /dev/stdout

@@ -106,7 +106,7 @@ impl Pair<'_> {
     }
 }
 
-/// The least time per pair: programs need some hundred million instructions to reach their work.
+/// The minimum time per pair: programs need several hundred million instructions to start up.
 const TIME_MIN: Duration = Duration::from_secs(3);
 
 #[cfg(test)]

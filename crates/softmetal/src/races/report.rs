@@ -157,8 +157,8 @@ fn local_file(path: &Path) -> Option<PathBuf> {
     (parts.clone().all(is_below) && path.is_file()).then(|| parts.collect())
 }
 
-/// The names and texts of scripts among the programs, of the sources beside the others, and of the
-/// headers that these include.
+/// Collects the names and texts of the scripts among the programs, of the source files next to the
+/// other programs, and of the headers that those include.
 fn sources_of(programs: &BTreeSet<PathBuf>) -> Vec<(String, String)> {
     let endings = ["c", "cc", "cpp", "rs", "go"];
     let beside = programs.iter();

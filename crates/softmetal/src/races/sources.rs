@@ -81,8 +81,8 @@ fn within(tree: &Path, path: &Path) -> Option<PathBuf> {
     ends.find(|end| tree.join(end).is_file())
 }
 
-/// The top of a file's tree, and its path from there. The top is that of Linux or of a git
-/// repository, or else the file's own directory.
+/// Splits a file's path into the root of its tree and the relative path. The root is that of a
+/// Linux tree or git repository, or else the file's own directory.
 fn where_built(path: &Path) -> Option<(PathBuf, PathBuf)> {
     let path = path.canonicalize().ok().filter(|path| path.is_file())?;
     let is_linux = |top: &Path| top.join("MAINTAINERS").exists() && top.join("Kbuild").exists();

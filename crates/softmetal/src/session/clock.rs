@@ -17,7 +17,7 @@ const MARGIN: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ClockSync {
     AwaitsRequest,
-    /// The guest was told the time of this instant.
+    /// The time was sent to the guest at this instant.
     AwaitsAnswer(Instant),
     Done,
 }

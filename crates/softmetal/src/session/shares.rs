@@ -19,7 +19,7 @@ pub(super) fn directories(board: &Board) -> impl Iterator<Item = &Directory> {
     slots.map(|slot| slot.device().behind())
 }
 
-/// Those directories, and the host's root.
+/// The virtio-fs servers of the shared directories and of the host's root.
 fn servers(board: &Board) -> impl Iterator<Item = &Directory> {
     let roots = board.devices_of::<VirtioSlot<VirtioFiles>>();
     directories(board).chain(roots.map(|slot| slot.device().behind().directory()))
@@ -51,7 +51,7 @@ impl Session {
         Ok(())
     }
 
-    /// Fails the run for what 9p could not report to the guest.
+    /// Fails the run if 9p had errors that it could not report to the guest.
     pub(super) fn finish_9p_shares(&mut self) {
         for slot in self.board.devices_of::<VirtioSlot<VirtioShare>>() {
             let directory = slot.device().behind();
@@ -73,7 +73,8 @@ impl Session {
         }
     }
 
-    /// Whether the guest would see all of the host's changes, of which its input may tell it.
+    /// Whether the guest's view of the shares includes all host changes. Input must wait for that,
+    /// since it may announce a change.
     pub(super) fn are_shares_current(&self) -> bool {
         servers(&self.board)
             .next()

@@ -15,7 +15,7 @@ use crate::signals;
 /// The time for a guest to power off after SIGKILL.
 const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A request to stop that the command has received.
+/// A shutdown in progress, after the command was signalled.
 #[derive(Debug)]
 pub(super) struct Shutdown {
     pub(super) reason: ExitReason,

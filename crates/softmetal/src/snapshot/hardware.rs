@@ -86,7 +86,7 @@ pub(super) fn merge(given: Config, built: &Config) -> Config {
             v3: processor.v3,
             is_epyc: processor.is_epyc,
             rdrand: processor.rdrand,
-            // Only a replay may repeat the numbers.
+            // Only a replay may reuse the saved seed.
             rdrand_seed: match given.state.replay {
                 Some(_) => processor.rdrand_seed,
                 None => given.processor.rdrand_seed,

@@ -23,9 +23,9 @@ struct Kind {
 /// How an identifier is written.
 enum Identifier {
     Uuid,
-    /// FAT's: four bytes in two halves.
+    /// A FAT volume ID: four bytes, printed as two halves.
     Halves,
-    /// NTFS's: eight bytes.
+    /// An NTFS serial number: eight bytes.
     Eight,
 }
 

@@ -26,7 +26,7 @@ const CANNOT_WRITE: i32 = 74;
 const SLICE: Duration = Duration::from_millis(10);
 /// A snapshot must leave room for the command's own files.
 const FREE_BYTES_MIN: u64 = 512 << 20;
-/// Another run that takes longer to boot may be stopped, or hang.
+/// How long to wait for another run's boot. That run may be stopped, or hang.
 const WAIT_SECONDS_MAX: u64 = 15;
 
 /// `--timeout` has ended the boot that creates the snapshot.
@@ -59,7 +59,7 @@ impl fmt::Display for BootFailed {
 
 impl std::error::Error for BootFailed {}
 
-/// Spares each run a boot whose snapshot could not be written.
+/// Fails early if there is no space for the snapshot, so that no boot is wasted.
 pub(super) fn check_space(dir: &Path) -> io::Result<()> {
     let space = rustix::fs::statvfs(dir)?;
     if space.f_bavail.saturating_mul(space.f_frsize) < FREE_BYTES_MIN {
@@ -122,7 +122,7 @@ pub(super) fn in_subprocess(
     }
 }
 
-/// The other side of [`in_subprocess`].
+/// Creates the snapshot in the subprocess that [`in_subprocess`] started.
 pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
     subprocess::end_with_parent()?;
     // The parent process has named the packages.

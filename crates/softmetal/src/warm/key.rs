@@ -16,7 +16,7 @@ pub(super) fn of(config: &Config, files: &debian::Files) -> Result<String> {
     let initramfs = payload::with_initramfs(config, files, |disk| disk.identity())?;
     let mut lines = config.hardware_options();
     lines.extend([
-        // Not by its path, where a newer program may be installed by now.
+        // Use the running executable, since a newer program may be installed at its path by now.
         version(Path::new("/proc/self/exe"))?,
         version(&files.kernel)?,
         payload::command_line(config, Some(files)),
@@ -42,7 +42,8 @@ pub(super) fn of(config: &Config, files: &debian::Files) -> Result<String> {
     Ok(digits.collect::<String>() + ".vm")
 }
 
-/// Reproducible builds and `cp -p` keep the size and mtime of a file that they replace.
+/// Identifies a file's version. Size and mtime are not enough: reproducible builds and `cp -p`
+/// preserve them.
 fn version(path: &Path) -> Result<String> {
     let file = path
         .metadata()
@@ -56,7 +57,7 @@ fn version(path: &Path) -> Result<String> {
     Ok(format!("{} {} {times:?}", file.ino(), file.len()))
 }
 
-/// Several hosts may share a home directory.
+/// Identifies the host's CPU features, since several hosts may share a home directory.
 fn host_features() -> Option<String> {
     let lines = BufReader::new(File::open("/proc/cpuinfo").ok()?).lines();
     lines

@@ -1,4 +1,4 @@
-//! A user with a home directory of the test's own, who runs `softmetal` on one kernel.
+//! A test user with a private home directory, who runs `softmetal` on one kernel.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};

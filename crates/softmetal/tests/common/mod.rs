@@ -106,8 +106,8 @@ pub(crate) fn compile(given: &TempFile, options: &[&str]) -> Option<PathBuf> {
 /// Where small guests are loaded.
 pub(crate) const LOAD_ADDRESS: u32 = 0x10_0000;
 
-/// An ELF image of one segment at [`LOAD_ADDRESS`]: `header` as its first bytes, and `code`, which
-/// is entered. It runs `distance` above where it is loaded.
+/// Builds an ELF image with one segment at [`LOAD_ADDRESS`]: `header`, followed by the entry point
+/// `code`. Its virtual address is `distance` above the load address.
 pub(crate) fn elf(wide: bool, header: &[u32], code: &[u8], distance: u32) -> Vec<u8> {
     let start = if wide { 120 } else { 84 };
     let contents: Vec<u8> = header.iter().flat_map(|word| word.to_le_bytes()).collect();

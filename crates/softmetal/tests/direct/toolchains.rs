@@ -7,7 +7,7 @@ use test_support::{require, skip};
 use super::{NO_CPUID_FAULT, NO_MASKS, counter};
 use crate::common::{BOOT, RunOutput, TempFile};
 
-/// Runs with CPUID faulting; as many follow without it.
+/// The number of runs with CPUID faulting, and again without it.
 const RUNS: usize = 25;
 
 fn assert_output_of_host(tool: &str, source: &TempFile, script: &str) {

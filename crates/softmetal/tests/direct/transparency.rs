@@ -100,7 +100,7 @@ fn clock_is_monotonic_and_needs_no_stops() {
 }
 
 /// Each page is the guest's zero page, and so needs a mapping of its own. Pages are counted in a
-/// register and in memory, which differ if the program goes back to older registers.
+/// register and in memory, which differ if the program resumes with stale registers.
 const MANY_MAPPINGS: &[u8] = br#"
 #include <stdio.h>
 #include <sys/mman.h>

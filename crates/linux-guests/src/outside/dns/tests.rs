@@ -15,7 +15,8 @@ fn silent() -> UdpSocket {
     UdpSocket::bind("127.0.0.1:0").unwrap()
 }
 
-/// Keeps its port, but the kernel answers other senders with "port unreachable".
+/// Returns a socket that keeps its port bound, but for which the kernel answers queries with "port
+/// unreachable".
 fn unreachable() -> UdpSocket {
     let socket = silent();
     socket.connect(socket.local_addr().unwrap()).unwrap();
@@ -43,7 +44,7 @@ fn forwarder(servers: &[UdpSocket]) -> Forwarder {
     }
 }
 
-/// Asks at time 0, and waits for the response while the guest's clock stays at `now`.
+/// Sends a query at guest time 0, and waits for the response while the guest clock stays at `now`.
 fn resolve(forwarder: &mut Forwarder, query: &[u8], now: u64) -> Vec<u8> {
     let mut poll = Poll::new().unwrap();
     forwarder.submit(CLIENT, query.to_vec());

@@ -19,7 +19,8 @@ impl Apt {
     /// Returns one directory for each group of packages, named after the group's first package.
     pub(super) fn unpack_groups(&self, groups: &[Vec<Record<'_>>]) -> Result<Vec<PathBuf>> {
         let (mut directories, mut missing) = (Vec::new(), Vec::new());
-        // A package may have a hundred dependencies.
+        // Omit the checksums from the log if there are many: a package may have a hundred
+        // dependencies.
         let lists_checksums = groups.len() == 1;
         for group in groups {
             let directory = self.directory_of(group)?;
@@ -79,7 +80,7 @@ impl Apt {
         let mut command = self.command("apt-get")?;
         command.args(["download", "-q"]).current_dir(&directory);
         let records: Vec<_> = records.collect();
-        // Even a quiet run says why it waits.
+        // Report the download even in a quiet run, since it causes a delay.
         match records[..] {
             [] => {}
             [only] => complain(format_args!("package: downloading {only}")),

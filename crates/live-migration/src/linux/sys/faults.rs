@@ -37,7 +37,8 @@ impl Faults {
         })
     }
 
-    /// The next pages for which threads wait. `None` after [`stop`](Self::stop) was called.
+    /// Blocks until threads fault on missing pages, and returns those pages. Returns `None` after
+    /// [`stop`](Self::stop).
     pub(in crate::linux) fn wait(&self) -> io::Result<Option<Vec<u64>>> {
         let mut fds = [
             PollFd::new(&self.fd, PollFlags::IN),
@@ -55,7 +56,8 @@ impl Faults {
         Ok(Some(pages.collect()))
     }
 
-    /// Ends [`wait`](Self::wait) and all waiting: pages without contents are then zero.
+    /// Ends [`wait`](Self::wait) and wakes all blocked threads. Pages that are still missing then
+    /// read as zero.
     pub(in crate::linux) fn stop(&self) -> io::Result<()> {
         for region in self.ram.regions() {
             self.fd.unregister(pages(region))?;
@@ -64,8 +66,8 @@ impl Faults {
         Ok(())
     }
 
-    /// Sets the contents of pages that have none, and wakes waiting threads. Returns the number of
-    /// pages: if it is smaller, the next page already has contents.
+    /// Fills missing pages and wakes the threads that wait for them. Returns the number of pages
+    /// filled. A short count means that the next page was already present.
     pub(in crate::linux) fn place(&self, page: u64, bytes: &[u8]) -> io::Result<usize> {
         let page_size = self.ram.layout(0).page_size as usize;
         let count = u32::try_from(bytes.len() / page_size).expect("few");
@@ -83,7 +85,7 @@ impl Faults {
         Ok(done / page_size)
     }
 
-    /// Like [`place`](Self::place), with one page of zeros. Returns whether it had no contents.
+    /// Like [`place`](Self::place), with one page of zeros. Returns whether it was missing.
     pub(in crate::linux) fn place_zero(&self, page: u64) -> io::Result<bool> {
         // SAFETY: one registered page, which no thread has seen yet, or which is not changed.
         Ok(unsafe { self.fd.zero(self.one(page)) }?)

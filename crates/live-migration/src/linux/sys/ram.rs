@@ -26,7 +26,7 @@ trait Keep: Any + Send + Sync + std::fmt::Debug {}
 
 impl<T: Any + Send + Sync + std::fmt::Debug> Keep for T {}
 
-/// Mapped memory without holes.
+/// A contiguous mapping of guest memory.
 #[derive(Debug)]
 pub(super) struct Region {
     start: NonNull<u8>,
@@ -70,8 +70,8 @@ impl Region {
 }
 
 impl GuestRam {
-    /// Both sides of a migration must have the same regions. `None` if a region does not consist of
-    /// whole pages, or there is none.
+    /// Numbers the pages of guest memory. Both sides of a migration must have the same regions.
+    /// `None` if a region does not consist of whole pages, or there is none.
     ///
     /// Writes of a migration do not mark pages in the memory's own dirty bitmap.
     pub fn new<B>(memory: &GuestMemoryMmap<B>) -> Option<Self>
@@ -104,8 +104,8 @@ impl GuestRam {
         })
     }
 
-    /// The layout, which must be equal on both sides. `machine` stands for everything else that
-    /// must be equal.
+    /// Returns the memory layout, which must be equal on both sides. `machine` identifies the rest
+    /// of the configuration, which must be equal too.
     pub fn layout(&self, machine: u64) -> Layout {
         Layout {
             pages: self.pages,
@@ -188,8 +188,8 @@ impl GuestRam {
         unsafe { std::ptr::copy_nonoverlapping(from, bytes.as_mut_ptr(), bytes.len()) };
     }
 
-    /// The memory of some pages, in parts that lie in one region each, for the kernel to access,
-    /// with the first page of each part.
+    /// Returns the memory of some pages as slices for the kernel to access, one per region, each
+    /// with its first page number.
     pub(in crate::linux) fn slices(
         &self,
         range: PageRange,
@@ -202,7 +202,7 @@ impl GuestRam {
         })
     }
 
-    /// Copies whole pages in, from `page` on.
+    /// Copies whole pages into guest memory, starting at `page`.
     ///
     /// # Panics
     ///

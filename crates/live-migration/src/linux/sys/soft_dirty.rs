@@ -1,5 +1,4 @@
-//! A dirty log for any kernel of Linux: before 6.7 the pages that were written are found by their
-//! soft-dirty bits.
+//! A dirty log for any Linux kernel. Before Linux 6.7, it uses soft-dirty bits.
 
 use std::fs::{self, File};
 use std::hint::black_box;
@@ -41,8 +40,8 @@ impl DirtyLog {
         Ok(Self::SoftDirty(Arc::new(older)))
     }
 
-    /// The pages written since the last call. `at_rest` must call the function that it receives
-    /// while the guest does not run; it is not used if that makes no difference.
+    /// The pages written since the last call. `at_rest` must pause the guest while it calls its
+    /// argument. It is needed only for soft-dirty bits.
     ///
     /// # Errors
     ///
@@ -75,7 +74,7 @@ pub struct SoftDirty {
 }
 
 impl SoftDirty {
-    /// The log may contain earlier writes.
+    /// Starts logging writes. Earlier writes may be reported too.
     fn start(ram: &GuestRam) -> io::Result<Self> {
         let page_size = u64::from(ram.layout(0).page_size);
         let regions = ram.regions().iter().map(|region| {
@@ -92,8 +91,8 @@ impl SoftDirty {
         Ok(log)
     }
 
-    /// On a kernel without soft-dirty support the bits are never set. This checks it with memory of
-    /// its own.
+    /// Tests on a scratch page that the kernel supports soft-dirty bits. Without support they are
+    /// never set.
     fn check(&self) -> io::Result<()> {
         let length = usize::try_from(2 * self.page_size).map_err(io::Error::other)?;
         let mut memory = vec![1_u8; length];
@@ -126,7 +125,7 @@ impl SoftDirty {
         Ok(written)
     }
 
-    /// Calls `found` with the distance of each written page from `start`.
+    /// Calls `found` with the index of each written page, relative to `start`.
     fn each_written(&self, start: u64, count: u64, mut found: impl FnMut(u64)) -> io::Result<()> {
         let mut entries = [0; 8 * ENTRIES];
         let count = usize::try_from(count).map_err(io::Error::other)?;

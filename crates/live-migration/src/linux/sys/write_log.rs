@@ -35,7 +35,8 @@ impl WriteLog {
             pagemap: super::scan::pagemap()?,
             ram: ram.clone(),
         };
-        // Nothing is protected yet: this drops all earlier writes.
+        // The first scan write-protects all pages. Discard its result, which has the earlier
+        // writes.
         log.take()?;
         Ok(log)
     }

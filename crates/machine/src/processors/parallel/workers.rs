@@ -165,7 +165,7 @@ impl Command {
     fn execute(self, direct: Option<&mut NativePrograms>) {
         // SAFETY: the run state lives until this command has been replied to.
         let shared = unsafe { &*self.shared };
-        // SAFETY: so does the vCPU, and only this thread accesses it until then.
+        // SAFETY: the vCPU also lives until the reply, and only this thread accesses it until then.
         let processor = unsafe { &mut *self.processor };
         let run = AssertUnwindSafe(|| shared.run(self.number, processor, direct));
         if let Err(panic) = catch_unwind(run) {

@@ -7,7 +7,7 @@ pub(super) fn busy_machine() -> Machine {
     let first = assembled(64, BSP_ENTRY, |a| {
         set_up(a);
         start_aps(a);
-        // Periodic, each 5,000 ticks of the bus.
+        // A periodic timer that fires every 5,000 bus ticks.
         asm!(a;
             mov(dword_ptr(rdi + 0x3e0), 0xb);
             mov(dword_ptr(rdi + 0x320), 0x2_0041);

@@ -27,7 +27,7 @@ fn read(board: &mut Board, address: u64) -> u32 {
     u32::from_le_bytes(word)
 }
 
-/// Turns two virtual functions on, with their registers at `0xe000_0000`.
+/// Enables two virtual functions, with their registers at `0xe000_0000`.
 fn enable(board: &mut Board) {
     board.mmio_write(register(0, 0x124), &0xe000_0000_u32.to_le_bytes());
     board.mmio_write(register(0, 0x110), &[2, 0]);

@@ -147,7 +147,7 @@ fn write_over(image: &mut DiskImage, sectors: &[(u64, ByteBuf)]) -> io::Result<(
     Ok(())
 }
 
-/// Bytes of a disk in memory.
+/// The size in bytes of an in-memory disk with this many sectors.
 fn length(sectors: u64) -> usize {
     usize::try_from(sectors).map_or(usize::MAX, |sectors| sectors * SECTOR)
 }

@@ -62,7 +62,7 @@ fn saved_state_matches_released_format() {
 }
 
 #[test]
-fn states_of_other_disks_are_refused() {
+fn restore_rejects_state_of_another_disk() {
     let folder = tempfile::tempdir().unwrap();
     let over_a_file = file(&folder);
     let refusal = |disk: &mut AtaDisk, saved: &[u8]| {

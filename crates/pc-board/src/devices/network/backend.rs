@@ -10,7 +10,7 @@ use serde_bytes::ByteBuf;
 pub trait Wire {
     /// Takes a frame that the guest sent.
     fn send(&mut self, frame: &[u8], now: u64);
-    /// Works up to `now`, and puts frames for the guest into `frames`.
+    /// Runs the backend up to `now`, and appends frames for the guest to `frames`.
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>);
     /// The next timer deadline, in nanoseconds of board time.
     fn next_deadline(&self) -> Option<u64>;

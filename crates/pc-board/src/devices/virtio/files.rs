@@ -16,7 +16,7 @@ impl VirtioDirectory {
     /// The device's name in statistics, failures and snapshots.
     pub const NAME: &str = "shared directory";
 
-    /// Shares `directory` by the name `tag`.
+    /// Shares `directory` under the mount tag `tag`.
     ///
     /// # Errors
     ///
@@ -45,7 +45,7 @@ impl Backend<VirtioFs> for Directory {
 pub type VirtioFiles = Backed<VirtioFs, ReadOnlyFolder>;
 
 impl VirtioFiles {
-    /// Shares `folder` by the name `tag`.
+    /// Shares `folder` under the mount tag `tag`.
     ///
     /// # Errors
     ///

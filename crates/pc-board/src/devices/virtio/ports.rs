@@ -7,7 +7,8 @@ use virtio_console::{Port, Ports, SerialState, Terminal, VirtioSerial};
 
 use super::{Backed, Backend};
 
-/// Ports that Linux has as `/dev/vport0p1`, and udev as `/dev/virtio-ports/NAME`.
+/// Ports that appear in Linux as `/dev/vport0p1` and so on, and through udev as
+/// `/dev/virtio-ports/NAME`.
 pub type VirtioPorts = Backed<VirtioSerial, PortUsers>;
 
 /// The host endpoints of [`VirtioPorts`].

@@ -21,8 +21,8 @@ struct Saved {
 }
 
 impl VirtioScsiDisks {
-    /// A host with up to [`VirtioScsi::DISKS_MAX`] disks, each with a serial number that may be
-    /// empty. An image that is only read is a read-only disk.
+    /// Creates a SCSI host with up to [`VirtioScsi::DISKS_MAX`] disks, each with a serial number
+    /// that may be empty. An image that is only read is a read-only disk.
     #[must_use]
     pub fn new(disks: Vec<(MovableImage, String)>) -> Self {
         let described = disks.into_iter().map(|(image, serial)| {

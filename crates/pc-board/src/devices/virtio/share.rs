@@ -10,7 +10,7 @@ use super::{Backed, Backend};
 pub type VirtioShare = Backed<Virtio9p, Folder>;
 
 impl VirtioShare {
-    /// Shares `folder` by the name `tag`.
+    /// Shares `folder` under the mount tag `tag`.
     ///
     /// # Errors
     ///

@@ -144,7 +144,7 @@ fn send(device: &mut VirtioPci) {
     assert_eq!(process(device), [64]);
 }
 
-/// Finds MSI-X and switches it on.
+/// Finds the MSI-X capability and enables it.
 fn enable_messages(function: &mut ConfigSpace) {
     let mut at = [0x34];
     function.read(0x34, &mut at);
@@ -196,7 +196,7 @@ fn masked_msix_stays_pending() {
 }
 
 #[test]
-fn a_vector_that_does_not_exist_reads_back_as_none() {
+fn out_of_range_msix_vector_reads_back_as_no_vector() {
     let mut device = device();
     for register in [0x10, 0x1a] {
         set(&mut device, register, 3, 2);
@@ -222,7 +222,7 @@ fn enabled_queue_ignores_register_writes() {
 }
 
 #[test]
-fn kicks_for_queues_that_do_not_run_do_nothing() {
+fn kicks_for_inactive_queues_are_ignored() {
     let mut device = device();
     for offset in (NOTIFY..WINDOW).step_by(4) {
         device.write(offset, &[0; 2]);
@@ -238,7 +238,7 @@ fn kicks_for_queues_that_do_not_run_do_nothing() {
 }
 
 #[test]
-fn features_that_are_not_offered_are_not_ok() {
+fn unoffered_features_fail_negotiation() {
     let mut device = device();
     set(&mut device, 0x08, 1, 4);
     set(&mut device, 0x0c, 1 << 31, 4);
@@ -365,8 +365,8 @@ mod with_iommu {
             self.command(IOTLB, &(IVT | 1 << 60).to_le_bytes());
         }
 
-        /// Offers the packet at 0x8000 as the `count`th, in rings at `base`, and lets the device
-        /// work.
+        /// Makes the packet at 0x8000 available as the `count`th buffer in the rings at `base`, and
+        /// runs the device.
         fn send(&mut self, base: u64, count: u16) -> usize {
             self.poke(base + 0x1000, 0x8000);
             self.poke(base + 0x1008, 76);
@@ -471,7 +471,7 @@ fn pci_cfg_capability_reaches_registers() {
 }
 
 #[test]
-fn the_generation_changes_with_the_configuration() {
+fn config_generation_changes_with_the_configuration() {
     let mut device = device();
     let before = get(&mut device, 0x15, 1);
     assert_eq!(get(&mut device, 0x15, 1), before);

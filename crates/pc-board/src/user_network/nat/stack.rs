@@ -86,7 +86,7 @@ impl Stack {
         listens
     }
 
-    /// Connects to a port of the guest's from one of the router's.
+    /// Connects from the router's port `own` to the guest's `port`.
     pub(super) fn connect(&mut self, id: ConnectionId, port: u16, own: u16) -> bool {
         let mut socket = tcp_socket();
         let context = self.interface.context();
@@ -206,5 +206,6 @@ const POLL_EACH_NS: u64 = 1_000;
 /// This is the largest window with a scale of 2.
 const RECEIVE_BUFFER: usize = 0xffff << 2;
 const SEND_BUFFER: usize = (64 << 10) - 1;
-/// Lets a local peer's response carry the ACK, which saves the guest an interrupt.
+/// The ACK delay. It lets a local peer's response carry the ACK, which saves the guest an
+/// interrupt.
 const ACK_DELAY: Duration = Duration::from_micros(500);

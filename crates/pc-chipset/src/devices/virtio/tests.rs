@@ -7,7 +7,7 @@ use pc_platform::{Mmio, PortIo};
 use super::*;
 use crate::board::{Board, BoardConfig};
 
-/// Has nothing to do, and counts how often it is asked for work.
+/// A device without work that counts how often it is polled.
 struct Idle(Rc<Cell<u32>>);
 
 impl VirtioDevice for Idle {
@@ -57,7 +57,7 @@ impl VirtioFunction for Idle {
     }
 }
 
-/// A register of the configuration space of 00:06.0, where the first device that is added goes.
+/// Reads a configuration register of 00:06.0, the slot of the first added device.
 fn config(board: &mut Board, register: u8) -> [u8; 4] {
     board.port_write(0xcf8, &[register, 0x30, 0, 0x80]);
     let mut value = [0; 4];

@@ -59,7 +59,8 @@ fn shared_and_system_sources_work(setting: &Setting) {
     assert_eq!(setting.succeeds("one", script), "new\nTZif 999\n");
 }
 
-/// A signal ends the first wait, and the second reads what the holder has written.
+/// A signal interrupts the first lock wait. After the second, the waiter reads what the holder
+/// wrote.
 fn locks_exclude_the_host(setting: &Setting) {
     let script = r#"
         cp -L --parents /usr/bin/flock $(ldd /usr/bin/flock | grep -o '/lib[^ ]*') .

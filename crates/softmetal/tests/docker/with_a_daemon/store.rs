@@ -23,7 +23,8 @@ fn long_an_image_is_intact_after_the_vm_is_killed() {
     assert_eq!(output, "works\n");
 }
 
-/// Takes `boot` and a busybox. Leaves 8 MiB free, and writes 100 MiB twice.
+/// A script that leaves 8 MiB free and writes 100 MiB twice. Its arguments are `boot` and a
+/// busybox.
 const FILL_AND_PRUNE: &str = r#"
 mkdir store; mount -t tmpfs -o size=1G none store
 with_docker() { "$0" docker --store store -- sh -ec "$1"; }
