@@ -154,7 +154,7 @@ mod tests {
             assert_eq!(turns.to_string().parse(), Ok(turns));
         }
         for wrong in ["x", "1:", "1:2,", "300:1", "-1"] {
-            assert_eq!(wrong.parse::<Turns>(), Err(TurnsError), "{wrong}");
+            assert_eq!(wrong.parse::<Schedule>(), Err(ScheduleError), "{wrong}");
         }
     }
 
