@@ -123,8 +123,8 @@ fn foreign_files_in_snapshot_directory_are_kept() {
         assert!(directory.join("lost+found").is_dir());
         assert_eq!(fixture.output(), expected(end));
     }
-    // Files of the job itself that are no longer needed are deleted.
-    assert!(fixture.files("snapshots").len() <= foreign_files.len() + 2 * 2);
+    // Files of the job itself that are no longer needed are deleted. The lock file stays.
+    assert!(fixture.files("snapshots").len() <= foreign_files.len() + 2 * 2 + 1);
 }
 
 #[test]
