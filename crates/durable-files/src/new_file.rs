@@ -1,6 +1,6 @@
 //! Atomic, durable file replacement.
 
-use std::ffi::OsString;
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
@@ -54,7 +54,7 @@ impl NewFile {
         #[cfg(unix)]
         options.mode(old.map_or(0o666, |old| old.permissions().mode() & 0o666));
         let prefix = path.file_name().unwrap_or_default();
-        Self::with_random_name(&path, prefix.to_owned(), &mut options)
+        Self::with_random_name(&path, prefix, &mut options)
     }
 
     /// Starts writing a replacement for `path` that only this user can read. Its temporary name is
@@ -67,7 +67,7 @@ impl NewFile {
         let mut options = File::options();
         #[cfg(unix)]
         options.mode(0o600);
-        Self::with_random_name(path, OsString::new(), &mut options)
+        Self::with_random_name(path, OsStr::new(""), &mut options)
     }
 
     /// Starts writing a replacement for `path` at `temporary`, which no other writer may use. A
@@ -86,23 +86,28 @@ impl NewFile {
 
     fn with_random_name(
         path: &Path,
-        prefix: OsString,
+        prefix: &OsStr,
         options: &mut fs::OpenOptions,
     ) -> io::Result<Self> {
         // The current directory may change before the rename.
         let path = path::absolute(path)?;
-        let mut name = prefix;
-        name.push(format!(
-            ".new-{:012x}",
-            RandomState::new().hash_one(()) >> 16
-        ));
-        let temporary = parent_dir(&path).join(name);
         let options = options.read(true).write(true).create_new(true);
-        Ok(Self {
-            file: options.open(&temporary)?,
-            path,
-            temporary: Temporary(Some(temporary)),
-        })
+        loop {
+            // The suffix is short, because the target's name may be near the limit.
+            let (mut name, random) = (prefix.to_owned(), RandomState::new().hash_one(()) >> 40);
+            name.push(format!(".new-{random:06x}"));
+            let temporary = parent_dir(&path).join(name);
+            match options.open(&temporary) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                opened => {
+                    return Ok(Self {
+                        file: opened?,
+                        path,
+                        temporary: Temporary(Some(temporary)),
+                    });
+                }
+            }
+        }
     }
 
     /// The file being written.
