@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use durable_files::{Retention, evict};
 use rustix::process::geteuid;
 use sha2::{Digest, Sha256};
 
@@ -105,16 +106,7 @@ fn prepare(place: &Path, is_shared: bool) -> io::Result<PathBuf> {
 
 /// Deletes all but the `count` most recently modified files in a directory.
 pub fn keep_newest(dir: &Path, count: usize) {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut files: Vec<_> = entries
-        .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
-        .collect();
-    files.sort_unstable();
-    let old = files.len().saturating_sub(count);
-    for (_, path) in &files[..old] {
-        // Another process may have deleted it already.
-        let _ = fs::remove_file(path);
-    }
+    evict(dir, count as u64, |_, _| Retention::Weight(1));
 }
 
 /// Returns the text that `derive` makes of `path`. It is stored for a path in an unpacked kernel

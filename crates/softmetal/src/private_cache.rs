@@ -10,6 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use durable_files::{Retention, evict};
 use tempfile::NamedTempFile;
 
 /// The prefix of entries that are still being written.
@@ -74,7 +75,9 @@ impl PrivateCache {
     /// Adds or replaces an entry atomically, and evicts others that exceed the limit.
     pub(crate) fn publish(&self, file: NamedTempFile, name: &str) -> io::Result<File> {
         let file = file.persist(self.dir.join(name))?;
-        self.evict(name);
+        if !self.is_read_only {
+            self.evict(name);
+        }
         Ok(file)
     }
 
@@ -86,27 +89,23 @@ impl PrivateCache {
         }
     }
 
+    /// Makes room for the entry `kept`, which stays even if it exceeds the limit alone.
     fn evict(&self, kept: &str) {
-        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let mut entries: Vec<_> = entries
-            .filter_map(|entry| {
-                let (name, metadata) = (entry.file_name().into_string(), entry.metadata().ok()?);
-                Some((metadata.modified().ok()?, metadata.len(), name.ok()?))
-            })
-            .collect();
-        entries.sort_unstable_by_key(|(used, _, name)| std::cmp::Reverse((name == kept, *used)));
-        let mut total = 0_u64;
-        for (used, bytes, name) in entries {
-            let is_evicted = if name.starts_with(UNPUBLISHED) {
-                used.elapsed().is_ok_and(|age| age > ABANDONED_AFTER)
-            } else {
-                total = total.saturating_add(bytes);
-                total > self.bytes_max && name != kept
-            };
-            if is_evicted {
-                self.remove(&name);
+        let kept = self.dir.join(kept);
+        let kept_bytes = kept.metadata().map_or(0, |metadata| metadata.len());
+        let limit = self.bytes_max.saturating_sub(kept_bytes);
+        evict(&self.dir, limit, |path, metadata| {
+            let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+            let age = metadata
+                .modified()
+                .ok()
+                .and_then(|used| used.elapsed().ok());
+            match name.starts_with(UNPUBLISHED.as_bytes()) {
+                true if age > Some(ABANDONED_AFTER) => Retention::Remove,
+                false if path != kept => Retention::Weight(metadata.len()),
+                _ => Retention::Keep,
             }
-        }
+        });
     }
 }
 

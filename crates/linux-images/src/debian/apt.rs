@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use rustix::fs::{FlockOperation, flock};
+use durable_files::FileLock;
 
 use super::commands::{run, run_with_stderr, update_failure};
 use super::record::{Record, no_package};
@@ -22,7 +22,7 @@ use crate::{Error, Flavour, Result, cache, new_file, programs};
 /// The host's apt with our cache directory, which stays locked while this value exists.
 pub(super) struct Apt {
     cache: PathBuf,
-    _lock: File,
+    _lock: FileLock,
     /// The packages' architecture, if it is not the host's.
     architecture: Option<&'static str>,
     /// The line of `sources.list` that replaces the host's sources.
@@ -34,8 +34,7 @@ pub(super) struct Apt {
 impl Apt {
     pub(super) fn new(cache: PathBuf) -> Result<Self> {
         let path = cache.join(cache::LOCK);
-        let lock = File::create(&path).at(&path)?;
-        flock(&lock, FlockOperation::LockExclusive).doing(|| "lock the packages".into())?;
+        let lock = FileLock::acquire(&path).at(&path)?;
         Ok(Self {
             cache,
             _lock: lock,

@@ -8,8 +8,8 @@ use std::io;
 use std::io::ErrorKind::{Other, PermissionDenied};
 use std::path::{Path, PathBuf};
 
+use durable_files::FileLock;
 use object::{Object, ObjectSection, ReadCache, ReadRef};
-use rustix::fs::{FlockOperation, flock};
 
 use super::modules::{self, Modules};
 use super::{Files, release_of_build};
@@ -73,9 +73,7 @@ impl Files {
         let is_current = || fs::read_to_string(&stamp_file).is_ok_and(|old| old == stamp);
         if !is_current() {
             fs::create_dir_all(&directory).at(&directory)?;
-            let lock = File::create(directory.join("lock")).at(&directory)?;
-            let locked = flock(&lock, FlockOperation::LockExclusive);
-            locked.map_err(io::Error::from).at(&directory)?;
+            let _lock = FileLock::acquire(&directory.join("lock")).at(&directory)?;
             // Another process may have written the index meanwhile.
             if !is_current() {
                 write_index(&modules, &tree, &directory).at(&directory)?;

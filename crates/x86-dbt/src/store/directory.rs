@@ -1,13 +1,14 @@
 //! Manages a store's directory, which has one file per combination of build and host. Files are
 //! replaced or removed but never truncated, so processes that have them open are not affected.
 
-use std::cmp::Reverse;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+
+use durable_files::{Retention, evict};
 
 use super::file::{BYTES_MAX, StoreFile};
 
@@ -99,19 +100,10 @@ fn create(directory: &Path, fingerprint: u64) -> io::Result<()> {
 /// Deletes the least recently used files of other builds, until the remaining files total at most
 /// `BYTES_MAX`.
 fn evict_others(directory: &Path, own: &Path) {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let mut others: Vec<_> = entries
-        .map(|entry| entry.path())
-        .filter(|path| path != own && path.extension().is_some_and(|it| it == EXTENSION))
-        .filter_map(|path| Some((path.symlink_metadata().ok()?, path)))
-        .collect();
-    others.sort_by_key(|(metadata, _)| Reverse(metadata.mtime()));
-    let mut total = 0_u64;
-    for (metadata, path) in others {
-        total = total.saturating_add(metadata.len());
-        if total > BYTES_MAX {
-            // Another process may have removed it.
-            let _ = fs::remove_file(path);
+    evict(directory, BYTES_MAX, |path, metadata| {
+        match path != own && path.extension().is_some_and(|it| it == EXTENSION) {
+            true => Retention::Weight(metadata.len()),
+            false => Retention::Keep,
         }
-    }
+    });
 }
