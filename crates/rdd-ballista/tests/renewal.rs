@@ -6,10 +6,10 @@ mod grpc;
 use std::net::{TcpListener, TcpStream};
 use std::{fs, io, thread};
 
+use http::Request;
 use mutual_tls::Authority;
 use rdd::cluster_protocol::{Connection, Credentials, CredentialsDirectory};
 use tempfile::TempDir;
-use tonic::codegen::http::Request;
 use tonic::service::Routes;
 use tonic::transport::{Channel, Server};
 use tower::ServiceExt;
