@@ -43,13 +43,16 @@
 //!   and the process waits while its part of a snapshot is written.
 //! - A process buffers 1,024 messages. Beyond that and the sockets' buffers, senders wait for it to
 //!   receive, and fail after [`Config::timeout`].
+//! - The end is not agreed on. If a process fails after the others have ended, start all again.
 //! - There are no heartbeats. A host that vanishes without closing its connections is noticed only
 //!   when a write to it fails, so give [`Peer::receive`] a timeout.
 
 mod config;
 mod error;
+mod handshake;
 mod links;
 mod parts;
+mod wire;
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -149,7 +152,10 @@ impl<T: Serialize + DeserializeOwned, M: Serialize + DeserializeOwned> Peer<T, M
     ) -> Result<(Self, Option<T>), Error> {
         config.validate()?;
         let parts = Parts::open(config, storage)?;
-        let (links, agreed) = Links::connect(config, listener, &parts.inventory()?)?;
+        let agreed = handshake::connect(config, &listener, parts.inventory()?)?;
+        // A process that connects again must wait until this one does too.
+        drop(listener);
+        let links = Links::start(config, agreed.inputs, agreed.outputs)?;
         let restored = Some(agreed.snapshot).filter(|id| *id != parts::BEGINNING);
         let (state, in_flight) = match restored {
             Some(id) => parts

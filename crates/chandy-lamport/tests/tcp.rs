@@ -21,9 +21,10 @@ fn directories(root: &Path) -> [PathBuf; 2] {
     ["a", "b"].map(|name| root.join(name))
 }
 
-/// Connects two processes, after a stranger has sent something else to the first.
+/// Connects two processes, after two strangers have connected to the first.
 fn connect(paths: &[PathBuf; 2]) -> [Connected; 2] {
     let [(a, first), (b, second)] = [listen(), listen()];
+    let _silent = TcpStream::connect(&first).unwrap();
     let mut stranger = TcpStream::connect(&first).unwrap();
     stranger.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
     let connect = |index: usize, listener| {
@@ -117,6 +118,32 @@ fn processes_return_to_the_newest_snapshot_that_all_have_saved() {
     expect(&mut b, 20, &[Event::Ended]);
     drop(b);
     expect(&mut a, 11, &[Event::Complete(id), Event::Ended]);
+}
+
+#[test]
+fn process_may_restart_while_the_others_connect() {
+    let [(a, first), (b, second), (c, third)] = [listen(), listen(), listen()];
+    let connect = |index, listener, addresses: [&str; 3], timeout| -> Connected {
+        let mut config = Config::new(index, addresses);
+        config.timeout = Duration::from_millis(timeout);
+        Peer::connect(&config, listener, MemoryStorage::default())
+    };
+    let addresses = [&first[..], &second, &third];
+    thread::scope(|scope| {
+        let early = scope.spawn(|| connect(0, a, addresses, 600_000));
+        // The second process connects to the first, and fails because the third is not running.
+        let (_silent, nowhere) = listen();
+        let absent = [&first[..], &second, &nowhere];
+        connect(1, b.try_clone().unwrap(), absent, 100).unwrap_err();
+        let restarted = scope.spawn(|| connect(1, b, addresses, 600_000));
+        let late = connect(2, c, addresses, 600_000);
+        let connected = [early.join().unwrap(), restarted.join().unwrap(), late];
+        let [mut a, mut b, _c] = connected.map(|result| result.unwrap().0);
+        a.send(1, &"there".into()).unwrap();
+        b.send(0, &"back".into()).unwrap();
+        expect(&mut b, 0, &[message(0, "there")]);
+        expect(&mut a, 0, &[message(1, "back")]);
+    });
 }
 
 #[test]

@@ -81,6 +81,9 @@ async fn node(id: NodeId, data: &Path, addresses: Vec<String>) -> Result<()> {
     // A restarted node finds its log in the directory, and applies it to an empty list.
     let (disk, transport) = (DataDir::open(data)?, Tcp::bind(address, None)?);
     let node = Node::start(config, disk, transport, move |_| Ok(List::new(id))).await?;
+    let name = format!("node {id}");
+    event(&name, format!("listens on {address}"));
+
     // Each member may repeat this call at each start.
     let group = node.create_group(GROUP, &members).await?;
 
@@ -89,7 +92,7 @@ async fn node(id: NodeId, data: &Path, addresses: Vec<String>) -> Result<()> {
     loop {
         let now = *leadership.borrow_and_update();
         if now.leader == Some(id) {
-            event(format!("node {id}"), format!("leads term {}", now.term));
+            event(&name, format!("leads term {}", now.term));
         }
         if leadership.changed().await.is_err() {
             return Ok(node.stopped().await?);

@@ -119,7 +119,7 @@ impl Branch {
                     self.say(&format!("saves snapshot {}, with {sum} in flight", id.0));
                 }
                 Event::Complete(id) => {
-                    self.say(&format!("knows that all have saved snapshot {}", id.0))
+                    self.say(&format!("knows that all have saved snapshot {}", id.0));
                 }
                 Event::Ended => return Ok(state.balance),
                 _ => {}

@@ -1,0 +1,276 @@
+//! Connects all processes, and finds the snapshot from which they continue.
+//!
+//! A process may restart while the others are connecting, so each attempt has an *incarnation*
+//! number. A process that has heard from all others sends them its *view*, the list of these
+//! numbers. It is done once all have sent the same view. They then know the same inventories, and
+//! so choose the same snapshot. Until then it replaces closed connections. If it started again
+//! instead, its own restart would disturb the others, and that could repeat for ever.
+
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind};
+use std::net::{TcpListener, TcpStream, ToSocketAddrs};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::format;
+use alloc::vec::Vec;
+
+use super::config::Config;
+use super::error::Error;
+use super::parts::Inventory;
+use super::wire::{Hello, Packet, Reader, invalid, write_packet};
+use crate::{Channel, Envelope, SnapshotId};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a host that does not answer may delay the work for the others.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of connections that wait for their `Hello`.
+const UNIDENTIFIED_MAX: usize = 256;
+
+/// The connections of each channel, and where all processes continue.
+pub(super) struct Connected {
+    pub(super) inputs: Vec<Reader>,
+    pub(super) outputs: Vec<TcpStream>,
+    /// The newest snapshot of which every process has an intact part.
+    pub(super) snapshot: SnapshotId,
+    /// New snapshots get higher IDs, so that parts from different runs never form one snapshot.
+    pub(super) last: SnapshotId,
+}
+
+struct Incoming {
+    reader: Reader,
+    hello: Hello,
+    /// The last view that has arrived.
+    view: Vec<u64>,
+}
+
+struct Outgoing {
+    stream: TcpStream,
+    /// The last view that was sent.
+    view: Vec<u64>,
+}
+
+struct Handshake<'a> {
+    config: &'a Config,
+    inventory: Inventory,
+    incarnation: u64,
+    unidentified: VecDeque<Reader>,
+    inputs: BTreeMap<Channel, Incoming>,
+    outputs: BTreeMap<Channel, Outgoing>,
+    dial_errors: BTreeMap<Channel, io::Error>,
+}
+
+pub(super) fn connect(
+    config: &Config,
+    listener: &TcpListener,
+    inventory: Inventory,
+) -> Result<Connected, Error> {
+    let deadline = Instant::now() + config.timeout;
+    listener.set_nonblocking(true)?;
+    let mut handshake = Handshake {
+        config,
+        inventory,
+        incarnation: RandomState::new().hash_one(config.index),
+        unidentified: VecDeque::new(),
+        inputs: BTreeMap::new(),
+        outputs: BTreeMap::new(),
+        dial_errors: BTreeMap::new(),
+    };
+    loop {
+        handshake.dial();
+        handshake.accept(listener)?;
+        handshake.identify()?;
+        let Some(missing) = handshake.exchange_views() else {
+            return handshake.finish();
+        };
+        if Instant::now() >= deadline {
+            let (process, cause) = (
+                config.process_of(missing),
+                handshake.dial_errors.remove(&missing),
+            );
+            return Err(Error::Unreachable {
+                process,
+                address: config.addresses[process].clone(),
+                source: cause.unwrap_or_else(|| ErrorKind::TimedOut.into()),
+            });
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+impl Handshake<'_> {
+    /// Makes one attempt to open each output that is missing or closed.
+    fn dial(&mut self) {
+        for channel in self.config.channels() {
+            if self
+                .outputs
+                .get(&channel)
+                .is_some_and(|it| is_open(&it.stream))
+            {
+                continue;
+            }
+            match self.open(self.config.process_of(channel)) {
+                Ok(stream) => {
+                    let view = Vec::new();
+                    self.outputs.insert(channel, Outgoing { stream, view });
+                    self.dial_errors.remove(&channel);
+                }
+                Err(error) => drop(self.dial_errors.insert(channel, error)),
+            }
+        }
+    }
+
+    fn open(&self, to: usize) -> io::Result<TcpStream> {
+        let timeout = self.config.timeout;
+        let mut result = Err(ErrorKind::AddrNotAvailable.into());
+        for address in self.config.addresses[to].to_socket_addrs()? {
+            result =
+                result.or_else(|_| TcpStream::connect_timeout(&address, timeout.min(DIAL_TIMEOUT)));
+        }
+        let stream = result?;
+        stream.set_nodelay(true)?;
+        stream.set_write_timeout(Some(timeout))?;
+        let hello = Hello {
+            from: self.config.index,
+            to,
+            processes: self.config.addresses.len(),
+            incarnation: self.incarnation,
+            inventory: self.inventory.clone(),
+        };
+        write_packet(&stream, &Packet::Hello(hello))?;
+        Ok(stream)
+    }
+
+    fn accept(&mut self, listener: &TcpListener) -> io::Result<()> {
+        for _ in 0..UNIDENTIFIED_MAX {
+            let stream = match listener.accept() {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
+                accepted => accepted?.0,
+            };
+            stream.set_nonblocking(true)?;
+            if self.unidentified.len() == UNIDENTIFIED_MAX {
+                self.unidentified.pop_front();
+            }
+            self.unidentified.push_back(Reader::new(stream));
+        }
+        Ok(())
+    }
+
+    /// Reads the first packet of new connections. Each replaces its sender's earlier one.
+    fn identify(&mut self) -> Result<(), Error> {
+        for mut reader in core::mem::take(&mut self.unidentified) {
+            match poll_packet(&mut reader) {
+                Ok(None) => self.unidentified.push_back(reader),
+                Ok(Some(Packet::Hello(hello))) => {
+                    let (channel, view) = (self.sender_of(&hello)?, Vec::new());
+                    self.inputs.insert(
+                        channel,
+                        Incoming {
+                            reader,
+                            hello,
+                            view,
+                        },
+                    );
+                }
+                // Other programs may connect too, for example to test whether the port is open.
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn sender_of(&self, hello: &Hello) -> Result<Channel, Error> {
+        let (index, processes) = (self.config.index, self.config.addresses.len());
+        let channel = self.config.channel_of(hello.from);
+        let channel = channel.filter(|_| (hello.to, hello.processes) == (index, processes));
+        channel.ok_or_else(|| {
+            Error::Mismatch(format!(
+                "process {} expects process {} of {} here, but this is process {index} of \
+                 {processes}: give all processes the same addresses in the same order",
+                hello.from, hello.to, hello.processes
+            ))
+        })
+    }
+
+    /// Returns a channel whose process has not agreed yet, or `None` if all have.
+    fn exchange_views(&mut self) -> Option<Channel> {
+        let mut view = Vec::new();
+        for channel in self.config.channels() {
+            match self.inputs.get(&channel) {
+                Some(input) => view.push(input.hello.incarnation),
+                None => return Some(channel),
+            }
+        }
+        view.insert(self.config.index, self.incarnation);
+        self.outputs.retain(|_, output| output.send(&view).is_ok());
+        self.inputs.retain(|_, input| input.receive(&view).is_ok());
+        self.config.channels().find(|channel| {
+            let has_agreed = self.inputs.get(channel).is_some_and(|it| it.view == view);
+            !has_agreed || !self.outputs.contains_key(channel)
+        })
+    }
+
+    fn finish(self) -> Result<Connected, Error> {
+        let Inventory {
+            mut intact,
+            mut last,
+        } = self.inventory;
+        let mut inputs = Vec::new();
+        for Incoming { reader, hello, .. } in self.inputs.into_values() {
+            intact.retain(|id| hello.inventory.intact.contains(id));
+            last = last.max(hello.inventory.last);
+            reader.stream.set_nonblocking(false)?;
+            inputs.push(reader);
+        }
+        Ok(Connected {
+            inputs,
+            outputs: self.outputs.into_values().map(|it| it.stream).collect(),
+            snapshot: SnapshotId(*intact.last().ok_or(Error::NoCommonSnapshot)?),
+            last: SnapshotId(last),
+        })
+    }
+}
+
+impl Outgoing {
+    fn send(&mut self, view: &[u64]) -> io::Result<()> {
+        if self.view != view {
+            self.view = view.to_vec();
+            write_packet(&self.stream, &Packet::View(view.to_vec()))?;
+        }
+        Ok(())
+    }
+}
+
+impl Incoming {
+    /// Reads the sender's next view, unless it has sent this one. Its messages may follow that.
+    fn receive(&mut self, view: &[u64]) -> io::Result<()> {
+        if self.view != view {
+            match poll_packet(&mut self.reader)? {
+                Some(Packet::View(theirs)) => self.view = theirs,
+                Some(_) => return Err(invalid("it has agreed on an earlier view")),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+fn poll_packet(reader: &mut Reader) -> io::Result<Option<Packet>> {
+    match reader.read() {
+        Ok(Envelope::Data { message, .. }) => Ok(Some(message)),
+        Ok(_) => Err(invalid("it has left the handshake")),
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The receiver never writes, so an output becomes readable only when it is closed.
+fn is_open(output: &TcpStream) -> bool {
+    let peeked = output
+        .set_nonblocking(true)
+        .and_then(|()| output.peek(&mut [0]));
+    output.set_nonblocking(false).is_ok()
+        && peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+}
