@@ -1,8 +1,7 @@
 //! Handles markers that stay in order with the messages. Implements Chandy and Lamport's
 //! marker-receiving rule, and barrier alignment (Carbone et al. 2015).
 
-use crate::mutation::has_mutation;
-use crate::process::Edge;
+use crate::rules::Rules;
 use crate::{Channel, Process, Protocol, SnapshotId};
 
 impl<M: Clone> Process<M> {
@@ -38,20 +37,11 @@ impl<M: Clone> Process<M> {
         if !self.cuts.contains_key(&id) {
             self.register_snapshot(id);
         }
-        let is_state_taken = self.cuts.get(&id).is_some_and(|cut| cut.is_state_taken);
-        if !is_state_taken {
-            // Block the input until the state is taken. This includes back edges, whose sender may
-            // have received the barrier from another process.
-            self.inputs[from].blocked_by = Some(id);
-        }
         if let Some(cut) = self.cuts.get_mut(&id) {
             cut.pending_inputs.remove(&from);
-        }
-        if has_mutation!(self.options, DoNotWait) && !is_state_taken {
-            self.take_state(id);
-        }
-        if has_mutation!(self.options, UnblockEarly) || has_mutation!(self.options, DoNotWait) {
-            self.unblock(id);
+            if self.options.rules().blocks_input(cut) {
+                self.inputs[from].blocked_by = Some(id);
+            }
         }
         self.take_state_if_aligned(id);
     }
@@ -73,12 +63,8 @@ impl<M: Clone> Process<M> {
         let Some(cut) = self.cuts.get(&id) else {
             return;
         };
-        let wait_for_back_edges = has_mutation!(self.options, WaitForBackEdges);
-        // Waiting for a back edge would deadlock, because its barrier may arrive only after this
-        // process has sent a barrier. The messages on back edges are recorded instead (Carbone et
-        // al. 2015, algorithm 2).
-        let blocks_alignment =
-            |&from: &Channel| wait_for_back_edges || self.inputs[from].edge == Edge::Forward;
+        let rules = self.options.rules();
+        let blocks_alignment = |&from: &Channel| rules.awaits_barrier(self.inputs[from].edge);
         if !cut.is_state_taken && !cut.pending_inputs.iter().any(blocks_alignment) {
             self.take_state(id);
             self.unblock(id);

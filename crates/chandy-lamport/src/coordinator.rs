@@ -6,45 +6,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use crate::manifest::{Part, Task};
-#[cfg(feature = "mutation")]
-use crate::mutation::Mutation;
-use crate::mutation::has_mutation;
-use crate::{KeyGroups, Manifest, SnapshotId, Time};
-
-/// When snapshots are taken and how many are kept.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Schedule {
-    /// Time from the start of one snapshot to the start of the next.
-    pub interval: Time,
-    /// Minimum time from the end of one snapshot to the start of the next.
-    pub pause: Time,
-    /// The time after which a snapshot is aborted.
-    pub timeout: Time,
-    /// Maximum number of snapshots in progress.
-    pub concurrent: usize,
-    /// Number of complete snapshots that are kept, at least 1.
-    pub retained: usize,
-    /// The bug to inject, for mutation testing.
-    #[cfg(feature = "mutation")]
-    pub mutation: Option<Mutation>,
-}
-
-impl Schedule {
-    /// Returns a schedule with one snapshot at a time, a timeout of ten intervals, and two retained
-    /// snapshots.
-    #[must_use]
-    pub fn every(interval: Time) -> Self {
-        Self {
-            interval,
-            pause: 0,
-            timeout: interval.saturating_mul(10),
-            concurrent: 1,
-            retained: 2,
-            #[cfg(feature = "mutation")]
-            mutation: None,
-        }
-    }
-}
+use crate::rules::Rules;
+use crate::{KeyGroups, Manifest, Schedule, SnapshotId, Time};
 
 /// Events for the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -288,13 +251,8 @@ impl Coordinator {
             }
         }
         pending.parts.insert(task, part);
-        let half = has_mutation!(self.schedule, CompleteAtHalf);
-        let required = if half {
-            self.tasks.len().div_ceil(2)
-        } else {
-            self.tasks.len()
-        };
-        if pending.parts.len() < required {
+        let rules = self.schedule.rules();
+        if !rules.has_all_parts(pending.parts.len(), self.tasks.len()) {
             return;
         }
         let manifest = Manifest {
@@ -307,12 +265,8 @@ impl Coordinator {
             None => manifest.to_bytes(),
         };
         pending.manifest_in_flight = Some(manifest);
-        if has_mutation!(self.schedule, CommitEarly) {
-            self.pending_actions.push_back(Action::Completed(id));
-        }
         let name = Manifest::name(id);
-        self.pending_actions
-            .push_back(Action::Write { id, name, bytes });
+        rules.begin_commit(&mut self.pending_actions, Action::Write { id, name, bytes });
     }
 
     /// Returns whether the part refers to a file of an earlier snapshot that is neither retained
@@ -414,10 +368,9 @@ impl Coordinator {
         obsolete.retain(|name, waiting| {
             waiting.remove(&ended);
             waiting.retain(|id| self.in_progress.contains_key(id));
-            let needed = self.is_retained(name) && !has_mutation!(self.schedule, DeleteShared);
             // A retained snapshot still uses the file. The file is marked as obsolete again when
             // that snapshot expires.
-            if needed {
+            if !self.schedule.rules().may_delete(self.is_retained(name)) {
                 return false;
             }
             if waiting.is_empty() {

@@ -2,8 +2,7 @@
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::mutation::has_mutation;
-use crate::process::Edge;
+use crate::rules::Rules;
 use crate::{Channel, ChannelEnd, Envelope, Marker, Output, Process, Protocol, SnapshotId, Time};
 
 /// Number of finished snapshot IDs that are tracked individually. All older IDs count as finished.
@@ -139,19 +138,10 @@ impl<M: Clone> Process<M> {
     /// Records a message as channel state if it was sent before the sender's cut and is delivered
     /// after this process's cut.
     pub(crate) fn record_delivery(&mut self, from: Channel, message: &M) {
-        let skip_recording = has_mutation!(self.options, ForgetChannels)
-            || has_mutation!(self.options, DoNotWait)
-            || (has_mutation!(self.options, ForgetBackEdges)
-                && self.inputs[from].edge == Edge::Back);
-        if skip_recording {
-            return;
-        }
+        let rules = self.options.rules();
         for (&id, cut) in &self.cuts {
-            let before = !cut.is_state_taken && has_mutation!(self.options, RecordBeforeCut);
-            let after = cut.is_state_taken && has_mutation!(self.options, RecordAfterMarker);
-            let is_in_flight = cut.is_state_taken && cut.pending_inputs.contains(&from);
             // Unaligned snapshots record messages on arrival instead.
-            if !cut.is_unaligned && (is_in_flight || before || after) {
+            if !cut.is_unaligned && rules.records_delivery(cut, from, self.inputs[from].edge) {
                 self.pending_actions.push_back(Output::Record {
                     id,
                     place: ChannelEnd::In(from),

@@ -3,30 +3,26 @@
 //! (Mattern 1993, section 4).
 
 use crate::error::StepError;
-use crate::mutation::has_mutation;
+use crate::rules::Rules;
 use crate::{Channel, ChannelEnd, Output, Process, SnapshotId};
 
 impl<M: Clone> Process<M> {
-    /// Delivers a message. If the message's colour names a new snapshot, this process takes that
-    /// snapshot first. Otherwise the cut would show the message as received but not as sent.
+    /// Delivers a message, after taking the snapshot that its colour may name.
     pub(crate) fn deliver_coloured(&mut self, from: Channel, colour: SnapshotId, message: M) {
-        if colour > self.colour
-            && !has_mutation!(self.options, IgnoreColour)
-            && !self.has_seen(colour)
-        {
+        let rules = self.options.rules();
+        if rules.forces_snapshot(colour, self.colour) && !self.has_seen(colour) {
             self.start_snapshot(colour);
         }
         self.colour = self.colour.max(colour);
         self.inputs[from].received += 1;
         for (&id, cut) in &mut self.cuts {
-            // A message is in flight at the cut only if it was sent before the sender's cut.
-            if colour >= id {
-                continue;
-            }
-            if let Some(count) = cut.counts.get_mut(&from) {
+            // The sender's marker counts the messages that it has sent before its cut.
+            if colour < id
+                && let Some(count) = cut.counts.get_mut(&from)
+            {
                 count.received += 1;
             }
-            if !has_mutation!(self.options, ForgetChannels) {
+            if rules.records_colour(colour, id) {
                 self.pending_actions.push_back(Output::Record {
                     id,
                     place: ChannelEnd::In(from),
@@ -61,7 +57,7 @@ impl<M: Clone> Process<M> {
             self.decline(id);
             return Ok(());
         }
-        if sent < received && !has_mutation!(self.options, IgnoreColour) {
+        if !self.options.rules().is_count_possible(sent, received) {
             return Err(StepError::Count {
                 from,
                 sent,
@@ -79,14 +75,11 @@ impl<M: Clone> Process<M> {
     }
 
     fn finish_input_if_drained(&mut self, from: Channel) {
-        let ignore = has_mutation!(self.options, IgnoreCount);
+        let rules = self.options.rules();
         let ids: alloc::vec::Vec<_> = self.cuts.keys().copied().collect();
         for id in ids {
             let counts = self.cuts.get(&id).and_then(|cut| cut.counts.get(&from));
-            let has_received_all = |count: &crate::cut::Count| {
-                count.sent == Some(count.received) || (ignore && count.sent.is_some())
-            };
-            if counts.is_some_and(has_received_all) {
+            if counts.is_some_and(|&count| rules.is_drained(count)) {
                 self.finish_input(from, id);
             }
         }

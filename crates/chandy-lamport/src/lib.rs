@@ -27,13 +27,12 @@ mod lai_yang;
 pub mod manifest;
 #[cfg(feature = "mutation")]
 pub mod mutation;
-#[cfg(not(feature = "mutation"))]
-mod mutation;
 mod name;
 mod options;
 mod process;
 mod process_io;
 pub mod recovery;
+mod rules;
 pub mod savepoint;
 pub mod schema;
 #[cfg(feature = "sim")]
@@ -45,14 +44,14 @@ pub mod tcp;
 mod unaligned;
 
 pub use compat::root::*;
-pub use coordinator::{Action, Coordinator, Event, Schedule};
+pub use coordinator::{Action, Coordinator, Event};
 pub use envelope::{Channel, ChannelEnd, Envelope, Marker, SnapshotId, Time};
 pub use key_group::KeyGroups;
 #[doc(inline)]
 pub use manifest::Manifest;
 #[cfg(feature = "object-store")]
 pub use object_store;
-pub use options::{Options, Protocol};
+pub use options::{Options, Protocol, Schedule};
 pub use process::{Edge, Process};
 pub use process_io::{Input, Output};
 #[doc(inline)]

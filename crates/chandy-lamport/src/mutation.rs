@@ -1,7 +1,13 @@
 //! Deliberate protocol bugs, for checking that the simulator detects them.
 
+use alloc::collections::VecDeque;
+
+use crate::cut::{Count, Cut};
+use crate::manifest::{File, ManifestError, Part};
+use crate::rules::{Rules, Standard};
+use crate::{Action, Channel, Edge, Envelope, Manifest, Marker, Protocol, SnapshotId};
+
 /// A bug to inject: a known incorrect variant of a protocol, or a likely mistake.
-#[cfg(feature = "mutation")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mutation {
     /// The state is saved at the first barrier, and no input is blocked.
@@ -48,7 +54,6 @@ pub enum Mutation {
     ForgetCommit,
 }
 
-#[cfg(feature = "mutation")]
 impl Mutation {
     /// The mutations of a process. Each can cause an inconsistent or unfinished snapshot.
     pub const OF_PROCESSES: [Self; 15] = [
@@ -79,27 +84,159 @@ impl Mutation {
     ];
 }
 
-/// Whether this mutation is enabled.
-#[cfg(feature = "mutation")]
-macro_rules! has_mutation {
-    ($options:expr, $rule:ident) => {
-        $options.mutation == Some($crate::mutation::Mutation::$rule)
-    };
+/// Each bug replaces the rules that it breaks, and follows all others.
+impl Rules for Option<Mutation> {
+    fn enqueue<M>(&self, output: &mut VecDeque<Envelope<M>>, message: Envelope<M>) {
+        match self {
+            Some(Mutation::MarkerLate) if ends_with_marker(output) => {
+                output.insert(output.len() - 1, message);
+            }
+            _ => Standard.enqueue(output, message),
+        }
+    }
+
+    fn records_delivery(&self, cut: &Cut, from: Channel, edge: Edge) -> bool {
+        match self {
+            Some(Mutation::ForgetChannels | Mutation::DoNotWait) => false,
+            Some(Mutation::ForgetBackEdges) if edge == Edge::Back => false,
+            Some(Mutation::RecordBeforeCut) if !cut.is_state_taken => true,
+            Some(Mutation::RecordAfterMarker) => cut.is_state_taken,
+            _ => Standard.records_delivery(cut, from, edge),
+        }
+    }
+
+    fn blocks_input(&self, cut: &Cut) -> bool {
+        match self {
+            Some(Mutation::DoNotWait | Mutation::UnblockEarly) => false,
+            _ => Standard.blocks_input(cut),
+        }
+    }
+
+    fn awaits_barrier(&self, edge: Edge) -> bool {
+        match self {
+            Some(Mutation::DoNotWait) => false,
+            Some(Mutation::WaitForBackEdges) => true,
+            _ => Standard.awaits_barrier(edge),
+        }
+    }
+
+    fn overtaken_at_output<M>(&self, queue: &VecDeque<Envelope<M>>, id: SnapshotId) -> usize {
+        match self {
+            Some(Mutation::ForgetOutputQueues) => 0,
+            _ => Standard.overtaken_at_output(queue, id),
+        }
+    }
+
+    fn overtaken_at_input<M>(
+        &self,
+        queue: &VecDeque<Envelope<M>>,
+        id: SnapshotId,
+        protocol: Protocol,
+    ) -> usize {
+        match self {
+            Some(Mutation::ForgetInputQueues) => 0,
+            Some(Mutation::ForgetQueuesAtTimeout)
+                if matches!(protocol, Protocol::AlignedWithTimeout { .. }) =>
+            {
+                0
+            }
+            _ => Standard.overtaken_at_input(queue, id, protocol),
+        }
+    }
+
+    fn records_arrival(&self, cut: &Cut, from: Channel) -> bool {
+        match self {
+            Some(Mutation::ForgetArrivals) => false,
+            _ => Standard.records_arrival(cut, from),
+        }
+    }
+
+    fn may_run(&self, stopped_for: Option<SnapshotId>) -> bool {
+        match self {
+            Some(Mutation::DoNotStop) => true,
+            _ => Standard.may_run(stopped_for),
+        }
+    }
+
+    fn forces_snapshot(&self, colour: SnapshotId, own_colour: SnapshotId) -> bool {
+        match self {
+            Some(Mutation::IgnoreColour) => false,
+            _ => Standard.forces_snapshot(colour, own_colour),
+        }
+    }
+
+    fn records_colour(&self, colour: SnapshotId, id: SnapshotId) -> bool {
+        match self {
+            Some(Mutation::ForgetChannels) => false,
+            _ => Standard.records_colour(colour, id),
+        }
+    }
+
+    fn is_count_possible(&self, sent: u64, received: u64) -> bool {
+        match self {
+            Some(Mutation::IgnoreColour) => true,
+            _ => Standard.is_count_possible(sent, received),
+        }
+    }
+
+    fn is_drained(&self, count: Count) -> bool {
+        match self {
+            Some(Mutation::IgnoreCount) => count.sent.is_some(),
+            _ => Standard.is_drained(count),
+        }
+    }
+
+    fn has_all_parts(&self, parts: usize, tasks: usize) -> bool {
+        match self {
+            Some(Mutation::CompleteAtHalf) => parts >= tasks.div_ceil(2),
+            _ => Standard.has_all_parts(parts, tasks),
+        }
+    }
+
+    fn begin_commit(&self, actions: &mut VecDeque<Action>, write_manifest: Action) {
+        match self {
+            Some(Mutation::CommitEarly) => {
+                if let Action::Write { id, .. } = write_manifest {
+                    actions.push_back(Action::Completed(id));
+                }
+                actions.push_back(write_manifest);
+            }
+            _ => Standard.begin_commit(actions, write_manifest),
+        }
+    }
+
+    fn may_delete(&self, is_retained: bool) -> bool {
+        match self {
+            Some(Mutation::DeleteShared) => true,
+            _ => Standard.may_delete(is_retained),
+        }
+    }
+
+    fn read_manifest(&self, bytes: &[u8]) -> Result<Manifest, ManifestError> {
+        match self {
+            Some(Mutation::LoadTorn) => {
+                let body = &bytes[..bytes.len().saturating_sub(8)];
+                Manifest::parse(body).map(|(manifest, _)| manifest)
+            }
+            _ => Standard.read_manifest(bytes),
+        }
+    }
+
+    fn is_intact(&self, file: &File, bytes: &[u8]) -> bool {
+        match self {
+            Some(Mutation::LoadTorn) => true,
+            _ => Standard.is_intact(file, bytes),
+        }
+    }
+
+    fn must_commit(&self, part: &Part) -> bool {
+        match self {
+            Some(Mutation::ForgetCommit) => false,
+            _ => Standard.must_commit(part),
+        }
+    }
 }
 
-/// Always false without the `mutation` feature.
-#[cfg(not(feature = "mutation"))]
-macro_rules! has_mutation {
-    ($options:expr, $rule:ident) => {
-        $crate::mutation::never(&$options, stringify!($rule))
-    };
+fn ends_with_marker<M>(queue: &VecDeque<Envelope<M>>) -> bool {
+    matches!(queue.back(), Some(Envelope::Marker { marker, .. }) if *marker == Marker::InTurn)
 }
-
-/// Returns `false`. Unlike a literal, a function call causes no warning about a constant condition.
-#[cfg(not(feature = "mutation"))]
-#[inline(always)]
-pub(crate) fn never<O>(_options: &O, _rule: &str) -> bool {
-    false
-}
-
-pub(crate) use has_mutation;

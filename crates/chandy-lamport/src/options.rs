@@ -1,8 +1,9 @@
-//! The options of a process.
+//! The settings of a process and of the coordinator.
 
 use crate::Time;
 #[cfg(feature = "mutation")]
 use crate::mutation::Mutation;
+use crate::rules::Rules;
 
 /// How the processes of a graph agree on a cut. All of them must use the same protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -63,6 +64,14 @@ impl Options {
             mutation: None,
         }
     }
+
+    /// The rules that the process follows.
+    pub(crate) fn rules(&self) -> impl Rules + use<> {
+        #[cfg(feature = "mutation")]
+        return self.mutation;
+        #[cfg(not(feature = "mutation"))]
+        crate::rules::Standard
+    }
 }
 
 impl Protocol {
@@ -77,5 +86,48 @@ impl Protocol {
     /// Returns whether markers always overtake queued messages.
     pub(crate) fn is_unaligned(self) -> bool {
         matches!(self, Self::Unaligned | Self::StopTheWorld)
+    }
+}
+
+/// When snapshots are taken and how many are kept.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Schedule {
+    /// Time from the start of one snapshot to the start of the next.
+    pub interval: Time,
+    /// Minimum time from the end of one snapshot to the start of the next.
+    pub pause: Time,
+    /// The time after which a snapshot is aborted.
+    pub timeout: Time,
+    /// Maximum number of snapshots in progress.
+    pub concurrent: usize,
+    /// Number of complete snapshots that are kept, at least 1.
+    pub retained: usize,
+    /// The bug to inject, for mutation testing.
+    #[cfg(feature = "mutation")]
+    pub mutation: Option<Mutation>,
+}
+
+impl Schedule {
+    /// Returns a schedule with one snapshot at a time, a timeout of ten intervals, and two retained
+    /// snapshots.
+    #[must_use]
+    pub fn every(interval: Time) -> Self {
+        Self {
+            interval,
+            pause: 0,
+            timeout: interval.saturating_mul(10),
+            concurrent: 1,
+            retained: 2,
+            #[cfg(feature = "mutation")]
+            mutation: None,
+        }
+    }
+
+    /// The rules that the coordinator and the recovery follow.
+    pub(crate) fn rules(&self) -> impl Rules + use<> {
+        #[cfg(feature = "mutation")]
+        return self.mutation;
+        #[cfg(not(feature = "mutation"))]
+        crate::rules::Standard
     }
 }

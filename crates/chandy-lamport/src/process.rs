@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use crate::cut::{Cut, FinishedSnapshots};
 use crate::error::{StepError, TopologyError};
-use crate::mutation::has_mutation;
+use crate::rules::Rules;
 use crate::{
     Channel, ChannelEnd, Envelope, Input, Marker, Options, Output, Protocol, SnapshotId, Time,
 };
@@ -316,7 +316,7 @@ impl<M: Clone> Process<M> {
 
     fn send(&mut self, to: Channel, message: M) -> Result<(), StepError> {
         if let Some(id) = self.stopped
-            && !has_mutation!(self.options, DoNotStop)
+            && !self.options.rules().may_run(self.stopped)
         {
             return Err(StepError::Stopped(id));
         }
@@ -325,22 +325,10 @@ impl<M: Clone> Process<M> {
         } else {
             SnapshotId::default()
         };
+        let rules = self.options.rules();
         let output = self.open_output(to)?;
         output.sent += 1;
-        let wire = Envelope::Data { colour, message };
-        let follows_marker = matches!(
-            output.queue.back(),
-            Some(Envelope::Marker {
-                marker: Marker::InTurn,
-                ..
-            })
-        );
-        if follows_marker && has_mutation!(self.options, MarkerLate) {
-            let index = self.outputs[to].queue.len() - 1;
-            self.outputs[to].queue.insert(index, wire);
-        } else {
-            self.outputs[to].queue.push_back(wire);
-        }
+        rules.enqueue(&mut output.queue, Envelope::Data { colour, message });
         Ok(())
     }
 
@@ -382,8 +370,7 @@ impl<M> Process<M> {
     /// Returns whether [`Input::Next`] has something to do for this input.
     #[must_use]
     pub fn is_ready(&self, from: Channel) -> bool {
-        let stopped = self.stopped.is_some() && !has_mutation!(self.options, DoNotStop);
-        !stopped
+        self.options.rules().may_run(self.stopped)
             && self
                 .inputs
                 .get(from)

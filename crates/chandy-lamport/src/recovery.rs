@@ -38,11 +38,10 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-use crate::coordinator::Schedule;
 use crate::manifest::{ID_MAX, ManifestError, Part, Task};
-use crate::mutation::has_mutation;
 use crate::name::{FileKind, SAVEPOINT_PREFIX};
-use crate::{KeyGroups, Manifest, SnapshotId, Storage};
+use crate::rules::Rules;
+use crate::{KeyGroups, Manifest, Schedule, SnapshotId, Storage};
 
 /// Why a snapshot was skipped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -153,12 +152,8 @@ pub(crate) fn load<S: Storage + ?Sized>(
     let Some(bytes) = storage.read(&name)? else {
         return Ok(Err(SkipReason::Missing(name)));
     };
-    let manifest = if has_mutation!(schedule, LoadTorn) {
-        Manifest::parse(&bytes[..bytes.len().saturating_sub(8)]).map(|(manifest, _)| manifest)
-    } else {
-        Manifest::from_bytes(&bytes)
-    };
-    let manifest = match manifest {
+    let rules = schedule.rules();
+    let manifest = match rules.read_manifest(&bytes) {
         Ok(manifest) if manifest.id != id.0 => return Ok(Err(SkipReason::Misnamed(manifest.id))),
         Ok(manifest) => manifest,
         Err(error) => return Ok(Err(error.into())),
@@ -166,7 +161,7 @@ pub(crate) fn load<S: Storage + ?Sized>(
     for file in manifest.files() {
         match storage.read(&file.name)? {
             None => return Ok(Err(SkipReason::Missing(file.name.clone()))),
-            Some(bytes) if !file.matches(&bytes) && !has_mutation!(schedule, LoadTorn) => {
+            Some(bytes) if !rules.is_intact(file, &bytes) => {
                 return Ok(Err(SkipReason::Damaged(file.name.clone())));
             }
             Some(_) => {}
@@ -277,9 +272,9 @@ fn plan_task<'a>(
         }
     };
     let all = || parts.iter().map(|(owner, part)| (owner, part));
-    let commit = all().filter(|(owner, part)| is_assigned(owner) && !part.transactions.is_empty());
+    let rules = schedule.rules();
+    let commit = all().filter(|(owner, part)| is_assigned(owner) && rules.must_commit(part));
     let cursors = all().filter(|(owner, part)| is_assigned(owner) && !part.cursor.is_empty());
-    let skip_commit = has_mutation!(schedule, ForgetCommit);
     RestorePlan {
         task,
         state: all()
@@ -291,10 +286,7 @@ fn plan_task<'a>(
             .map(|(_, part)| part)
             .collect(),
         cursors: cursors.map(|(_, part)| &part.cursor[..]).collect(),
-        commit: commit
-            .filter(|_| !skip_commit)
-            .map(|(_, part)| &part.transactions[..])
-            .collect(),
+        commit: commit.map(|(_, part)| &part.transactions[..]).collect(),
         groups: range,
     }
 }

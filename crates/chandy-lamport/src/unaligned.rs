@@ -4,7 +4,7 @@
 use alloc::vec::Vec;
 
 use crate::cut::{is_marker_of, leading_marker_count};
-use crate::mutation::has_mutation;
+use crate::rules::Rules;
 use crate::{Channel, ChannelEnd, Envelope, Marker, Output, Process, Protocol, SnapshotId};
 
 impl Protocol {
@@ -68,7 +68,7 @@ impl<M: Clone> Process<M> {
         for to in 0..self.outputs.len() {
             let queue = &self.outputs[to].queue;
             if let Some(position) = queue.iter().position(|envelope| is_marker_of(envelope, id)) {
-                self.record_output(id, to, position);
+                self.record_output_queue(id, to);
                 let queue = &mut self.outputs[to].queue;
                 queue.remove(position);
                 let marker = Marker::Overtaking;
@@ -79,14 +79,9 @@ impl<M: Clone> Process<M> {
 
     /// Records the messages that the marker overtakes at an output.
     pub(crate) fn record_output_queue(&mut self, id: SnapshotId, to: Channel) {
-        self.record_output(id, to, self.outputs[to].queue.len());
-    }
-
-    fn record_output(&mut self, id: SnapshotId, to: Channel, count: usize) {
-        if has_mutation!(self.options, ForgetOutputQueues) {
-            return;
-        }
-        let queue = self.outputs[to].queue.iter().take(count);
+        let queue = &self.outputs[to].queue;
+        let count = self.options.rules().overtaken_at_output(queue, id);
+        let queue = queue.iter().take(count);
         let recorded = queue.filter_map(|envelope| record(id, ChannelEnd::Out(to), envelope));
         self.pending_actions.extend(recorded);
     }
@@ -96,16 +91,13 @@ impl<M: Clone> Process<M> {
     fn record_input_queue(&mut self, id: SnapshotId, from: Channel) {
         let queue = &mut self.inputs[from].queue;
         let position = queue.iter().position(|envelope| is_marker_of(envelope, id));
-        let count = position.unwrap_or(queue.len());
         let ends = matches!(queue.back(), Some(Envelope::End));
-        let timed = matches!(self.options.protocol, Protocol::AlignedWithTimeout { .. });
-        let skip_recording = has_mutation!(self.options, ForgetInputQueues)
-            || (timed && has_mutation!(self.options, ForgetQueuesAtTimeout));
-        if !skip_recording {
-            let before = queue.iter().take(count);
-            let recorded = before.filter_map(|envelope| record(id, ChannelEnd::In(from), envelope));
-            self.pending_actions.extend(recorded);
-        }
+        let (rules, protocol) = (self.options.rules(), self.options.protocol);
+        let before = queue
+            .iter()
+            .take(rules.overtaken_at_input(queue, id, protocol));
+        let recorded = before.filter_map(|envelope| record(id, ChannelEnd::In(from), envelope));
+        self.pending_actions.extend(recorded);
         if let Some(position) = position {
             queue.remove(position);
         }
@@ -120,11 +112,8 @@ impl<M: Clone> Process<M> {
     /// Records an arriving message for each unaligned snapshot that still awaits a marker on this
     /// input.
     pub(crate) fn record_arrival(&mut self, from: Channel, message: &M) {
-        if has_mutation!(self.options, ForgetArrivals) {
-            return;
-        }
         for (&id, cut) in &self.cuts {
-            if cut.is_unaligned && cut.pending_inputs.contains(&from) {
+            if self.options.rules().records_arrival(cut, from) {
                 self.pending_actions.push_back(Output::Record {
                     id,
                     place: ChannelEnd::In(from),

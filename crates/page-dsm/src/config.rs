@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(feature = "mutation")]
+use crate::mutation::Mutation;
+use crate::rules::Rules;
 use crate::{ConfigError, NodeId, NodeSet, PageId, Time};
 
 /// The protocol's configuration, which must be identical on all nodes.
@@ -60,22 +63,6 @@ pub enum Placement {
     Central,
 }
 
-/// A protocol bug that can be injected for mutation testing.
-#[cfg_attr(
-    not(feature = "mutation"),
-    expect(unreachable_pub, reason = "exported with the feature only")
-)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Mutation {
-    /// The manager serves the next request without waiting until the receiver of a page confirms.
-    NoConfirmation,
-    /// A writer begins before all copies are invalidated.
-    NoAcknowledgement,
-    /// Recovery treats an old copy as current even though the page was since granted to a writer
-    /// that failed.
-    TrustOldCopies,
-}
-
 impl Config {
     /// Creates a configuration for `nodes` nodes and `pages` pages, with fixed managers assigned by
     /// hash.
@@ -120,15 +107,12 @@ impl Config {
         live.iter().nth(index).unwrap_or(NodeId(0))
     }
 
-    #[cfg(feature = "mutation")]
-    pub(crate) fn has_mutation(&self, mutation: Mutation) -> bool {
-        self.mutation == Some(mutation)
-    }
-
-    #[cfg(not(feature = "mutation"))]
-    #[expect(clippy::unused_self, reason = "as with the feature")]
-    pub(crate) fn has_mutation(&self, _: Mutation) -> bool {
-        false
+    /// The rules that the nodes follow.
+    pub(crate) fn rules(&self) -> impl Rules + use<> {
+        #[cfg(feature = "mutation")]
+        return self.mutation;
+        #[cfg(not(feature = "mutation"))]
+        crate::rules::Standard
     }
 }
 

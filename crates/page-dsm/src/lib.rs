@@ -9,16 +9,19 @@ mod config;
 mod error;
 #[cfg(feature = "linux")]
 pub mod linux;
+#[cfg(feature = "mutation")]
+mod mutation;
 pub mod protocol;
 pub mod release;
+mod rules;
 mod types;
 
 pub use chandy_lamport;
 pub use compat::root::*;
-#[cfg(feature = "mutation")]
-pub use config::Mutation;
 pub use config::{Config, Manager, Placement};
 pub use error::{ConfigError, ProtocolError};
+#[cfg(feature = "mutation")]
+pub use mutation::Mutation;
 pub use protocol::message::Message;
 pub use protocol::node::{Memory, Node, PageStatus};
 pub use types::{Access, NodeId, NodeSet, PageId, Time};

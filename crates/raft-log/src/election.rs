@@ -5,20 +5,23 @@ use alloc::boxed::Box;
 use crate::error::StepError;
 use crate::leader::Leader;
 use crate::membership::VoteResult;
-use crate::mutation::has_mutation;
 use crate::raft::Raft;
 use crate::role::{Role, Votes};
+use crate::rules::{Ballot, Rules};
 use crate::{Action, Body, Entry, HardState, Message, NodeId, Payload, Position, Term};
 
 impl Raft {
     /// Processes a message: first its term, then its contents.
     pub(crate) fn step(&mut self, from: NodeId, message: Message) -> Result<(), StepError> {
+        let is_stale = self
+            .options
+            .rules()
+            .is_stale(&message, self.hard_state.term);
         let Message { term, body } = message;
         if self.is_disruptive_vote_request(&body) {
             return Ok(());
         }
-        // A request with a stale term is rejected (section 5.1).
-        if term < self.hard_state.term && !self.accepts_old_term(&body) {
+        if is_stale {
             self.reject_stale_term(from, &body);
             return Ok(());
         }
@@ -81,17 +84,6 @@ impl Raft {
         self.options.check_quorum
             && (matches!(self.role, Role::Leader(_))
                 || self.last_leader_contact.is_some_and(recent))
-    }
-
-    #[cfg_attr(
-        not(feature = "mutation"),
-        expect(clippy::unused_self, reason = "only planted bugs look")
-    )]
-    fn accepts_old_term(&self, body: &Body) -> bool {
-        match body {
-            Body::Vote { .. } => has_mutation!(self.options, CountOldVotes),
-            _ => has_mutation!(self.options, ObeyOldTerm),
-        }
     }
 
     /// Notifies a leader or candidate of an earlier term that its term has ended.
@@ -163,8 +155,8 @@ impl Raft {
     /// (Ongaro 2014, section 4.2.2).
     pub(crate) fn may_campaign(&self) -> bool {
         let id = self.options.id;
-        let is_log_complete =
-            self.log.last() >= self.hard_state.floor || has_mutation!(self.options, ForgetFloor);
+        let rules = self.options.rules();
+        let is_log_complete = rules.is_log_complete(&self.log, self.hard_state.floor);
         let change_index = self.log.membership_index();
         let uncommitted = change_index > self.commit;
         let was_eligible = uncommitted && self.log.membership_at(change_index - 1).may_lead(id);
@@ -189,14 +181,8 @@ impl Raft {
             });
             self.role = Role::Candidate(Votes::new());
         }
-        let last = if has_mutation!(self.options, VoteForAnyLog) {
-            Position {
-                term: 0,
-                index: self.commit,
-            }
-        } else {
-            self.log.last()
-        };
+        let rules = self.options.rules();
+        let last = rules.candidate_position(&self.log, self.commit);
         for id in self.log.membership().clone().members() {
             // The candidate's own vote counts only once it is durable. Otherwise it could win,
             // crash, and vote for another server in the same term.
@@ -221,18 +207,14 @@ impl Raft {
     }
 
     fn handle_vote_request(&mut self, from: NodeId, term: Term, pre: bool, last: Position) {
-        // One vote per term (section 5.2). The same candidate may ask again if the response was
-        // lost.
-        let is_vote_available = match self.hard_state.voted_for {
-            None => true,
-            Some(id) => id == from || has_mutation!(self.options, VoteTwice),
-        };
+        let rules = self.options.rules();
         let can_vote = if pre {
             term > self.hard_state.term
         } else {
-            is_vote_available
+            rules.is_vote_available(self.hard_state.voted_for, from)
         };
-        let granted = can_vote && self.is_up_to_date(last);
+        let granted =
+            can_vote && rules.is_up_to_date(last, &self.log, self.hard_state.floor, self.commit);
         // A granted pre-vote echoes the proposed term, so that the candidate can match it to its
         // request. A rejection carries the voter's term, which may be newer.
         let response_term = if pre && granted {
@@ -250,58 +232,20 @@ impl Raft {
         self.send_when_durable(from, response_term, Body::Vote { pre, granted });
     }
 
-    /// Returns whether a candidate whose log ends at `last` satisfies the election restriction
-    /// (section 5.4.1). Entries that this server acknowledged and later lost count as part of its
-    /// log.
-    fn is_up_to_date(&self, last: Position) -> bool {
-        if has_mutation!(self.options, VoteForLongestLog) {
-            return last.index >= self.log.last().index.max(self.hard_state.floor.index);
-        }
-        if has_mutation!(self.options, VoteForAnyLog) {
-            return last.index >= self.commit;
-        }
-        if has_mutation!(self.options, ForgetFloor) {
-            return last >= self.log.last();
-        }
-        last >= self.log.last().max(self.hard_state.floor)
-    }
-
     fn handle_vote_response(&mut self, from: NodeId, term: Term, pre: bool, granted: bool) {
-        let campaign_term = if pre {
-            self.hard_state.term.checked_add(1)
-        } else {
-            Some(self.hard_state.term)
-        };
-        // Votes from an earlier election must not count. A rejected pre-vote has the voter's term
-        // instead of the proposed one.
-        let is_current = Some(term) == campaign_term || (!granted && term == self.hard_state.term);
-        let is_current = is_current || self.counts_any_vote();
-        let votes = match &mut self.role {
-            Role::PreCandidate(votes) if pre => votes,
-            Role::Candidate(votes) if !pre || has_mutation!(self.options, CountPreVotes) => votes,
-            _ => return,
-        };
-        if !is_current {
+        let (rules, ballot) = (self.options.rules(), Ballot { term, pre, granted });
+        if !rules.counts_ballot(ballot, self.role.kind(), self.hard_state.term) {
             return;
         }
-        votes.insert(from, granted || has_mutation!(self.options, CountRejection));
-        if has_mutation!(self.options, ElectWithoutMajority) && votes.values().any(|vote| *vote) {
-            return self.handle_election_won(pre);
-        }
-        match self.log.membership().tally(|id| votes.get(&id).copied()) {
+        let (Role::PreCandidate(votes) | Role::Candidate(votes)) = &mut self.role else {
+            return;
+        };
+        votes.insert(from, granted);
+        match rules.tally(self.log.membership(), votes) {
             VoteResult::Won => self.handle_election_won(pre),
             VoteResult::Lost => self.become_follower(self.hard_state.term, None),
             VoteResult::Open => {}
         }
-    }
-
-    #[cfg_attr(
-        not(feature = "mutation"),
-        expect(clippy::unused_self, reason = "only planted bugs look")
-    )]
-    fn counts_any_vote(&self) -> bool {
-        let old = has_mutation!(self.options, CountOldVotes);
-        old || has_mutation!(self.options, CountPreVotes)
     }
 
     fn handle_election_won(&mut self, pre: bool) {
@@ -323,23 +267,11 @@ impl Raft {
         self.leader = Some(self.options.id);
         self.reset_election_backoff();
         self.role = Role::Leader(Box::new(leader));
-        // Entries from earlier terms can commit only together with an entry from this term (section
-        // 5.4.2). Reads also wait until such an entry is committed (section 8).
-        if !has_mutation!(self.options, NoEmptyEntry) {
-            self.append_as_leader(self.first_payload());
+        if let Some(payload) = self.options.rules().first_payload(&self.log) {
+            self.append_as_leader(payload);
         }
         self.tick_leader();
         self.replicate_to_all();
-    }
-
-    /// Returns the payload of a new leader's first entry. If no membership has been logged yet, the
-    /// entry holds the initial membership, so that servers that join later learn it from the log.
-    fn first_payload(&self) -> Payload {
-        if self.log.membership_index() == 0 {
-            Payload::Membership(self.log.membership().clone())
-        } else {
-            Payload::Empty
-        }
     }
 
     /// Appends an entry of this term.

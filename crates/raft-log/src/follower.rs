@@ -4,8 +4,8 @@ use alloc::vec::Vec;
 use core::slice::from_ref;
 
 use crate::error::StepError;
-use crate::mutation::has_mutation;
 use crate::raft::Raft;
+use crate::rules::Rules;
 use crate::snapshot::Incoming;
 use crate::{Body, Entries, Entry, HardState, Index, NodeId, Payload, Position, Snapshot};
 
@@ -60,6 +60,7 @@ impl Raft {
         entries: Entries,
     ) -> Result<Body, StepError> {
         self.check_entries(prev, &entries)?;
+        let rules = self.options.rules();
         let response = if prev.index < self.commit {
             // Every leader has the entries that this server has committed, unless a majority of the
             // servers has lost them.
@@ -68,19 +69,10 @@ impl Raft {
                 .iter()
                 .try_for_each(|entry| self.check_against_committed(entry.at))?;
             Body::Appended { index: self.commit }
-        } else if self.log.has(prev)
-            || has_mutation!(self.options, NoPreviousCheck) && prev.index <= self.log.last().index
-        {
+        } else if rules.passes_consistency_check(&self.log, prev) {
             let last = entries.last().map_or(prev.index, |entry| entry.at.index);
             let regained = self.append_entries(entries)?;
-            // Only entries up to `last` are known to match the leader's. Later ones may be stale,
-            // and must not be committed (figure 2).
-            let matched = if has_mutation!(self.options, CommitUnmatched) {
-                self.log.last().index
-            } else {
-                last
-            };
-            self.commit_to(commit.min(matched));
+            self.commit_to(rules.follower_commit(commit, last, &self.log));
             if regained {
                 return Ok(Body::Regained {
                     index: last,
@@ -88,11 +80,7 @@ impl Raft {
                 });
             }
             Body::Appended {
-                index: if has_mutation!(self.options, AcknowledgeAll) {
-                    self.log.last().index
-                } else {
-                    last
-                },
+                index: rules.index_to_acknowledge(last, &self.log),
             }
         } else {
             // The consistency check failed. The hint lets the leader skip all conflicting terms
@@ -158,10 +146,7 @@ impl Raft {
     /// Skips matching entries, replaces conflicting ones, and appends new ones. Returns `true` if
     /// the new entries filled a gap in a corrupt log and the entries after the gap were restored.
     fn append_entries(&mut self, mut entries: Entries) -> Result<bool, StepError> {
-        let is_match = |entry: &Entry| match self.log.term(entry.at.index) {
-            Some(term) => term == entry.at.term || has_mutation!(self.options, CompareIndexOnly),
-            None => false,
-        };
+        let is_match = |entry: &Entry| self.options.rules().has_entry(&self.log, entry.at);
         // Truncate only at a real conflict: a delayed append must not remove later entries that
         // were already acknowledged.
         let matched = entries.iter().take_while(|entry| is_match(entry)).count();
@@ -186,8 +171,7 @@ impl Raft {
     }
 
     /// Restores the intact entries that follow a corrupt range, once the leader has resent that
-    /// range. If the last resent entry has its former term, the log is unchanged up to there by the
-    /// Log Matching Property (section 5.3). Otherwise the entries after the gap are discarded.
+    /// range. They are discarded if the range has changed.
     fn restore_after_gap(&mut self) -> bool {
         if self.entries_after_gap.is_empty() {
             return false;
@@ -198,7 +182,7 @@ impl Raft {
             .entries_after_gap
             .get(&filled.index)
             .map(|(term, _)| *term);
-        if former_term != Some(filled.term) && !has_mutation!(self.options, RegainAnything) {
+        if !self.options.rules().is_gap_repaired(former_term, filled) {
             self.entries_after_gap.clear();
             return false;
         }
@@ -242,9 +226,8 @@ impl Raft {
         let index = if id.last.index <= self.commit {
             self.check_against_committed(id.last)?;
             self.commit
-        } else if self.log.has(id.last) {
-            // The log already contains the snapshot's last entry, so by log matching it has all
-            // earlier ones. No transfer is needed.
+        } else if self.options.rules().keeps_log(&self.log, id.last) {
+            // No transfer is needed.
             self.commit_to(id.last.index);
             id.last.index
         } else {
@@ -271,10 +254,10 @@ impl Raft {
     /// Adds a chunk to the incoming snapshot, and installs the snapshot once it is complete.
     /// Returns the number of bytes received so far.
     fn append_chunk(&mut self, offset: u64, chunk: Incoming) -> u64 {
-        let of = chunk.id;
-        let mix_chunks = has_mutation!(self.options, MixChunks);
-        let mut incoming = match self.incoming.take() {
-            Some(mut partial) if partial.id == of || mix_chunks && partial.id.last != of.last => {
+        let (rules, of) = (self.options.rules(), chunk.id);
+        let partial = self.incoming.take();
+        let incoming = match partial.and_then(|partial| rules.resume_snapshot(partial, of)) {
+            Some(mut partial) => {
                 // Duplicate and out-of-order chunks are dropped. The acknowledgement gives the
                 // leader the offset to continue from.
                 if partial.received() == offset {
@@ -288,24 +271,12 @@ impl Raft {
                 ..chunk
             },
         };
-        if mix_chunks {
-            incoming.id = of;
-        }
         let offset = incoming.received();
         if offset < of.size {
             self.incoming = Some(incoming);
             return offset;
         }
-        let complete = if mix_chunks {
-            Some(Snapshot::new(
-                incoming.id.last,
-                incoming.membership,
-                incoming.data.into(),
-            ))
-        } else {
-            incoming.finish()
-        };
-        let Some(snapshot) = complete else {
+        let Some(snapshot) = rules.verify_snapshot(incoming) else {
             // The fingerprint does not match: restart the transfer.
             return 0;
         };
@@ -316,10 +287,6 @@ impl Raft {
     /// Replaces the entire log by a snapshot whose last entry the log does not contain (section 7).
     fn restore(&mut self, snapshot: Snapshot) {
         let index = snapshot.last().index;
-        if has_mutation!(self.options, SnapshotKeepsLog) && self.log.last().index > index {
-            self.commit_to(index);
-            return;
-        }
         self.log.reset(snapshot.clone());
         // Archived entries are no longer contiguous with the log.
         self.archive_start = Index::MAX;

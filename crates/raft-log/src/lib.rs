@@ -26,8 +26,6 @@ mod message;
 pub mod model;
 #[cfg(feature = "mutation")]
 pub mod mutation;
-#[cfg(not(feature = "mutation"))]
-mod mutation;
 mod options;
 mod persistent_state;
 pub mod progress;
@@ -38,6 +36,7 @@ mod reconfigure;
 mod replication;
 mod rng;
 mod role;
+mod rules;
 #[cfg(feature = "serde")]
 mod serialize;
 #[cfg(feature = "sim")]

@@ -1,6 +1,7 @@
 //! The settings of a server.
 
 use crate::error::OptionsError;
+use crate::rules::Rules;
 use crate::{NodeId, Time};
 
 /// The settings of a server. Durations use the same unit as the `now` arguments of `Raft`'s
@@ -101,12 +102,11 @@ impl Options {
         Ok(())
     }
 
-    /// Returns the lease duration: the election timeout, shortened for the worst case in which the
-    /// followers' clocks run fast and the leader's runs slow.
-    pub(crate) fn lease(&self) -> Time {
-        match self.lease_drift_percent {
-            Some(drift) => self.election_timeout.saturating_mul(100 - drift) / (100 + drift),
-            None => 0,
-        }
+    /// The rules that this server follows.
+    pub(crate) fn rules(&self) -> impl Rules + use<> {
+        #[cfg(feature = "mutation")]
+        return self.mutation;
+        #[cfg(not(feature = "mutation"))]
+        crate::rules::Standard
     }
 }

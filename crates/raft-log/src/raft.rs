@@ -9,10 +9,10 @@ use core::mem;
 use crate::adaptive_timeout::TimeoutEstimates;
 use crate::error::{SnapshotTooLarge, StartError, StepError};
 use crate::log::Log;
-use crate::mutation::has_mutation;
 use crate::progress::Progress;
 use crate::rng::Rng;
 use crate::role::Role;
+use crate::rules::Rules;
 use crate::snapshot::Incoming;
 use crate::{
     Action, Body, EntriesAfterGap, Entry, HardState, Index, Message, NodeId, Options,
@@ -150,12 +150,13 @@ impl Raft {
             log,
             role: Role::Follower,
             leader: None,
-            // The server may have acknowledged a heartbeat just before it stopped, and the leader's
-            // lease may rely on that acknowledgement.
             last_leader_contact: options
-                .lease_drift_percent
-                .filter(|_| state.hard_state.term > 0)
-                .map(|_| now),
+                .rules()
+                .assumes_leader_at_start(
+                    options.lease_drift_percent.is_some(),
+                    state.hard_state.term,
+                )
+                .then_some(now),
             election_deadline: now,
             entries_after_gap: state.beyond.clone(),
             incoming: None,
@@ -170,9 +171,6 @@ impl Raft {
             held_messages: VecDeque::new(),
             pending_actions: Vec::new(),
         };
-        if has_mutation!(options, VoteAfterRestart) {
-            raft.last_leader_contact = None;
-        }
         raft.restart_election_timer();
         Ok(raft)
     }
@@ -244,10 +242,7 @@ impl Raft {
         );
         self.advance_clock(now);
         self.stored = self.stored.max(ticket);
-        if has_mutation!(self.options, AbaConfirmation) && !self.log_is_empty() {
-            self.log.mark_durable();
-        }
-        self.log.stored(ticket);
+        self.options.rules().complete_write(&mut self.log, ticket);
         self.update_write_latency(ticket);
         self.release_held_messages();
         // The leader's own write may complete a quorum. Witnesses are sent only durable entries, so
@@ -461,10 +456,6 @@ impl Raft {
         stored
     }
 
-    fn log_is_empty(&self) -> bool {
-        self.log.last() == self.log.base()
-    }
-
     /// Advances the clock, ignoring a time that goes backwards.
     pub(crate) fn advance_clock(&mut self, now: Time) {
         self.now = self.now.max(now);
@@ -489,18 +480,9 @@ impl Raft {
     /// Holds a message until all writes so far are durable. A candidate's vote for itself is
     /// delayed in the same way.
     pub(crate) fn send_when_durable(&mut self, to: NodeId, term: Term, body: Body) {
-        let skip_wait = match body {
-            Body::Appended { .. } | Body::Regained { .. } => {
-                has_mutation!(self.options, AcknowledgeBeforeDurable)
-            }
-            Body::Vote { .. } => has_mutation!(self.options, VoteBeforeDurable),
-            _ => false,
-        };
-        let required_ticket = match skip_wait {
-            true => 0,
-            // A write that is still being assembled will get the next ticket.
-            false => self.last_ticket + Ticket::from(self.has_write()),
-        };
+        // A write that is still being assembled will get the next ticket.
+        let newest_write = self.last_ticket + Ticket::from(self.has_write());
+        let required_ticket = self.options.rules().ticket_to_await(&body, newest_write);
         let message = Message { term, body };
         self.held_messages.push_back((required_ticket, to, message));
     }
@@ -520,18 +502,7 @@ impl Raft {
             self.term_ticket = self.last_ticket + 1;
         }
         self.hard_state = hard_state;
-        let mut written = hard_state;
-        if has_mutation!(self.options, VoteNotPersisted) {
-            written.voted_for = None;
-        }
-        if has_mutation!(self.options, TermNotPersisted) {
-            written = HardState {
-                term: 0,
-                voted_for: None,
-                ..hard_state
-            };
-        }
-        self.write.hard_state = Some(written);
+        self.write.hard_state = Some(self.options.rules().state_to_persist(hard_state));
     }
 
     /// Emits the pending write, the held messages that may now be sent, and committed entries.

@@ -4,9 +4,9 @@ use alloc::vec::Vec;
 use core::mem;
 
 use crate::error::ReadError;
-use crate::mutation::has_mutation;
 use crate::raft::Raft;
 use crate::role::Role;
+use crate::rules::Rules;
 use crate::{Action, Body, Index, Time};
 
 /// How a leader confirms that it is still the leader before it serves a read.
@@ -64,9 +64,8 @@ impl Raft {
             return Err(ReadError::Overloaded);
         }
         let leased = mode == ReadMode::Lease && self.holds_lease();
-        if (leased && self.has_committed_in_term())
-            || has_mutation!(self.options, ReadWithoutQuorum)
-        {
+        let rules = self.options.rules();
+        if rules.may_read_at_once(leased, self.has_committed_in_term()) {
             let index = self.commit;
             self.pending_actions.push(Action::ReadReady { id, index });
         } else if let Role::Leader(leader) = &mut self.role {
@@ -82,26 +81,21 @@ impl Raft {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
-        let mut lease = self.options.lease();
-        if has_mutation!(self.options, LeaseTooLong) {
-            lease = self.options.election_timeout.saturating_mul(4);
-        }
-        // Followers vote for the target of a leadership transfer despite the lease, and a delayed
-        // `TimeoutNow` may reach the target at any later time in this term.
-        let may_use_lease = !leader.transferred || has_mutation!(self.options, LeaseAfterTransfer);
-        may_use_lease
+        let (rules, options) = (self.options.rules(), &self.options);
+        let lease = rules.lease_duration(options.election_timeout, options.lease_drift_percent);
+        rules.may_use_lease(leader.transferred)
             && leader
                 .confirmed_at
                 .is_some_and(|sent| self.now < sent.saturating_add(lease))
     }
 
-    /// Returns whether the leader has committed an entry of its own term. Until then its commit
-    /// index may be behind its predecessor's (section 8).
+    /// Returns whether the leader has committed an entry of its own term.
     pub(crate) fn has_committed_in_term(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
-        self.commit >= leader.first || has_mutation!(self.options, ReadBeforeOwnTerm)
+        let rules = self.options.rules();
+        rules.knows_commit_index(self.commit, leader.first)
     }
 
     /// Sends a heartbeat to confirm the waiting reads, unless an earlier batch of reads is still
@@ -119,12 +113,8 @@ impl Raft {
         }
         reads.in_flight = mem::take(&mut reads.waiting);
         reads.index = self.commit;
-        // Only a heartbeat sent after the reads arrived proves that this server was still the
-        // leader then. One heartbeat confirms the entire batch.
-        reads.round = leader.round + 1;
-        if has_mutation!(self.options, ReadByOldRound) {
-            reads.round = leader.round;
-        }
+        // One heartbeat confirms the entire batch.
+        reads.round = self.options.rules().confirming_round(leader.round);
         self.broadcast_heartbeat();
     }
 

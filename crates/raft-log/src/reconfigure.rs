@@ -3,9 +3,9 @@
 use alloc::sync::Arc;
 
 use crate::error::ProposeError;
-use crate::mutation::has_mutation;
 use crate::raft::Raft;
 use crate::role::Role;
+use crate::rules::Rules;
 use crate::{Index, Membership, Payload, Time};
 
 impl Raft {
@@ -30,18 +30,11 @@ impl Raft {
     ) -> Result<Index, ProposeError> {
         self.advance_clock(now);
         self.check_can_propose()?;
-        // Only one change may be in progress. A new leader first commits an entry of its own term,
-        // which rules out an uncommitted change by a predecessor (Ongaro, raft-dev, 10 July 2015).
-        let is_last_change_complete =
-            self.log.membership_index() <= self.commit && !self.log.membership().is_joint();
-        let ready = is_last_change_complete && self.has_committed_in_term();
-        if !ready && !has_mutation!(self.options, OverlappingChanges) {
+        let rules = self.options.rules();
+        if !rules.may_change_membership(&self.log, self.commit, self.has_committed_in_term()) {
             return Err(ProposeError::ChangePending);
         }
-        let mut next = self.log.membership().transition_to(target)?;
-        if has_mutation!(self.options, NoJointPhase) {
-            next = next.leave_joint();
-        }
+        let next = rules.next_membership(self.log.membership(), target)?;
         let index = self.append_membership(next);
         self.flush();
         Ok(index)

@@ -3,10 +3,10 @@
 use alloc::vec::Vec;
 
 use crate::error::StepError;
-use crate::mutation::has_mutation;
 use crate::progress::Mode;
 use crate::raft::Raft;
 use crate::role::Role;
+use crate::rules::Rules;
 use crate::{Body, Entries, Entry, Index, NodeId, Position, SnapshotId};
 
 impl Raft {
@@ -74,13 +74,9 @@ impl Raft {
             return;
         };
         // The match index can decrease only here, after the follower's disk lost entries.
-        if lost {
-            progress.matched = 0;
-            progress.has_gap = true;
-        }
-        if has_mutation!(self.options, MatchedFromRejection) {
-            progress.matched = progress.matched.max(hint.index);
-        }
+        let rules = self.options.rules();
+        progress.matched = rules.matched_after_rejection(progress.matched, lost, hint);
+        progress.has_gap |= lost;
         // Ignore a rejection that does not answer the current probe, or that a later
         // acknowledgement has superseded.
         let stale = match progress.mode {
@@ -327,23 +323,9 @@ impl Raft {
                 leader.followers.get(id).map_or(0, |p| p.matched)
             }
         };
-        let membership = self.log.membership();
-        let mut quorum_index = membership.quorum_index(matched);
-        if has_mutation!(self.options, CommitWithoutMajority) {
-            quorum_index = membership
-                .members()
-                .into_iter()
-                .map(matched)
-                .max()
-                .unwrap_or(0);
-        }
-        if has_mutation!(self.options, JointCountsNewOnly) {
-            quorum_index = membership.leave_joint().quorum_index(matched);
-        }
-        // An entry of an earlier term can be overwritten even if a majority has it (figure 8).
-        let is_current_term = self.log.term(quorum_index) == Some(self.hard_state.term)
-            || has_mutation!(self.options, CommitOldTerm);
-        if quorum_index <= self.commit || !is_current_term {
+        let (rules, term) = (self.options.rules(), self.hard_state.term);
+        let quorum_index = rules.replicated_index(self.log.membership(), matched);
+        if quorum_index <= self.commit || !rules.may_commit(&self.log, quorum_index, term) {
             return false;
         }
         // Only this leader's own entries were added to `uncommitted_bytes`.

@@ -3,7 +3,7 @@
 use super::manager::DirectoryEntry;
 use super::message::{Body, Grant};
 use super::node::{Memory, Node, PendingRequest};
-use crate::config::Mutation;
+use crate::rules::Rules;
 use crate::{Access, NodeId, NodeSet, PageId, ProtocolError, Time};
 
 impl<P> Node<P> {
@@ -147,13 +147,14 @@ impl<P> Node<P> {
         page: PageId,
         memory: &mut impl Memory<Page = P>,
     ) -> Result<(), ProtocolError> {
-        let skips_acks = self.config.has_mutation(Mutation::NoAcknowledgement);
-        match self.page_state_mut(page)?.pending.as_mut() {
-            Some(pending) if pending.write && !pending.invalidated.contains(from) => {
-                pending.invalidated = pending.invalidated.with(from);
-            }
-            _ if skips_acks => return Ok(()),
-            _ => return Err(ProtocolError::Unasked { from, page }),
+        let rules = self.config.rules();
+        let pending = self.page_state_mut(page)?.pending.as_mut();
+        let write = pending.filter(|pending| pending.write);
+        if !rules.accepts_acknowledgement(write.as_ref().map(|write| write.invalidated), from) {
+            return Err(ProtocolError::Unasked { from, page });
+        }
+        if let Some(write) = write {
+            write.invalidated = write.invalidated.with(from);
         }
         self.try_complete_request(now, page, memory);
         Ok(())
@@ -169,7 +170,7 @@ impl<P> Node<P> {
     ) {
         let (me, hold, is_dynamic) = (self.me, self.config.hold, self.config.is_dynamic());
         let is_replicated = self.is_replicated();
-        let skips_acks = self.config.has_mutation(Mutation::NoAcknowledgement);
+        let rules = self.config.rules();
         let Ok(state) = self.page_state_mut(page) else {
             return;
         };
@@ -182,8 +183,7 @@ impl<P> Node<P> {
         else {
             return;
         };
-        // Writing before every invalidation is acknowledged would let other nodes read stale data.
-        if !invalidated.includes(grant.copies) && !skips_acks {
+        if !rules.may_write(invalidated, grant.copies) {
             return;
         }
         state.pending = None;

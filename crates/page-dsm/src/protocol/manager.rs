@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use super::message::{Body, Grant};
 use super::node::Node;
-use crate::config::Mutation;
+use crate::rules::Rules;
 use crate::{NodeId, NodeSet, PageId, ProtocolError};
 
 /// The manager's directory entry for a page.
@@ -80,11 +80,11 @@ impl<P> Node<P> {
         page: PageId,
     ) -> Result<(), ProtocolError> {
         self.page_state(page)?;
-        if self.config.has_mutation(Mutation::NoConfirmation) {
-            return Ok(());
-        }
+        let rules = self.config.rules();
         match self.directory.get_mut(&page) {
-            Some(entry) if entry.in_progress == Some(from) => entry.in_progress = None,
+            Some(entry) if rules.accepts_confirmation(entry.in_progress, from) => {
+                entry.in_progress = None;
+            }
             _ => return Err(ProtocolError::Unasked { from, page }),
         }
         self.serve(page);
@@ -138,10 +138,7 @@ impl<P> Node<P> {
         };
         let (owner, has_copy) = (entry.owner, entry.copies.contains(request.origin));
         entry.copies = entry.copies.with(request.origin);
-        entry.in_progress = Some(request.origin);
-        if self.config.has_mutation(Mutation::NoConfirmation) {
-            entry.in_progress = None;
-        }
+        entry.in_progress = self.config.rules().confirmation_to_await(request.origin);
         self.send_grant(owner, request.origin, grant, has_copy);
     }
 
@@ -161,10 +158,7 @@ impl<P> Node<P> {
         }
         entry.owner = writer;
         entry.copies = NodeSet::EMPTY.with(writer);
-        entry.in_progress = Some(writer);
-        if self.config.has_mutation(Mutation::NoConfirmation) {
-            entry.in_progress = None;
-        }
+        entry.in_progress = self.config.rules().confirmation_to_await(writer);
         if self.config.is_dynamic() {
             self.transfer_manager(page, writer, version);
         }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use super::manager::DirectoryEntry;
 use super::message::{Body, Report};
 use super::node::{Memory, Node};
-use crate::config::Mutation;
+use crate::rules::Rules;
 use crate::{Access, NodeId, NodeSet, PageId, ProtocolError};
 
 /// The outcome of recovery for one page.
@@ -185,8 +185,7 @@ impl<P> Node<P> {
         last.map(|&(node, _)| node)
     }
 
-    /// Returns the previous holder of a page whose transfer to a live writer never completed. A
-    /// failed writer may have modified the page, so its predecessor's copy cannot be used.
+    /// Returns the previous holder of a page whose transfer to a live writer never completed.
     fn holder_of_undelivered_page(
         &self,
         version: u64,
@@ -199,10 +198,8 @@ impl<P> Node<P> {
             let Some(taker) = report.taker else {
                 return false;
             };
-            if self.config.has_mutation(Mutation::TrustOldCopies) {
-                return true;
-            }
-            !self.failed.contains(taker)
+            let rules = self.config.rules();
+            rules.is_handed_copy_current(taker, self.failed)
         };
         let mut last = reports
             .iter()

@@ -1,0 +1,39 @@
+//! The rules on which the coherence of pages depends, each under its name.
+
+use crate::{NodeId, NodeSet};
+
+/// The rules as they are stated here.
+pub(crate) struct Standard;
+
+impl Rules for Standard {}
+
+pub(crate) trait Rules {
+    /// A manager serves the next request for a page only after the last requester has confirmed
+    /// that it has the page. Returns the node that the manager waits for.
+    fn confirmation_to_await(&self, requester: NodeId) -> Option<NodeId> {
+        Some(requester)
+    }
+
+    /// Only the node that the manager waits for may confirm.
+    fn accepts_confirmation(&self, awaited: Option<NodeId>, from: NodeId) -> bool {
+        awaited == Some(from)
+    }
+
+    /// A writer begins once all other copies are invalidated. Their holders could otherwise read
+    /// stale data.
+    fn may_write(&self, invalidated: NodeSet, copies: NodeSet) -> bool {
+        invalidated.includes(copies)
+    }
+
+    /// Each invalidation is acknowledged once, while the writer still waits. `invalidated` is `None`
+    /// if no write is pending.
+    fn accepts_acknowledgement(&self, invalidated: Option<NodeSet>, from: NodeId) -> bool {
+        invalidated.is_some_and(|nodes| !nodes.contains(from))
+    }
+
+    /// A copy that was handed to a writer is still current only if that writer is alive. A failed
+    /// writer may have modified the page.
+    fn is_handed_copy_current(&self, taker: NodeId, failed: NodeSet) -> bool {
+        !failed.contains(taker)
+    }
+}
