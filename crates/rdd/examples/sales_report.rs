@@ -1,0 +1,87 @@
+//! The program that `doc/guide.md` builds and explains.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use rdd::{Context, Rdd, ThreadOptions, Threads};
+use serde::{Deserialize, Serialize};
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Sale {
+    town: String,
+    /// An empty cell means that the sale was cancelled.
+    cents: Option<u64>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Town {
+    name: String,
+    region: String,
+}
+
+fn revenue_by_town(sales: &Rdd<Sale>, minimum: u64) -> Rdd<(String, u64)> {
+    sales
+        .flat_map(|sale| sale.cents.map(|cents| (sale.town, cents)))
+        .with(&minimum)
+        .filter(|minimum, (_, cents)| cents >= minimum)
+        .reduce_by_key(4, |a, b| a + b)
+}
+
+fn revenue_by_region(context: &Context, input: &Path) -> Result<Rdd<(String, u64)>> {
+    let sales = context.read_csv::<Sale>(input.join("sales-*.csv"))?;
+    let towns = context.read_csv::<Town>(input.join("towns.csv"))?;
+    let regions = towns.map(|town| (town.name, town.region));
+    Ok(revenue_by_town(&sales, 100)
+        .join(&regions, 4)
+        .map(|(_, (cents, region))| (region, cents))
+        .reduce_by_key(2, |a, b| a + b))
+}
+
+fn report(context: &Context, input: &Path, output: &Path) -> Result<Vec<(String, u64)>> {
+    let descending = true;
+    let ranking = revenue_by_region(context, input)?
+        .sort_by(1, descending, |(_, cents)| *cents)?
+        .cache();
+    ranking.save_as_json_lines(output)?;
+    Ok(ranking.collect()?)
+}
+
+fn main() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let input = directory.path();
+    fs::write(
+        input.join("sales-1.csv"),
+        "town,cents\nBern,500\nLugano,900\nThun,\n",
+    )?;
+    fs::write(
+        input.join("sales-2.csv"),
+        "town,cents\nThun,700\nLugano,50\n",
+    )?;
+    fs::write(
+        input.join("towns.csv"),
+        "name,region\nBern,north\nThun,north\nLugano,south\n",
+    )?;
+
+    let mut options = ThreadOptions::default();
+    options.faults.lose_worker_at = Some(3);
+    let threads = Arc::new(Threads::new(options)?);
+    let context = Context::new(threads.clone(), 2);
+
+    let ranking = report(&context, input, &input.join("report"))?;
+    assert_eq!(ranking, [("north".into(), 1_200), ("south".into(), 900)]);
+    assert_eq!(threads.counters().workers_lost, 1);
+    Ok(())
+}
+
+#[test]
+fn guide_shows_this_program_and_it_works() {
+    let blocks = include_str!("../doc/guide.md").split("```rust\n").skip(1);
+    let blocks = blocks.filter_map(|block| block.split("```").next());
+    let program = format!("\n\n{}\n#[test]", Vec::from_iter(blocks).join("\n"));
+    let is_same = include_str!("sales_report.rs").contains(&program);
+    assert!(is_same, "change doc/guide.md and this file together");
+    main().unwrap();
+}
