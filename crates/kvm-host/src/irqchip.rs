@@ -17,12 +17,13 @@ use vtd::{Event, EventHandler, Message, SharedUnit, SourceId, Unit};
 use crate::routing::{enable_split_irqchip, set_msi_routes, signal_msi};
 use crate::{Error, Ram, failed, lock};
 
-/// The guest chooses the messages. Those after this many take the path without an irqfd.
+/// The maximum number of irqfds. The guest chooses the messages, and any beyond this number take
+/// the slow path.
 const IRQFDS_MAX: usize = 256;
 
 /// The interrupt controllers of a VM with an IOMMU. KVM's own I/O APIC would bypass remapping.
 ///
-/// On a bus, this is the I/O APIC's [`LENGTH`](IoApic::LENGTH) bytes. Clones share all state.
+/// On a bus, it occupies the I/O APIC's [`LENGTH`](IoApic::LENGTH) bytes. Clones share all state.
 #[derive(Clone, Debug)]
 pub struct SplitIrqchip {
     iommu: SharedUnit<Ram>,
@@ -42,7 +43,7 @@ struct Router {
     irqfds: Vec<Irqfd>,
     /// KVM's routing table. Replacing it waits for a grace period, so equal tables are skipped.
     routes: Vec<(u32, MsiMessage)>,
-    /// The first failure: bus accesses cannot return one.
+    /// The first error, kept here because bus accesses cannot return one.
     error: Option<Error>,
 }
 
@@ -111,7 +112,7 @@ impl SplitIrqchip {
         });
     }
 
-    /// Sets the level of an I/O APIC pin that one device has for itself. PCI functions, which share
+    /// Sets the level of an I/O APIC pin that only one device uses. PCI functions, which share
     /// pins, use [`PciSlot::set_intx`](crate::PciSlot::set_intx).
     ///
     /// # Panics
@@ -121,7 +122,8 @@ impl SplitIrqchip {
         self.with_ioapic(|router| router.ioapic.set_line(pin, level));
     }
 
-    /// The device serializes the calls for its slot, which must have a pin.
+    /// Sets the INTA# level of a slot, which must have an interrupt pin. The device serializes
+    /// these calls.
     pub(crate) fn set_intx(&self, slot: u8, level: bool) {
         let (bit, level) = (1 << slot, u32::from(level) << slot);
         let router = lock(&self.router);
@@ -163,7 +165,7 @@ impl SplitIrqchip {
         self.iommu.with_unit(|unit, ram| {
             let router = &mut *lock(&self.router);
             change(router);
-            // First, because KVM reports only the EOIs of vectors that have a route.
+            // Update the routes first, because KVM reports EOIs only for vectors that have a route.
             router.update_routes(unit, ram);
             let mut result = Ok(());
             router.ioapic.send_pending_writes(|address, data| {
@@ -188,7 +190,7 @@ impl DeviceMmio for SplitIrqchip {
 }
 
 impl Router {
-    /// Returns whether the request has a route.
+    /// Signals the request's irqfd, and returns whether it has a route.
     fn write_irqfd(&self, request: (SourceId, Message)) -> bool {
         let irqfd = self.irqfds.iter().find(|irqfd| irqfd.request == request);
         irqfd.is_some_and(|irqfd| irqfd.is_routed && irqfd.eventfd.write(1).is_ok())

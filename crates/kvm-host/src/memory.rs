@@ -19,7 +19,7 @@ pub type Ram = GuestMemoryMmap<AtomicBitmap>;
 pub struct MemorySlots {
     vm: Arc<VmFd>,
     ram: Ram,
-    /// The number of slots that this has created. Later ones may have another owner.
+    /// The number of slots created here. Higher slots may have another owner.
     count: usize,
 }
 

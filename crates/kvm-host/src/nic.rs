@@ -83,7 +83,8 @@ impl E1000Function {
 }
 
 impl Wiring {
-    /// INTA# follows the adapter, unless the command register disables it.
+    /// Changes the configuration space and updates INTA#, which follows the adapter unless the
+    /// command register disables it.
     fn change_config<T>(&self, change: impl FnOnce(&mut ConfigSpace) -> T) -> T {
         let mut config = lock(&self.config);
         let result = change(&mut config);
@@ -97,7 +98,8 @@ impl Host for Wiring {
         nanoseconds_since(self.start)
     }
 
-    // The tail register cannot be an ioeventfd, which would discard its value.
+    // Wakes the I/O thread. The tail register cannot use an ioeventfd, which would discard the
+    // written value.
     fn wake(&self) {
         self.slot.wake();
     }

@@ -185,7 +185,8 @@ impl Plugged {
 }
 
 impl Doorbell {
-    /// `None` outside the bridge's windows, where an ioeventfd could hide another device.
+    /// The ioeventfd address of a BAR. `None` outside the bridge's windows, where an ioeventfd
+    /// could hide another device.
     fn address(&self, bar: Bar) -> Option<IoEventAddress> {
         let address = bar.address.checked_add(self.offset)?;
         match bar.kind {

@@ -1,4 +1,4 @@
-//! What connects a PCI function to the IOMMU, the irqchip and an I/O thread.
+//! Connects a PCI function to the IOMMU, the irqchip and an I/O thread.
 
 use std::fmt;
 

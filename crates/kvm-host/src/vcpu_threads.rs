@@ -13,7 +13,7 @@ use vmm_sys_util::signal::{Killable, SIGRTMIN, register_signal_handler, unblock_
 
 use crate::{Error, SplitIrqchip, failed, vcpu};
 
-/// A thread that is about to enter `KVM_RUN` misses a signal, so it is repeated.
+/// The interval between repeated kicks. A thread that is about to enter `KVM_RUN` misses a signal.
 const KICK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Running vCPUs. Dropping this stops them.

@@ -14,8 +14,9 @@ use vtd::DmaMemory;
 use crate::slot::{PciSlot, nanoseconds_since};
 use crate::{Doorbell, Error, PciDevice, Ram, SplitIrqchip, lock};
 
-/// A request on one queue can give the device work for another. A device may also want a queue that
-/// has no buffers, so the passes are bounded.
+/// The maximum number of passes over the queues per poll. A request on one queue can give the
+/// device work for another. A device may also want a queue that has no buffers, so the passes are
+/// bounded.
 const PASSES_MAX: usize = 3;
 
 /// The guest may remap a ring at any time, so each access to it is translated.
@@ -129,7 +130,8 @@ impl<D: Serve<B>, B> VirtioFunction<D, B> {
         work(device, backend)
     }
 
-    /// Any access can raise, unmask or acknowledge an interrupt.
+    /// Runs a register access and then updates the interrupts, since any access can raise, unmask
+    /// or acknowledge one.
     fn access<T>(&self, work: impl FnOnce(&mut State<D, B>) -> T) -> T {
         let state = &mut *lock(&self.state);
         let result = work(state);
@@ -142,7 +144,8 @@ impl<D: Serve<B>, B> VirtioFunction<D, B> {
         result
     }
 
-    /// Any write can be a kick, enable bus mastering, or start a device that has input waiting.
+    /// Runs a register write and then wakes the I/O thread. Any write can be a kick, enable bus
+    /// mastering, or start a device that has pending input.
     fn write(&self, work: impl FnOnce(&mut State<D, B>)) {
         self.access(|state| {
             work(state);

@@ -1,4 +1,4 @@
-//! Interrupt routes and doorbells, as KVM sees them.
+//! Tests interrupt routes and doorbells on KVM.
 
 use std::sync::{Arc, Mutex};
 
@@ -183,7 +183,7 @@ fn device_deasserts_the_line_of_a_restored_ioapic() {
 }
 
 #[test]
-fn refused_memory_leaves_existing_slots_alone() {
+fn failed_mapping_preserves_existing_memory_slots() {
     let (vm, _, slots, _irqchip, _) = create_vm();
     slots.set_dirty_logging(true).unwrap();
     let other = Ram::from_ranges(&[(GuestAddress(0), 2 << 20)]).unwrap();
@@ -209,7 +209,7 @@ fn vcpus_stop_although_the_kick_signal_was_blocked() {
 }
 
 #[test]
-fn triple_fault_is_not_taken_for_a_pause() {
+fn triple_fault_is_not_mistaken_for_a_pause() {
     let (_, ram, _slots, irqchip, vcpu) = create_vm();
     // `ud2` in protected mode, without an IDT.
     let mut sregs = vcpu.get_sregs().unwrap();

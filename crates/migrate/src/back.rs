@@ -1,4 +1,4 @@
-//! A guest that migrates to a second process and from there to a third, as if it migrated back.
+//! Migrates a guest to a second process and then to a third, which simulates migrating back.
 
 use anyhow::{Context, Result, ensure};
 use linux_guests::output::say;

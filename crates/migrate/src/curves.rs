@@ -207,7 +207,7 @@ impl Curves {
     }
 }
 
-/// The median time for a byte and its answer on the link between the two ends.
+/// The median round-trip time of one byte between the two ends of the link.
 fn round_trip() -> std::io::Result<Duration> {
     const TIMES: usize = 21;
     let listener = TcpListener::bind("127.0.0.1:0")?;

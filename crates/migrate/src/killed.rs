@@ -68,7 +68,8 @@ fn still_responds(side: &MigrateProcess) -> bool {
     answers(lines).take(MORE).count() == MORE
 }
 
-/// Number of answers that cannot all have been in transit already.
+/// A number of answers that is too large to have been in transit already.
 const MORE: usize = 20;
-/// Longer than any strategy pauses a guest, and longer than the wait for a connection.
+/// The timeout for a response: longer than any strategy's downtime, and than the wait for a
+/// connection.
 const TIMEOUT: Duration = Duration::from_secs(15);

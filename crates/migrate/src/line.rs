@@ -136,7 +136,7 @@ impl Line {
         self.0.passed.load(Ordering::Relaxed)
     }
 
-    /// The hand-over has begun: the link may be cut now, and this process may be killed here.
+    /// Marks the start of the hand-over, at which the link may be cut or this process killed.
     pub(crate) fn hand_over(&self) {
         let faults = &self.0.faults;
         if faults.kill_at == Some(Point::HandOver) {

@@ -161,7 +161,8 @@ impl HostLink {
         state.repeats = REPEATS;
     }
 
-    /// The guest stays here after all: it gets the frames that arrived since it was paused.
+    /// Resumes the guest's network after a failed migration, and delivers the frames that arrived
+    /// during the pause.
     pub(crate) fn resume_at_source(&self) {
         let mut state = self.lock();
         state.arrivals.is_known_elsewhere = false;

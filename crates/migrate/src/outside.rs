@@ -39,7 +39,7 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
         let answers = client
             .join()
             .unwrap_or_else(|_| Err(anyhow!("the client failed")));
-        // The guest stays at its last host until the client has closed the connection.
+        // Keep the guest's last process alive until the client has closed the connection.
         let (moves, _last) = moves?;
         Ok::<_, anyhow::Error>((moves, answers?))
     })?;
@@ -115,7 +115,7 @@ pub(crate) enum InjectedFailure {
 }
 
 impl InjectedFailure {
-    /// The failure of the n-th migration, each at another point.
+    /// The failure to inject into migration number `place`. Each strikes at a different point.
     fn of(place: usize, strategy: Strategy) -> Self {
         let point = Point::Passed(1 + place as u64 * 7 % 24);
         // Memory of a running guest may still be at the source, and would be lost with it.
@@ -183,8 +183,8 @@ impl Route<'_> {
         Ok((moves, last))
     }
 
-    /// The destination is killed after it was given the guest: only an operator knows that the
-    /// guest does not run there, and tells the source to continue it.
+    /// Recovers from a destination that was killed after the hand-over. Acting as the operator,
+    /// tells the source to resume the guest.
     fn recover_lost_handover(
         &self,
         source: &MigrateProcess,

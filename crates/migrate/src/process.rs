@@ -34,7 +34,7 @@ impl MigrateProcess {
         Ok(Self { child, out, errors })
     }
 
-    /// The text after `words` on standard error.
+    /// Waits for `words` on standard error, and returns the text that follows.
     pub(crate) fn said(&self, words: &str) -> Result<String> {
         let mut last = String::new();
         while let Ok((_, line)) = self.errors.recv_timeout(TIMEOUT) {

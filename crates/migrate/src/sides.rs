@@ -23,8 +23,8 @@ use crate::payload::Task;
 use crate::shape::{GuestConfig, difference};
 use crate::storage::Drives;
 
-/// The course of a migration as the source saw it. Times are nanoseconds since 1970, so that
-/// source, destination and client use the same clock.
+/// The source's record of a migration. Times are nanoseconds since 1970, so that source,
+/// destination and client use the same clock.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Sent {
     pub(crate) began: u64,
@@ -60,7 +60,7 @@ pub(crate) struct Copied {
     pub(crate) pause: u64,
 }
 
-/// The course of a migration as the destination saw it.
+/// The destination's record of a migration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ReceiveReport {
     /// When the last pages had arrived, when the devices were loaded, and when the guest started to
@@ -310,7 +310,7 @@ enum MigrationFailure {
     Failed(Failure),
 }
 
-/// Connects again and again, until the guest has migrated or the migration has failed.
+/// Keeps reconnecting until the guest has migrated or the migration has failed.
 fn connect_until_over(
     sender: &mut Sender<SourceSide>,
     line: &Line,
@@ -365,8 +365,8 @@ fn connect_until_over(
     }
 }
 
-/// If nobody confirms the hand-over, only an operator who can check both hosts knows which of them
-/// has the guest.
+/// Waits for an operator's decision. If the hand-over is never confirmed, only an operator can
+/// check which host has the guest.
 fn listen_to_operator(signals: io::Result<Signals>, control: &Control) {
     let Ok(mut signals) = signals else {
         return;
@@ -404,8 +404,7 @@ const ATTEMPTS: usize = 50;
 /// How long to record which code the guest runs before any memory is sent: several times as long as
 /// it takes to answer its client.
 const WATCHED: Duration = Duration::from_millis(20);
-/// How long a guest that is ready to migrate continues to run here at most, until the destination
-/// has translated its code.
+/// The maximum time for which a guest keeps running here while the destination translates its code.
 const PREPARATION: Duration = Duration::from_secs(1);
 pub(crate) const BETWEEN: Duration = Duration::from_millis(100);
 

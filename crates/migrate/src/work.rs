@@ -121,7 +121,8 @@ fn number(block: &[u8]) -> usize {
     number.unwrap_or(0)
 }
 
-/// Blocks are written in order, so each position must contain the latest of its numbers.
+/// Checks a file's blocks. They are written in order, so each position must hold the latest number
+/// written to it.
 fn check_block_sequence(numbers: &[usize]) -> Result<()> {
     let last = numbers.iter().max().copied().unwrap_or(0);
     ensure!(last > 0, "it contains no blocks");
@@ -158,8 +159,7 @@ impl WorkProgress {
         }
     }
 
-    /// Waits until the guest has written enough blocks to have read back, at this end, data from
-    /// before the migration.
+    /// Waits until the guest has read back, on this host, data that it wrote before the migration.
     pub(crate) fn wait_for_readback(&mut self, side: &MigrateProcess) -> Result<()> {
         let wanted: Vec<_> = self
             .blocks
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_write_is_found() {
+    fn lost_write_is_detected() {
         for whole in [&[0, 1, 0, 0][..], &[4, 1, 2, 3], &[4, 5, 6, 3]] {
             check_block_sequence(whole).unwrap();
         }

@@ -112,7 +112,7 @@ fn post_copy_is_measured_with_and_without_pivots() {
         let sent: Vec<_> = rows
             .map(|row| row.split('┆').nth(2).unwrap().trim())
             .collect();
-        // The order of the pages does not change that each is sent once.
+        // Each page is sent once, regardless of the order.
         assert_eq!(sent, ["2"; 6], "{text}");
     }
 }

@@ -17,7 +17,7 @@ struct Backoff {
     stack: Option<StackPage>,
 }
 
-/// A stack mapping, which another program is unlikely to share.
+/// A mapping of the program's stack, which another program is unlikely to share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StackPage {
     pub(crate) linear: u64,
@@ -75,7 +75,7 @@ impl Backoffs {
     }
 }
 
-/// Half of the first delay.
+/// The base of the exponential backoff: half of the first delay.
 const BASE_DELAY: Duration = Duration::from_millis(5);
 const DOUBLINGS: u32 = 7;
 const THRESHOLD_DOUBLINGS: u32 = 5;

@@ -5,10 +5,10 @@
 
 /// The instructions after which a translated program returns to its stub.
 pub(crate) const BUDGET: u64 = 8000;
-/// The short native runs after which translating their code is likely to pay.
+/// The number of short native runs after which translating their code is likely to be faster.
 const THRESHOLD: i8 = 8;
 const COUNT_MAX: i8 = 48;
-/// A long translated run costs as much as this many short ones gain.
+/// The cost of one long translated run, as a multiple of the gain from a short one.
 const PENALTY: i8 = 3;
 const INDEX_BITS: u32 = 14;
 
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn learns_across_randomized_processes_and_unlearns() {
+    fn prediction_survives_address_randomization_and_adapts() {
         let mut bursts = Bursts::default();
         for process in 1..100 {
             assert_eq!(run(&mut bursts, process << 20, true), [process > 8, false]);

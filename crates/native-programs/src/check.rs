@@ -105,7 +105,7 @@ impl Checker {
     }
 }
 
-/// The content of the pages that have changed.
+/// Returns the contents of the pages that changed since the checkpoint.
 fn pages(cpu: &Cpu, since: Checkpoint) -> Vec<(u64, Vec<u8>)> {
     let changed = cpu.ram().changed_since(since).unwrap_or_default();
     let page = |gpa| {
@@ -120,7 +120,7 @@ fn pages(cpu: &Cpu, since: Checkpoint) -> Vec<(u64, Vec<u8>)> {
 impl RunStart {
     fn go_back(&self, cpu: &mut Cpu) {
         cpu.ram().restore(self.checkpoint);
-        // The tables must be walked again for their accessed bits.
+        // Flush the TLB, so that the page walks set the accessed bits again.
         cpu.mmu_mut().flush_tlb();
         cpu.native_mut().set_context(&self.user);
     }

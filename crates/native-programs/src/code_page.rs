@@ -24,8 +24,8 @@ pub(crate) const HLT: u8 = 0xf4;
 /// The offsets in a page whose bytes are replaced by HLT.
 pub(crate) type Mask = BTreeSet<usize>;
 
-/// A page with the nearest bytes of its neighbours. An instruction that crosses a border needs both
-/// pages, so it is found with the one that is searched later.
+/// A page with the nearest bytes of its neighbours. An instruction that crosses a page boundary is
+/// found when the second of its two pages is scanned.
 pub(crate) struct CodePage([u8; LENGTH]);
 
 impl CodePage {
@@ -206,7 +206,8 @@ fn ends_flow(instruction: &Instruction) -> bool {
             )
 }
 
-/// Like [`ends_flow`], but assumes that code follows calls and traps, whose bytes data often has.
+/// Like [`ends_flow`], but assumes that code follows calls and traps, because their opcodes often
+/// occur in data.
 fn ends_function(instruction: &Instruction) -> bool {
     use Mnemonic as M;
     ends_flow(instruction) && !matches!(instruction.mnemonic(), M::Call | M::Int3 | M::Ud0)
@@ -240,7 +241,7 @@ fn is_unusual(instruction: &Instruction) -> bool {
     )
 }
 
-/// Whether `instruction` is invalid, or has the opcode 0 as padding has.
+/// Whether `instruction` looks like data: it is invalid, or has opcode 0 like padding.
 fn is_data(instruction: &Instruction) -> bool {
     matches!(instruction.code(), Code::INVALID | Code::Add_rm8_r8)
 }

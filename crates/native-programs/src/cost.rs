@@ -6,7 +6,7 @@
 use std::mem::{replace, take};
 use std::time::Duration;
 
-/// The time that a program's recent stops have cost, less the gain from running natively.
+/// Tracks the time that a program's recent stops have cost, minus the gain from running natively.
 #[derive(Debug)]
 pub(crate) struct CostTracker {
     /// The cost of entering and leaving a stub.
@@ -28,7 +28,7 @@ pub(crate) struct CostTracker {
 #[derive(Debug, Default)]
 struct Window {
     entries: u64,
-    /// The stub's least CPU time outside guest code.
+    /// A lower bound on the stub's CPU time outside guest code.
     overhead: Duration,
     gain: Duration,
 }
@@ -123,7 +123,7 @@ fn native_gain(time: Duration) -> Duration {
 const WINDOW_ENTRIES: u64 = 64;
 /// The loss after which a program is translated, in round trips.
 const DEBT_MAX: u32 = 64;
-/// Higher, because a backoff follows.
+/// The loss limit for emulation stops. It is higher, because exceeding it starts a backoff.
 const EMULATION_DEBT_MAX: u32 = 512;
 /// The longest burst that earlier gain pays for, in round trips.
 const CREDIT_MAX: u32 = 4096;
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_gain_pays_for_a_bounded_burst() {
+    fn earlier_gain_offsets_a_bounded_burst_of_stops() {
         // Each long run gains 30 round trips, and its stop costs one.
         let after = |long| {
             stops_until_loss(
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn mappings_and_preemption_are_not_computation() {
+    fn mapping_and_preemption_time_does_not_count_as_gain() {
         assert_eq!(stops_until_loss(StopCause::Kernel, 6, |_| 50), Some(65));
         let preempted = |stop| if stop % 50 == 0 { 4000 } else { 15 };
         assert_eq!(stops_until_loss(StopCause::Kernel, 0, preempted), Some(97));

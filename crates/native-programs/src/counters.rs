@@ -16,7 +16,7 @@ pub enum Error {
     /// Guest memory is not in files that a stub process can map.
     #[error("the guest's memory is not in files that a stub process could map")]
     Memory,
-    /// The host has features that it cannot hide.
+    /// The host CPU has features that cannot be hidden from native code.
     #[deprecated(
         since = "0.1.0",
         note = "never returned: guests with x86-64-v3 run natively on all hosts"

@@ -44,7 +44,7 @@ pub(crate) struct MemoryFiles {
 }
 
 impl MemoryFiles {
-    /// `None` if there are more files than a stub can have.
+    /// Indexes the memory ranges. Returns `None` if there are more files than a stub supports.
     pub(crate) fn new(ranges: Vec<MemoryFile>) -> Option<Self> {
         let mut files: Vec<FileOffset> = Vec::new();
         let number = |range: MemoryFile| {

@@ -13,7 +13,8 @@ pub(crate) struct HostClock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Scale(pub(crate) u64);
 
-/// Long enough that preemption between reading the two clocks hardly matters.
+/// The calibration period: long enough that a preemption between the two clock reads hardly
+/// matters.
 const CALIBRATION: Duration = Duration::from_millis(200);
 
 impl HostClock {
@@ -24,8 +25,9 @@ impl HostClock {
         }
     }
 
-    /// `None` during calibration, and for a counter of 1 GHz or less. The order of the reads makes
-    /// the scale err low, so the guest's clock never runs ahead of the host's.
+    /// Returns the counter's scale: `None` during calibration, and for a counter of 1 GHz or less.
+    /// The order of the reads makes the scale err low, so the guest's clock never runs ahead of the
+    /// host's.
     pub(crate) fn scale(&mut self) -> Option<Scale> {
         if self.scale.is_none() {
             let time = Some(self.start.1.elapsed()).filter(|&time| time >= CALIBRATION)?;

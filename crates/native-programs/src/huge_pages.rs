@@ -46,7 +46,7 @@ struct Region {
 }
 
 impl Region {
-    /// `None` if the region has no file, or is misaligned for huge pages.
+    /// Describes a region. Returns `None` if it has no file, or is misaligned for huge pages.
     fn new(region: &GuestRegionMmap<impl Bitmap>) -> Option<Self> {
         let file = region.file_offset()?.clone();
         let (start, length) = (region.as_ptr().addr(), region.len());
@@ -77,8 +77,8 @@ impl Region {
         }
     }
 
-    /// Linux allocates in ascending order, so this prepares the huge pages after `page` while they
-    /// are empty. As in readahead, their number grows with the length of the sequence.
+    /// Preallocates the huge pages after `page` while they are still empty, since Linux allocates
+    /// in ascending order. As in readahead, their number grows with the length of the sequence.
     fn prepare_after(&mut self, page: usize) {
         if page != self.sequence.end {
             self.sequence.start = page;

@@ -15,14 +15,14 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestM
 
 /// The size of a huge page.
 const CHUNK: u64 = 2 << 20;
-/// From this age on, a guest gains more from huge pages than it costs to move all chunks.
+/// The guest's age at which huge pages gain more than it costs to move all chunks.
 const MOVE_ALL_AFTER: Duration = Duration::from_secs(1);
 
 /// File-backed guest memory, of which some chunks are still mapped from a snapshot.
 #[derive(Debug)]
 pub struct LazyMemory {
     memory: GuestMemoryMmap,
-    /// The guest-physical addresses of these chunks.
+    /// The guest-physical addresses of the chunks that are still mapped from the snapshot.
     private: BTreeSet<u64>,
     buffer: Vec<u8>,
     created: Instant,
@@ -86,7 +86,7 @@ impl LazyMemory {
         }
     }
 
-    /// Moves one chunk of a guest that has run for long.
+    /// Moves one more chunk to the memory's file, if the guest has run long enough.
     pub(crate) fn share_next(&mut self, now: Instant) {
         if let Some(&chunk) = self.private.first()
             && now > self.created + MOVE_ALL_AFTER

@@ -115,8 +115,8 @@ mod tests {
 
     const THRESHOLD: u64 = 1_000_000;
 
-    /// The instruction count at which a program goes native, if ever, when it makes a system call
-    /// every `between` instructions, which take `nanos` each.
+    /// Returns the instruction count at which a program goes native, if ever. The program makes a
+    /// system call every `between` instructions, and each instruction takes `nanos`.
     fn taken(between: u64, nanos: u64, threshold: u64) -> Option<u64> {
         let mut profiler = Profiler::default();
         profiler.observe(0x1000, 0);

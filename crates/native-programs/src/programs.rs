@@ -121,7 +121,7 @@ impl NativePrograms {
         self.files.lazy = Some(memory.into());
     }
 
-    /// Loads the rest of that memory, so that its files are complete.
+    /// Loads all remaining on-demand memory, so that the memory's files are complete.
     pub fn load_lazy_memory(&mut self) {
         if let Some(lazy) = self.files.lazy.take() {
             lazy.into_inner().share_all();
@@ -138,7 +138,7 @@ impl NativePrograms {
     /// compares the results. This is many times slower, and meant for tests.
     pub fn check(&mut self, stretches: u64) {
         self.check = Some(Checker::new(stretches));
-        // A repeated run would read another time.
+        // The emulated rerun would read a different time.
         self.clock = None;
         self.spaces.retain(|space| !space.has_clock_patch());
     }

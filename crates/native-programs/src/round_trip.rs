@@ -9,7 +9,7 @@ use user_stubs::{Context, Stub, StubError};
 pub(crate) fn measure(stub: &mut Stub) -> Result<Duration, StubError> {
     const ROUNDS: u32 = 4;
     const ROUND_TRIPS: u32 = 16;
-    /// For hosts whose CPU clocks advance only at timer ticks.
+    /// A lower bound on the result, for hosts whose CPU clocks advance only at timer ticks.
     const LOWER_BOUND: Duration = Duration::from_micros(2);
     let mut least = Duration::MAX;
     for _ in 0..ROUNDS {

@@ -7,7 +7,7 @@ use std::hash::BuildHasher;
 use crate::code_page::{CodePage, Mask};
 use crate::sensitive::Traps;
 
-/// The cache is emptied when it has this many results and masked bytes together.
+/// The cache is cleared when its results and masked bytes together reach this number.
 const SIZE_MAX: usize = 1 << 17;
 
 /// The reason why a page is mapped.
@@ -42,7 +42,7 @@ impl Scans {
         if self.size >= SIZE_MAX {
             *self = Self::default();
         }
-        // With a random seed, no two pages collide in every run.
+        // The seed is random, so a hash collision does not recur in every run.
         let hash = code.hash(self.results.hasher().hash_one(0));
         // A page that has run is not postponed again, which would cost a fault and three mappings.
         if page_use == PageUse::Neighbour && self.harmless.contains(&(hash, traps)) {

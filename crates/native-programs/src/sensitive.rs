@@ -10,7 +10,7 @@ pub(crate) struct Traps {
     pub(crate) rdtsc: bool,
 }
 
-/// How often an instruction's encoding occurs in data.
+/// How often an instruction's encoding occurs in data by chance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     Rare,

@@ -43,12 +43,12 @@ pub(crate) struct AddressSpace {
     /// When the program went native.
     pub(crate) began: Instant,
     pub(crate) cost: CostTracker,
-    /// The program is translated for now.
+    /// Whether the program currently runs in the translator instead of its stub.
     pub(crate) is_paused: bool,
     masked: Option<MaskedPages>,
     clock: Option<ClockPatch>,
     traps: Traps,
-    /// The excess of stops that a trap might avoid over other stops.
+    /// The number of stops that a CPUID or RDTSC trap might avoid, minus the number of other stops.
     avoidable_stops: u32,
 }
 
@@ -156,7 +156,8 @@ impl fmt::Debug for AddressSpace {
     }
 }
 
-/// Starts a stub without traps, with a file for masked pages if `can_mask` and there is room.
+/// Starts a stub with no traps enabled. It gets a file for masked pages if `can_mask` is set and a
+/// file slot is free.
 pub(crate) fn new_stub(
     files: &MemoryFiles,
     can_mask: bool,

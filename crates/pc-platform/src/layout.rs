@@ -24,7 +24,7 @@ pub const COM1: u16 = 0x3f8;
 /// Address of the memory-mapped configuration space (ECAM), in machines that have it: 4 KiB per
 /// function of bus 0.
 pub const PCI_CONFIGURATION: u32 = 0xd000_0000;
-/// Its length in bytes.
+/// The size of the ECAM region in bytes.
 pub const PCI_CONFIGURATION_LENGTH: u32 = 1 << 20;
 
 /// The address of RAM beyond the first [`LOW_RAM_END`] bytes, above the device window.
@@ -60,12 +60,11 @@ pub const MODULE_TEXTS: u64 = 0x9_2000;
 /// Maximum length of a command line in bytes, without its terminating zero.
 pub const COMMAND_LINE_MAX: usize = 0xffff;
 
-/// Offset of the control register in the ACPI PM register block. The next ones are those of the
-/// timer and of the general-purpose events.
+/// Offset of the control register in the ACPI PM register block.
 pub const ACPI_PM_CONTROL: u16 = 4;
-/// See [`ACPI_PM_CONTROL`].
+/// Offset of the timer in the ACPI PM register block.
 pub const ACPI_PM_TIMER: u16 = 8;
-/// See [`ACPI_PM_CONTROL`].
+/// Offset of the general-purpose event registers in the ACPI PM register block.
 pub const ACPI_PM_GPE0: u16 = 12;
 /// The port of the reset register.
 pub const RESET_PORT: u16 = 0xcf9;
@@ -74,8 +73,8 @@ pub const RESET_VALUE: u8 = 0x06;
 /// The CMOS address of the century.
 pub const CMOS_CENTURY: u8 = 0x32;
 
-/// Returns the interrupt for INTA# of a device on PCI bus 0: line 11 for all except device 5, which
-/// has line 5 for itself. `None` for device numbers without an interrupt in the tables.
+/// Returns the interrupt for INTA# of a device on PCI bus 0: line 5 for device 5, and line 11 for
+/// all others. `None` for device numbers without an interrupt in the tables.
 #[must_use]
 pub fn pci_interrupt(device: u8) -> Option<u8> {
     match device {

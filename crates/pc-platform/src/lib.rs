@@ -8,20 +8,20 @@ use std::time::Duration;
 
 /// The I/O port space. `data` is 1, 2 or 4 bytes long.
 ///
-/// As for all traits here, the clock is set to the instruction that makes the access
-/// ([`Clock::set_retired`]) before each call.
+/// As with all traits here, [`Clock::set_retired`] is called first, with the instruction count of
+/// the access.
 pub trait PortIo {
     /// Reads `data.len()` bytes at `port`; an absent device answers all ones.
     fn port_read(&mut self, port: u16, data: &mut [u8]);
     /// Writes `data` at `port`; an absent device ignores it.
     fn port_write(&mut self, port: u16, data: &[u8]);
-    /// Whether the read just made, of a port or of memory, has no answer yet. The run ends then,
-    /// before the instruction; the next run executes it again, with all its accesses to devices.
+    /// Whether the last port or MMIO read has no result yet. If so, the run ends before the
+    /// instruction, and the next run executes it again, including all its device accesses.
     fn must_wait(&mut self) -> bool {
         false
     }
-    /// Whether a repeated INS or OUTS makes one access for many elements, by the two methods below.
-    /// A guest can tell by the time alone.
+    /// Whether a REP INS or REP OUTS may transfer many elements in one call of the string methods
+    /// below. Only the timing differs for the guest.
     fn takes_strings(&self) -> bool {
         false
     }
@@ -35,7 +35,7 @@ pub trait PortIo {
             self.port_read(port, element);
         }
     }
-    /// Writes several elements, likewise.
+    /// Writes several elements of `size` bytes each, at most 4,096 bytes in all.
     fn port_write_string(&mut self, port: u16, size: usize, data: &[u8]) {
         for element in data.chunks(size) {
             self.port_write(port, element);
@@ -49,22 +49,22 @@ pub trait Mmio {
     fn mmio_read(&mut self, gpa: u64, data: &mut [u8]);
     /// Writes `data` at `gpa`; an absent device ignores it.
     fn mmio_write(&mut self, gpa: u64, data: &[u8]);
-    /// Takes a stretch of RAM that devices have written (first address, length), so that code
-    /// decoded from there is decoded again; `None` when there is no other. Asked until then after
-    /// each access to a device, and when interrupts are looked for.
+    /// Takes a range of RAM (address, length) that devices have written, so that code decoded from
+    /// it can be invalidated. It is called until it returns `None`, after each device access and at
+    /// each check for interrupts.
     fn take_written(&mut self) -> Option<(u64, u64)> {
         None
     }
 }
 
-/// The processor's INTR and NMI pins and what a local APIC answers for.
+/// The processor's INTR and NMI pins, and the registers that its local APIC implements.
 pub trait InterruptSource {
-    /// Whether a maskable interrupt waits (INTR is high, or the local APIC has one above its
+    /// Whether a maskable interrupt is pending (INTR is high, or the local APIC has one above its
     /// priority).
     fn interrupt_pending(&mut self) -> bool;
-    /// Interrupt acknowledge: takes the vector, `None` when it has gone in the meantime.
+    /// Acknowledges the interrupt and returns its vector, or `None` if it is no longer pending.
     fn acknowledge(&mut self) -> Option<u8>;
-    /// Takes a waiting non-maskable interrupt.
+    /// Takes a pending non-maskable interrupt.
     fn take_nmi(&mut self) -> bool {
         false
     }
@@ -74,22 +74,22 @@ pub trait InterruptSource {
     }
     /// Sets the task priority of CR8, 0 to 15.
     fn set_task_priority(&mut self, _class: u8) {}
-    /// Whether the local APIC's enable bit is set: CPUID shows it.
+    /// Whether the local APIC is enabled, which CPUID reports.
     fn apic_enabled(&mut self) -> bool {
         true
     }
-    /// RDMSR of a register that is not the processor's own (APIC base, x2APIC, TSC deadline).
+    /// Handles RDMSR of a register outside the processor core (APIC base, x2APIC, TSC deadline).
     /// `None` raises #GP.
     fn msr_read(&mut self, _index: u32) -> Option<u64> {
         None
     }
-    /// WRMSR likewise; `false` raises #GP.
+    /// Handles WRMSR of a register outside the processor core. `false` raises #GP.
     fn msr_write(&mut self, _index: u32, _value: u64) -> bool {
         false
     }
-    /// Asks a hypervisor about RDMSR, or about WRMSR of a `written` value, of any register: before
-    /// the processor looks at it, and again when the processor `refuses` and is about to raise #GP.
-    /// `None` leaves the register to the processor.
+    /// Lets a hypervisor intercept any RDMSR, or any WRMSR of the value `written`. It is called
+    /// before the processor handles the access, and again with `refuses` set if the processor is
+    /// about to raise #GP. `None` leaves the access to the processor.
     fn msr_access(
         &mut self,
         _index: u32,
@@ -98,9 +98,9 @@ pub trait InterruptSource {
     ) -> Option<MsrAnswer> {
         None
     }
-    /// VMCALL or VMMCALL at privilege level `cpl`, with RAX, RBX, RCX, RDX and RSI, which have 32
-    /// bits unless the code `is_long`. Returns the new RAX; `None` raises #UD, as without a
-    /// hypervisor.
+    /// Handles VMCALL or VMMCALL at privilege level `cpl`. The registers are RAX, RBX, RCX, RDX and
+    /// RSI, truncated to 32 bits unless `is_long` is set. Returns the new RAX; `None` raises #UD,
+    /// as without a hypervisor.
     fn hypercall(&mut self, _registers: [u64; 5], _cpl: u8, _is_long: bool) -> Option<u64> {
         None
     }
@@ -120,47 +120,46 @@ pub enum MsrAnswer {
 
 /// Time as a function of instructions retired, so that a run can be repeated exactly.
 pub trait Clock {
-    /// Tells how many instructions have retired; never goes back.
+    /// Sets the number of retired instructions, which never decreases.
     fn set_retired(&mut self, retired: u64);
     /// The time-stamp counter now, before the guest's own TSC offset.
     fn tsc(&mut self) -> u64;
-    /// [`tsc`](Self::tsc) for the instructions from now to the next port, MMIO or MSR access, or to
-    /// the end of the run, if it goes on evenly until then: translated code counts by itself.
-    /// Without, each RDTSC is a call.
+    /// Returns [`tsc`](Self::tsc) as a linear function of the instruction count, if it stays linear
+    /// until the next port, MMIO or MSR access or the end of the run. Translated code then computes
+    /// RDTSC inline instead of making a call.
     fn steady_tsc(&mut self) -> Option<SteadyTsc> {
         None
     }
     /// The count of retired instructions at which the processor must leave the guest, so that
-    /// timers fire on time. Asked again after every port, MMIO and MSR access.
+    /// timers fire on time. It is queried again after every port, MMIO and MSR access.
     fn deadline(&mut self) -> u64;
 }
 
-/// A time-stamp counter that goes on by the same number with each instruction, modulo 2^64.
+/// A time-stamp counter that advances by a fixed amount per instruction, modulo 2^64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SteadyTsc {
-    /// Its value at [`Clock::set_retired`] of 0, if it had always gone on so.
+    /// The counter's value, extrapolated back to a [`Clock::set_retired`] of 0.
     pub start: u64,
-    /// How far it goes with each instruction. A counter that stands still, with 0, gains nothing by
-    /// being steady.
+    /// The increment per instruction. A rate of 0 gives no speedup.
     pub rate: u64,
 }
 
 impl SteadyTsc {
-    /// Its value when `retired` instructions have retired.
+    /// The counter's value after `retired` instructions.
     #[must_use]
     pub fn at(self, retired: u64) -> u64 {
         self.start.wrapping_add(self.rate.wrapping_mul(retired))
     }
 }
 
-/// Time and interrupts for a processor part of whose guest runs natively on the host, where no
-/// instructions are counted.
+/// Time and interrupts for a processor that runs some guest code natively on the host, where
+/// instructions are not counted.
 pub trait NativeTime {
-    /// Time until a device next does something by itself; `None` if none will.
+    /// Time until the next device deadline, or `None` if there is none.
     fn time_left(&mut self) -> Option<Duration>;
     /// Advances the devices by the time that native code has run.
     fn pass(&mut self, time: Duration);
-    /// Whether an interrupt waits for the processor.
+    /// Whether an interrupt is pending for the processor.
     fn is_interrupted(&mut self) -> bool;
     /// Whether the run must end, for instance because the guest has switched the machine off.
     fn is_over(&mut self) -> bool;

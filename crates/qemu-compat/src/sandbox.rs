@@ -67,7 +67,8 @@ impl Sandbox {
         if self.spawn {
             let is_process = masked(0, libc::CLONE_THREAD, 0);
             rules.push((libc::SYS_clone, vec![is_process]));
-            // A filter cannot read its flags. Without it the C library uses `clone`.
+            // seccomp cannot inspect `clone3`'s flags. Denying it makes the C library fall back to
+            // `clone`.
             deny(vec![(libc::SYS_clone3, Vec::new())], libc::ENOSYS)?;
         }
         deny(rules, libc::EPERM)
@@ -96,7 +97,7 @@ const NAMES: [&str; 5] = [
     "spawn",
     "resourcecontrol",
 ];
-/// Kernels with the x32 ABI have each call a second time, with this bit.
+/// On kernels with the x32 ABI, each system call has a second number with this bit set.
 const X32: c_long = 0x4000_0000;
 const X32_EXECVE: c_long = X32 | 520;
 const X32_EXECVEAT: c_long = X32 | 545;

@@ -1,4 +1,4 @@
-//! The machine that follows another's log, and can take over.
+//! The backup, which replays the primary's log and can take over.
 
 use crate::pos::Pos;
 use crate::primary::Ack;
@@ -6,15 +6,15 @@ use crate::primary::Ack;
 /// The role of a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum BackupRole {
-    /// The backup replays the log. Its machine's output is kept until the corresponding output has
-    /// left the primary.
+    /// The backup replays the log. It buffers its machine's output until the primary has released
+    /// the same output.
     #[default]
     Following,
     /// The backup replays the log, and waits for the arbiter's decision.
     Asking,
     /// The backup is taking over: it first replays the rest of the log.
     Draining,
-    /// The backup has taken over. It releases its output, starting with what it has kept.
+    /// The backup has taken over. It releases its output, starting with what it has buffered.
     Live,
     /// The primary continues without this backup.
     Halted,
@@ -30,13 +30,13 @@ pub struct Progress {
     pub pos: Pos,
 }
 
-/// Decides how far a machine may follow a log, and when it takes over.
+/// Decides how far a backup may replay the log, and when it takes over.
 ///
 /// The caller passes the log to a [`Replayer`](crate::Replayer), and reports all events here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Backup {
     role: BackupRole,
-    /// Whether output may have left the primary that this backup does not know of.
+    /// Whether the primary may have released output that this backup does not know about.
     joins: bool,
     received: Progress,
     played: Progress,
@@ -62,8 +62,8 @@ impl Backup {
         }
     }
 
-    /// Handles the primary's message, after all of the log before, that its output waits for this
-    /// backup from now on.
+    /// Handles the primary's notice that its output now waits for this backup. All earlier log data
+    /// must have been received.
     pub fn paired(&mut self) {
         self.joins = false;
     }
@@ -80,16 +80,16 @@ impl Backup {
         })
     }
 
-    /// Returns how far the machine may run, replaying all events up to there: to the newest event
-    /// and never further, as the primary may have received other input after it. `None` if the
-    /// machine must wait, or runs independently.
+    /// Returns the position up to which the machine may replay. That is the newest event and never
+    /// further, since the primary may have received other input after it. `None` if the machine
+    /// must wait, or has gone live.
     #[must_use]
     pub fn run_to(&self) -> Option<Progress> {
         let plays = !matches!(self.role, BackupRole::Live | BackupRole::Halted);
         (plays && self.played < self.received).then_some(self.received)
     }
 
-    /// The machine has reached the position from [`run_to`](Self::run_to). Returns the
+    /// Records that the machine has reached the position from [`run_to`](Self::run_to). Returns the
     /// acknowledgement for the primary, which waits for machines that lag far behind.
     pub fn ran(&mut self, to: Progress) -> Ack {
         self.played = self.played.max(to);
@@ -97,20 +97,20 @@ impl Backup {
         self.ack()
     }
 
-    /// Handles the primary's message that all output made up to `events` events has left it.
+    /// Handles the primary's notice that it has released all output up to event number `events`.
     pub fn left(&mut self, events: u64) {
         self.left = self.left.max(events);
     }
 
-    /// Returns whether to keep output that the machine made after `events` events. It is released
-    /// when the machine is live: possibly for the second time, but it is never lost.
+    /// Returns whether to buffer output that the machine produced after `events` events. Buffered
+    /// output is released at a takeover, so it may be duplicated but is never lost.
     #[must_use]
     pub fn must_keep(&self, events: u64) -> bool {
         self.role != BackupRole::Halted && events > self.left
     }
 
-    /// The primary has been silent for too long. Returns whether to ask the arbiter now: a
-    /// test-and-set that only one of the two wins. A backup that was not paired yet halts instead.
+    /// Handles a timeout of the primary. Returns whether to ask the arbiter now: a test-and-set
+    /// that only one of the two wins. A backup that was not paired yet halts instead.
     #[must_use]
     pub fn silence(&mut self) -> bool {
         if self.role != BackupRole::Following {

@@ -96,8 +96,8 @@ impl fmt::Debug for Frames<'_> {
     }
 }
 
-/// The event that the next event of a block is encoded relative to. Each block starts again, so
-/// that it can be decoded separately.
+/// The previous event, relative to which the next one is encoded. It is reset for each block, so
+/// that blocks can be decoded separately.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Last {
     pos: Pos,
@@ -120,7 +120,7 @@ const HAS_FAULTS: u8 = 0x10;
 const HAS_TIME: u8 = 0x20;
 
 impl Last {
-    /// Returns the default position `ticks` later: without faults or idle time.
+    /// Returns the predicted position `ticks` instructions later, assuming no faults or idle time.
     fn expected(&self, ticks: u64, ns_per_tick: u64) -> Pos {
         let passed = ticks.wrapping_mul(ns_per_tick);
         Pos {

@@ -1,4 +1,4 @@
-//! A position in a log, from which it is read block by block.
+//! A cursor that reads a log block by block.
 
 use twox_hash::XxHash3_64;
 
@@ -19,7 +19,7 @@ pub enum Ending {
     /// The following data has a wrong checksum, or the data before it is missing.
     #[error("the log is damaged after {0} bytes")]
     Damaged(usize),
-    /// The checksum is correct, but no recorder writes such data.
+    /// The checksum is correct, but the data is invalid.
     #[error("the log has an invalid event after {0} bytes")]
     Invalid(usize),
     /// That part of the log was dropped.
@@ -168,8 +168,8 @@ impl Head {
         }
     }
 
-    /// Returns the next event. At an ending the position does not change, as a log that is still
-    /// being written may continue.
+    /// Returns the next event. At the end of the log the position does not change, since a log that
+    /// is still being written may continue.
     pub(crate) fn next<'l>(
         &mut self,
         log: &'l [u8],

@@ -1,15 +1,15 @@
-//! Pending output: until it may leave a primary, or until it is known to have left the primary.
+//! Buffers output until the primary may release it, or until the backup knows that it was released.
 
 use std::collections::VecDeque;
 
 use crate::backup::Backup;
 use crate::primary::Primary;
 
-/// Output in the order in which a machine made it, each with the number of events in the log at
-/// that time, including an [`Event::Output`](crate::Event::Output) for it.
+/// A queue of a machine's output. Each entry has the log's event count at the time it was produced,
+/// including an [`Event::Output`](crate::Event::Output) for it.
 ///
-/// Both machines have one. The backup makes the same output as the primary, and keeps it until the
-/// primary reports that it has left.
+/// Both replicas have one. The backup produces the same output as the primary, and keeps it until
+/// the primary reports that it was released.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Outbox<T> {
     waiting: VecDeque<(u64, T)>,
@@ -31,7 +31,7 @@ impl<T> Outbox<T> {
         self.waiting.push_back((events, output));
     }
 
-    /// Removes and returns the next output that may leave now. The caller must release it.
+    /// Removes and returns the next output that may be released now. The caller must release it.
     pub fn take(&mut self, primary: &Primary) -> Option<T> {
         let (events, _) = self.waiting.front()?;
         if !primary.may_leave(*events) {
@@ -42,7 +42,7 @@ impl<T> Outbox<T> {
         Some(output)
     }
 
-    /// Returns up to which event all output has left, to be sent to the backup for
+    /// Returns the event up to which all output has been released, to be sent to the backup for
     /// [`Backup::left`].
     #[must_use]
     pub fn left(&self) -> u64 {

@@ -1,4 +1,4 @@
-//! The machine that runs the guest, while another follows its log.
+//! The primary, which runs the guest while a backup replays its log.
 
 use crate::pos::Pos;
 
@@ -27,8 +27,8 @@ pub enum PrimaryRole {
     Halted,
 }
 
-/// Decides when the output of a machine may leave it, so that a takeover by the backup is not
-/// noticeable.
+/// Decides when a machine's output may be released, so that clients cannot notice a takeover by the
+/// backup.
 ///
 /// The caller sends the log to the backup, and reports all events here; this type does no I/O and
 /// has no clock.
@@ -83,8 +83,8 @@ impl Primary {
         }
     }
 
-    /// Handles a new backup's report to a machine that runs alone. If the backup is close enough,
-    /// output waits for it from now on; the backup must then be told, for
+    /// Tries to pair an unpaired primary with the new backup that sent `ack`. If the backup has
+    /// caught up enough, output waits for it from now on, and it must be notified through
     /// [`Backup::paired`](crate::Backup::paired).
     #[must_use]
     pub fn pair(&mut self, ack: Ack, lag_ns: u64) -> bool {
@@ -98,14 +98,15 @@ impl Primary {
         pairs
     }
 
-    /// The backup has reported that it will never take over, so the arbiter is not needed.
+    /// Handles the backup's notice that it will never take over, which makes the arbiter
+    /// unnecessary.
     pub fn resigned(&mut self) {
         if matches!(self.role, PrimaryRole::Paired | PrimaryRole::Asking) {
             self.role = PrimaryRole::Alone;
         }
     }
 
-    /// The log was sent up to `pos`.
+    /// Records that the log was sent up to `pos`.
     pub fn sent(&mut self, pos: Pos) {
         self.newest = self.newest.max(pos);
     }
@@ -118,9 +119,9 @@ impl Primary {
         }
     }
 
-    /// Returns whether output may leave the machine. `events` is the number of events in the log
-    /// when the guest made it, including an [`Event::Output`](crate::Event::Output) for it: the
-    /// backup must have all of them before it can take over.
+    /// Returns whether output may be released. `events` is the number of events in the log when the
+    /// guest made it, including an [`Event::Output`](crate::Event::Output) for it: the backup must
+    /// have all of them before it can take over.
     #[must_use]
     pub fn may_leave(&self, events: u64) -> bool {
         match self.role {
@@ -138,8 +139,8 @@ impl Primary {
         self.role == PrimaryRole::Paired && behind > self.lag_ns
     }
 
-    /// The backup has been silent for too long. Returns whether to ask the arbiter now: a
-    /// test-and-set that only one of the two wins.
+    /// Handles a timeout of the backup. Returns whether to ask the arbiter now: a test-and-set that
+    /// only one of the two wins.
     #[must_use]
     pub fn silence(&mut self) -> bool {
         let ask = self.role == PrimaryRole::Paired;

@@ -73,8 +73,8 @@ impl Recorder {
         }
     }
 
-    /// Continues a log that others have up to `mark`, at `pos`: the output starts after that,
-    /// without a header.
+    /// Continues an existing log from `mark`, at position `pos`. The output has no header, and
+    /// contains only the later events.
     #[must_use]
     pub fn joining(header: &Header, mark: &Mark, pos: Pos) -> Self {
         Self {
@@ -150,7 +150,7 @@ impl Recorder {
         self.mark.wires.clone_from(&mark.wires);
     }
 
-    /// The amount recorded so far, to be saved with a snapshot of the machine.
+    /// The current position in the log, to be saved with a snapshot of the machine.
     #[must_use]
     pub fn mark(&self) -> &Mark {
         &self.mark

@@ -86,8 +86,8 @@ impl<L: AsRef<[u8]>> Replayer<L> {
         let index = self.stops.index;
         let next = self.stops.next(self.log.as_ref(), self.header.ns_per_tick);
         let (pos, event) = next.ok()?;
-        // All events before this one were replayed, or the machine has polled its network backends
-        // too rarely.
+        // All earlier events must have been replayed. Otherwise the machine has polled its network
+        // backends too rarely.
         if index != self.mark.events {
             self.diverged.get_or_insert(pos);
         }
@@ -142,7 +142,7 @@ impl<L: AsRef<[u8]>> Replayer<L> {
         self.diverged
     }
 
-    /// The amount replayed so far, to be saved with a snapshot of the machine.
+    /// The current position in the log, to be saved with a snapshot of the machine.
     pub fn mark(&self) -> &Mark {
         &self.mark
     }
@@ -219,8 +219,8 @@ impl<L: AsRef<[u8]>> Replayer<L> {
 }
 
 impl Replayer<Vec<u8>> {
-    /// Replays a log from the middle, for a machine that was copied there: `mark` was taken with
-    /// the copy. Later output of the recorder must be passed to [`push`](Self::push).
+    /// Starts replaying in the middle of a log, for a machine that was copied at `mark`. Later
+    /// output of the recorder must be passed to [`push`](Self::push).
     #[must_use]
     pub fn joining(header: &Header, mark: &Mark) -> Self {
         let head = Head::joining(mark.events);
@@ -249,7 +249,7 @@ impl Replayer<Vec<u8>> {
             self.stops
         };
         let played = first.offset() - header::LENGTH;
-        // The cost of moving the rest is proportional to its length.
+        // Moving the rest of the log is expensive, so wait until enough of it has been replayed.
         if played < (self.log.len() - header::LENGTH) / 2 {
             return;
         }

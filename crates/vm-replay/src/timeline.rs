@@ -22,8 +22,8 @@ pub struct Spacing {
 }
 
 impl Spacing {
-    /// 40 snapshots, of which the last 24 are `ticks` apart, and 10,000 instructions for a second
-    /// step back.
+    /// Returns the default spacing: 40 snapshots, of which the last 24 are `ticks` apart, and a
+    /// `step` of 10,000 instructions.
     #[must_use]
     pub fn every(ticks: u64) -> Self {
         Self {
@@ -50,10 +50,10 @@ impl Spacing {
 
 /// The snapshots of a run; `I` identifies a snapshot for the machine.
 ///
-/// Recent snapshots are close together, older ones further apart. In a run of up to 45,000
-/// distances with [`Spacing::every`], a position within the last 24 distances is at most one
-/// distance after a snapshot, and any other at most 1.5 times its own distance from the current
-/// position. In longer runs this factor grows to 2.
+/// Recent snapshots are close together, older ones further apart. With [`Spacing::every`] and a run
+/// of up to 45,000 intervals, reaching a position in the last 24 intervals replays at most one
+/// interval. Reaching any other replays at most 1.5 times its distance from the current position.
+/// In longer runs this factor grows to 2.
 ///
 /// ```rust
 /// use vm_replay::{Pos, Spacing, Timeline};
@@ -94,7 +94,7 @@ pub struct Plan<I> {
 }
 
 impl<I: Clone> Timeline<I> {
-    /// Creates a run without snapshots. Add one of its start first: it is never dropped.
+    /// Creates an empty timeline. First add a snapshot of the run's start, which is never dropped.
     ///
     /// # Panics
     ///
@@ -132,8 +132,8 @@ impl<I: Clone> Timeline<I> {
         }
     }
 
-    /// Returns how to reach `target`, which becomes the current position. `None` if there is no
-    /// snapshot before it.
+    /// Plans a seek to `target`: the snapshot to restore, and how far to replay. `target` becomes
+    /// the current position. Returns `None` if no snapshot precedes it.
     pub fn go(&mut self, target: Pos) -> Option<Plan<I>> {
         let after = self.kept.partition_point(|(pos, _)| *pos <= target);
         let (from, restore) = self.kept.get(after.checked_sub(1)?)?.clone();
@@ -161,8 +161,8 @@ impl<I: Clone> Timeline<I> {
         self.kept.iter().map(|(pos, snapshot)| (*pos, snapshot))
     }
 
-    /// Returns positions between two others at which the current position needs snapshots: the
-    /// further back, the further apart.
+    /// Returns the positions at which to take snapshots during a seek. Their spacing grows with the
+    /// distance from the current position.
     fn on_the_way(&self, from: u64, to: u64) -> Vec<u64> {
         let Spacing {
             ticks, dense, step, ..

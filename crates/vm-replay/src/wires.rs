@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Deadline {
-    /// Only after something was sent.
+    /// Only after the guest has sent something.
     #[default]
     Never,
     /// At a time of the machine, in nanoseconds, for instance for a timer.
@@ -52,8 +52,8 @@ impl WireState {
     }
 }
 
-/// The amount of a log that was recorded or replayed. Save it with each snapshot of the machine, to
-/// be able to replay the log from there.
+/// A position in a log that is being recorded or replayed. Save it with each snapshot of the
+/// machine, to be able to replay the log from there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Mark {

@@ -47,7 +47,7 @@ fn truncated_log_replays_to_last_complete_block() {
 }
 
 #[test]
-fn a_wrong_byte_ends_the_log_at_its_block() {
+fn corrupt_byte_ends_replay_at_its_block() {
     let (mut log, ends) = log();
     for at in 0..log.len() {
         log[at] ^= 1 << (at % 8);

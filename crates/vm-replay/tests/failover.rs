@@ -1,5 +1,4 @@
-//! All possible orders of events for a primary, its backup, the connection between them and the
-//! arbiter.
+//! Model checks a primary, its backup, their connection and the arbiter, in all orders of events.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -20,17 +19,17 @@ struct World {
     primary: Option<Primary>,
     backup: Option<Backup>,
     recorded: u64,
-    /// Each event, with the last one whose output had left.
+    /// Log events in transit, each with the last event whose output had been released.
     to_backup: VecDeque<(u64, u64)>,
     to_primary: VecDeque<Ack>,
     cut: bool,
     /// The winner of the test-and-set.
     winner: Option<Side>,
-    /// The last event whose output has left the primary.
+    /// The last event whose output the primary has released.
     released: u64,
     /// The number of events that the backup had received when it went live.
     received: u64,
-    /// Whether the rule for output is disabled, to check that the search finds violations.
+    /// Whether the output rule is disabled, to check that the search finds violations.
     careless: bool,
 }
 
@@ -157,7 +156,7 @@ impl World {
         }
     }
 
-    /// Each event causes output, which leaves as soon as it may.
+    /// Releases pending output as soon as it is allowed. Each event produces output.
     fn release(&mut self) {
         if let Some(primary) = &self.primary {
             let may_leave = |event: &u64| self.careless || primary.may_leave(*event);
@@ -235,7 +234,7 @@ fn no_split_brain_or_lost_output() {
 }
 
 #[test]
-fn ungated_output_is_lost() {
+fn output_is_lost_without_the_output_rule() {
     assert_eq!(
         search(true),
         Err("output has left that the backup does not know of")

@@ -1,5 +1,5 @@
-//! All possible orders of events for two or three hosts that take over from each other, checked by
-//! the answers that their clients receive.
+//! Model checks two or three hosts that take over from each other, in all orders of events, and
+//! verifies the answers that their clients receive.
 //!
 //! Any host can crash, and any connection can be cut, at any time; the arbiter can be unreachable
 //! for any time, and a host may be considered silent when it is not. The machine is a counter.
@@ -16,7 +16,7 @@ struct Scope {
     questions: u8,
     /// Number of crashes and cut connections.
     accidents: u8,
-    /// Whether output leaves at once.
+    /// Whether the output rule is disabled, so that output is released at once.
     careless: bool,
 }
 
@@ -289,7 +289,7 @@ impl World {
         Some(())
     }
 
-    /// A backup's machine replays one event, and leads if it was the last one before a takeover.
+    /// A backup replays one event, and becomes the primary if that completes a takeover.
     fn play(&mut self, host: usize) -> Option<()> {
         let follower = self.follower(host)?;
         follower.backup.run_to()?;
@@ -389,7 +389,7 @@ impl World {
         Some(())
     }
 
-    /// Output that may leave does so at once, and the clients receive it.
+    /// Releases all output that is allowed to leave, and delivers it to the clients.
     fn release(&mut self, careless: bool) {
         for host in &mut self.hosts {
             let Host::Leads(leader) = host else { continue };
@@ -475,7 +475,7 @@ fn is_one_machine(transcript: &[(u8, Option<u8>)]) -> bool {
             None => recorder.invoke(question.into(), question),
             Some(count) => recorder.respond(question.into(), count),
         };
-        // A different second answer to a request must come from another machine.
+        // Two different answers to one request must come from different machines.
         if noted.is_err() {
             return false;
         }
@@ -543,7 +543,7 @@ fn three_hosts_take_over_from_each_other() {
 }
 
 #[test]
-fn ungated_output_exposes_divergence() {
+fn clients_see_divergence_without_the_output_rule() {
     let careless = true;
     let scope = Scope {
         careless,

@@ -1,4 +1,4 @@
-//! Machines that join a run in the middle, and logs of which only the necessary part is kept.
+//! Tests of machines that join in the middle of a run, and of discarding replayed parts of the log.
 
 use std::iter;
 

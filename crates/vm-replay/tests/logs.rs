@@ -98,7 +98,7 @@ fn marks_round_trip() {
 }
 
 #[test]
-fn forged_marks_do_no_harm() {
+fn forged_marks_are_handled_safely() {
     let mut replayer = Replayer::new(record(&each_kind())).unwrap();
     let mut mark = replayer.mark().clone();
     mark.calls = u64::MAX;

@@ -31,7 +31,7 @@ pub enum OpenError {
     /// A checksum is wrong.
     #[error("the {0} of the snapshot is damaged: its checksum does not match")]
     Damaged(&'static str),
-    /// The checksum is correct, but no writer creates such data.
+    /// The checksum is correct, but the data is invalid.
     #[error("the index of the snapshot is not valid: {0}")]
     Invalid(&'static str),
     /// The index exceeds the limit.

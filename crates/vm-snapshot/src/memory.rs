@@ -11,12 +11,12 @@ use crate::read::Snapshot;
 use crate::run::{Pages, Run};
 use crate::source::ReadAt;
 
-/// Maximum number of ancestors of a snapshot. Write a complete one before that: each of them is
-/// searched for a page.
+/// Maximum number of ancestors of a snapshot. Write a full snapshot before reaching it, since a
+/// page lookup searches each ancestor.
 pub const PARENTS_MAX: usize = 64;
 
-/// The pages of a snapshot, whichever file contains them. It keeps one run of 2 MiB in memory, and
-/// verifies each before returning any byte.
+/// Reads a snapshot's pages from its own file or an ancestor's. It caches one run of up to 2 MiB,
+/// and verifies each run before returning any of it.
 #[derive(Debug)]
 pub struct Memory<S> {
     /// The snapshot and its ancestors, newest first.
@@ -32,7 +32,7 @@ struct PageLocation {
     /// Index of the snapshot with the page's run.
     level: usize,
     run: Run,
-    /// The first page after this one that may be elsewhere.
+    /// The first page after this one that may be stored in a different place.
     end: u64,
 }
 
@@ -72,8 +72,8 @@ impl<S: ReadAt> Memory<S> {
         &self.snapshots[0]
     }
 
-    /// Returns the next pages, starting with number `from`, that may contain data: at most 2 MiB,
-    /// which are best read at once. `None` after the last.
+    /// Returns the next range of pages, at or after number `from`, that may contain data. It spans
+    /// at most 2 MiB, and is best read in one call. Returns `None` if none is left.
     pub fn next_data(&self, from: u64) -> Option<Range<u64>> {
         let runs = self.snapshot().runs();
         let mut at = from;

@@ -1,4 +1,4 @@
-//! Sections: named data, with the versions of readers that support it.
+//! Sections: named data, each with the oldest reader version that supports it.
 
 use crate::error::OpenError;
 use crate::format::HEADER;

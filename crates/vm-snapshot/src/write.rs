@@ -282,7 +282,7 @@ impl<W: Write> Writer<W> {
     fn check_free(&self, first: u64, count: u64) -> Result<(), WriteError> {
         let end = first.checked_add(count).filter(|&end| end <= PAGES_END);
         let end = end.ok_or_else(|| WriteError::NoSuchPage(first.max(PAGES_END)))?;
-        // Runs do not overlap, so of those that begin before the end, the last one also ends last.
+        // Runs do not overlap, so only the last run that starts before `end` needs checking.
         match self.runs.range(..end).next_back() {
             Some((&other, run)) if run.end() > first && count > 0 => {
                 Err(WriteError::TwoPages(other.max(first)))

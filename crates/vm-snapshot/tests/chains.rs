@@ -1,5 +1,4 @@
-//! Snapshots with only the changes since others, compared with a plain copy of the machine's
-//! memory.
+//! Tests incremental snapshots against a plain copy of the machine's memory.
 
 use std::collections::HashMap;
 use std::io;
@@ -87,7 +86,7 @@ proptest! {
 }
 
 #[test]
-fn missing_wrong_and_damaged_parents_are_named() {
+fn errors_identify_missing_wrong_or_damaged_parent() {
     let (first, file) = save(None, &[(1, page(1))]);
     let (other, other_file) = save(None, &[(1, page(2))]);
     let (_, child) = save(Some(first), &[(2, page(3))]);
@@ -108,7 +107,7 @@ fn missing_wrong_and_damaged_parents_are_named() {
 }
 
 #[test]
-fn pages_that_the_parent_lacks_are_noticed_at_once() {
+fn open_fails_if_parent_lacks_referenced_pages() {
     let (first, file) = save(None, &[]);
     let mut writer = Writer::new(Vec::new(), CONFIGURATION, Some(first)).unwrap();
     writer.fill(0..PAGES + 1, Fill::Parent).unwrap();
@@ -126,7 +125,7 @@ fn pages_that_the_parent_lacks_are_noticed_at_once() {
 }
 
 #[test]
-fn chains_and_their_indexes_have_a_limit() {
+fn chain_length_and_index_size_are_limited() {
     let mut files = Files::new();
     let mut parent = None;
     for _ in 0..=PARENTS_MAX {

@@ -1,4 +1,4 @@
-//! Truncated or corrupt files: they cause an error or have the same content, but never another one.
+//! A truncated or corrupt file must either fail to read or yield the original content.
 
 use vm_snapshot::{OpenError, Snapshot};
 

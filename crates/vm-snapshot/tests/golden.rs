@@ -56,7 +56,7 @@ fn files_of_the_first_release_open() {
 }
 
 #[test]
-fn children_of_the_first_release_open() {
+fn incremental_snapshots_of_the_first_release_open() {
     let snapshot = Snapshot::open(CHILD).unwrap();
     assert_eq!(snapshot.parent(), Some(Snapshot::open(WHOLE).unwrap().id()));
     assert_eq!(snapshot.section("cpu", 0).unwrap(), b"later");

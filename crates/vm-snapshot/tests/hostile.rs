@@ -1,4 +1,4 @@
-//! Files with correct checksums that no writer creates.
+//! Forged files with correct checksums but invalid contents.
 
 use proptest::prelude::*;
 use vm_snapshot::{OpenError, Snapshot, seal};

@@ -20,7 +20,7 @@ fn sections_are_read_by_name_and_number() {
 }
 
 #[test]
-fn required_sections_are_refused_by_name_and_optional_ones_listed() {
+fn unknown_sections_fail_if_required_and_are_listed_if_optional() {
     let file = small();
     let snapshot = Snapshot::open(&file[..]).unwrap();
     let left_out = snapshot.accept(&[("cpu", 2)]).unwrap();

@@ -106,7 +106,7 @@ impl Write for Full {
 }
 
 #[test]
-fn after_a_failed_write_there_is_no_snapshot() {
+fn writer_cannot_finish_after_a_failed_write() {
     let mut writer = Writer::new(Full(5000), CONFIGURATION, None).unwrap();
     assert!(writer.pages(0, &page(0)).is_err());
     assert!(matches!(writer.pages(1, &page(1)), Err(WriteError::Io(_))));

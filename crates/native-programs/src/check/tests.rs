@@ -72,7 +72,7 @@ fn found(program: fn(&mut CodeAssembler) -> Result<(), IcedError>, flags: u64) -
 }
 
 #[test]
-fn only_flags_that_are_undefined_may_differ() {
+fn only_undefined_flags_may_differ() {
     let shift = |a: &mut CodeAssembler| {
         a.mov(eax, 9)?;
         a.shr(eax, 2)?;

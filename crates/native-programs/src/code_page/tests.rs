@@ -93,7 +93,7 @@ fn scan_ignores_operands_and_small_integers() {
 }
 
 #[test]
-fn data_of_jit_compilers_counts_only_if_it_is_reached() {
+fn sensitive_bytes_in_jit_data_are_ignored_unless_reachable() {
     for data in [
         &b"\x0f\0\0\xe8\x10\0\0"[..],
         b"\x0f\xa2\x01\x01\x01\x01\0\0",

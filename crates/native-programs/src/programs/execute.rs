@@ -41,7 +41,7 @@ impl NativePrograms {
             .set_clock(cpu, platform, clock)
             .and_then(|()| self.run_measured(cpu, due, checked.is_some(), &mut context));
         cpu.native_mut().leave();
-        // The guest's clock must pass every time that the program may have read.
+        // The guest's clock must advance past any time that the program may have read.
         let read = clock.map_or(0, |(scale, start)| scale.now().saturating_sub(start));
         let passed = entered.elapsed().max(Duration::from_nanos(read));
         self.counters.time += passed;
@@ -49,7 +49,8 @@ impl NativePrograms {
             // With cold caches, the stop alone takes twice its measured time.
             self.bursts.ran_natively(passed < self.round_trip * 5 / 2);
         }
-        // Also after an error: the program may have run and written to memory before it.
+        // Do this even after an error, since the program may already have run and written to
+        // memory.
         from_stub(user, &context);
         if self
             .spaces
@@ -95,7 +96,7 @@ impl NativePrograms {
         self.clock.as_mut().and_then(HostClock::scale)
     }
 
-    /// Gives the guest's time to a program that reads it natively.
+    /// Synchronizes the native clock trampolines with the guest's time.
     fn set_clock(
         &mut self,
         cpu: &mut Cpu,

@@ -1,7 +1,7 @@
 //! Lets Linux's vDSO read the guest's time-stamp counter without a stop.
 //!
-//! In the [masked](super::masked) copy of its page, a jump replaces each read that has been
-//! executed. It leads to a trampoline, which converts the host's counter. Trampolines are in an
+//! In the [masked](super::masked) copy of the vDSO's page, each counter read that has been executed
+//! is replaced by a jump to a trampoline, which converts the host's counter. Trampolines are in an
 //! execute-only page at an address that the guest has not mapped.
 
 use user_stubs::{Stub, StubError};
@@ -12,7 +12,7 @@ use super::{AddressSpace, PAGE};
 use crate::code_page::{CodePage, HLT, PAGE as PAGE_BYTES};
 use crate::host_clock::Scale;
 
-/// Linux's `rdtsc_ordered` on processors with RDTSCP, which is as long as a jump.
+/// Linux's `rdtsc_ordered` on processors with RDTSCP. It has the same length as a jump.
 const RDTSCP_NOP: [u8; READ_LENGTH] = [0x0f, 0x01, 0xf9, 0x66, 0x90];
 const READ_LENGTH: usize = 5;
 const JMP: u8 = 0xe9;
@@ -85,8 +85,8 @@ impl AddressSpace {
         self.clock.is_some()
     }
 
-    /// Makes the trampolines continue from the guest's counter and `IA32_TSC_AUX` at the host's
-    /// time `now`. Removes them if the guest has forbidden reads, or has changed either page.
+    /// Calibrates the trampolines to return the guest's counter and `IA32_TSC_AUX` as of host time
+    /// `now`. Removes them if the guest has forbidden reads, or has changed either page.
     pub(crate) fn set_clock(
         &mut self,
         cpu: &Cpu,
@@ -114,7 +114,7 @@ impl AddressSpace {
         self.unmap(vec![patch.page])
     }
 
-    /// The guest's instruction at which a stub that stopped at `rip` continues. A trampoline
+    /// Maps a stub's stop address `rip` to the guest instruction at which to resume. A trampoline
     /// changes only the outputs of its read, so the read can start again.
     pub(crate) fn guest_rip(&self, rip: u64) -> u64 {
         let read = self.clock.as_ref().and_then(|patch| {
@@ -151,7 +151,8 @@ fn jump(from: u64, to: u64) -> [u8; READ_LENGTH] {
     [JMP, a, b, c, d]
 }
 
-/// Code that has the result of the guest's RDTSCP, and preserves the flags by using BMI2.
+/// Generates code that computes the result of the guest's RDTSCP. It uses BMI2 to preserve the
+/// flags.
 fn conversion() -> Vec<u8> {
     let load_rax = |word: u64| {
         [

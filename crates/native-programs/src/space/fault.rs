@@ -38,8 +38,8 @@ const REPEATS_MAX: u32 = 3;
 const INSTRUCTION_MAX: u64 = 15;
 
 impl AddressSpace {
-    /// Maps the page of a fault at `rip` if the guest's page tables, which must be the present
-    /// ones, allow the access.
+    /// Maps the page of a fault at `rip` if the guest's page tables, which must be current, allow
+    /// the access.
     pub(crate) fn fault(
         &mut self,
         cpu: &mut Cpu,
@@ -116,7 +116,7 @@ impl AddressSpace {
         let mapped = self.mappings.region(page / REGION).unwrap_or(&[0; 512]);
         for near in fault_around(index(page), entries) {
             let (linear, entry) = (page - page % REGION + near as u64 * PAGE, entries[near]);
-            // Only its first use tells whether such a page has code or data.
+            // Whether such a page holds code or data is known only at its first use.
             let is_ambiguous = execute && entry & (WRITE | NO_EXECUTE) == WRITE;
             let is_wanted = entry & ACCESSED != 0
                 && !is_ambiguous
@@ -186,7 +186,8 @@ impl AddressSpace {
     }
 }
 
-/// Drops the code of page `gpa`; returns whether the instruction at `rip` may write there natively.
+/// Invalidates the code in page `gpa`. Returns whether the instruction at `rip` may write there
+/// natively.
 fn release_code(cpu: &mut Cpu, gpa: u64, rip: u64) -> bool {
     let is_here = |linear| {
         cpu.physical_address(linear)

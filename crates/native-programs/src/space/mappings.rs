@@ -18,7 +18,7 @@ pub(super) struct Mappings {
     regions: BTreeMap<u64, Box<[u64; 512]>>,
     /// Guest-physical and linear addresses of the pages that are writable or searched.
     by_gpa: BTreeSet<(u64, u64)>,
-    /// Regions that may be part of a 1 GiB page, as a mapping had the alignment for it.
+    /// Regions that may be part of a 1 GiB page, judging by the alignment of a mapping.
     gigantic: BTreeSet<u64>,
 }
 
@@ -61,7 +61,7 @@ impl Mappings {
         }
     }
 
-    /// The regions that may have parts of the guest's page around `linear`.
+    /// The regions that may overlap the guest page that contains `linear`.
     pub(super) fn regions_of_page(&self, linear: u64) -> impl Iterator<Item = u64> {
         let own = Some(linear / REGION).filter(|number| self.regions.contains_key(number));
         let first = (linear - linear % GIB) / REGION;

@@ -13,8 +13,9 @@ use crate::sensitive::Traps;
 /// Software PTE bits of a translated page that could run natively with these traps.
 const NEEDS_CPUID_TRAP: u64 = 1 << 10;
 const NEEDS_RDTSC_TRAP: u64 = 1 << 11;
-/// Lower than the number of stops after which a program is translated as a whole, and higher than
-/// the number after which a page is masked again.
+/// The number of avoidable stops that turns a trap on. It is lower than the number of stops after
+/// which a program is translated as a whole, and higher than the number after which a page is
+/// masked again.
 const AVOIDABLE_STOPS_MAX: u32 = 256;
 
 /// The PTE bits for the fewest traps with which a sensitive page could run natively, or 0.

@@ -1,4 +1,4 @@
-//! The router: a smoltcp stack with small services, in the board's time.
+//! The router: a smoltcp stack with a few small services, driven by board time.
 
 use std::collections::VecDeque;
 
@@ -62,7 +62,7 @@ impl Router {
         }
     }
 
-    /// Takes a frame of the guest's.
+    /// Accepts a frame that the guest sent.
     pub(super) fn send(&mut self, frame: &[u8], now: u64) {
         self.queues.to_router.push_back(frame.to_vec());
         self.next_poll = Some(now);
@@ -92,7 +92,8 @@ impl Router {
 
     pub(super) fn work(&mut self, now: u64) {
         let time = instant(now);
-        // Services may answer what a poll brought in; the bound is for a guest that never stops.
+        // Services may reply to what a poll received, so repeat. The bound stops a guest that never
+        // pauses.
         for _ in 0..ROUNDS {
             self.interface
                 .poll(time, &mut self.queues, &mut self.sockets);
@@ -204,7 +205,7 @@ impl Router {
     }
 }
 
-/// The socket of a service, listening again once its connection is over.
+/// Returns a service's socket, and makes it listen again if its connection has ended.
 fn listening<'s>(
     sockets: &'s mut SocketSet<'static>,
     handle: SocketHandle,
@@ -218,7 +219,7 @@ fn listening<'s>(
     socket
 }
 
-/// Closes our half once the guest closed its own and nothing is left.
+/// Closes our side of the connection once the guest has closed its side and no data is left.
 fn finish(socket: &mut tcp::Socket<'_>) -> bool {
     if socket.state() == tcp::State::CloseWait && socket.recv_queue() == 0 {
         socket.close();

@@ -192,7 +192,7 @@ fn datagram(from: Ipv4Address, to: Ipv4Address, ports: [u16; 2], payload: &[u8])
     frame
 }
 
-/// The payload of the one datagram that the network answers with.
+/// Sends `frame`, and returns the payload of the single datagram that the network replies with.
 fn answer(network: &mut UserNetwork, frame: &[u8], now: u64) -> Option<Vec<u8>> {
     network.send(frame, now);
     let mut frames = VecDeque::new();
