@@ -76,9 +76,8 @@ impl AcpiTables {
         Self { identity, ..self }
     }
 
-    /// Adds a virtual machine generation id at [`GENERATION_ID`]. A changed value, announced by an
-    /// event, means that this machine was duplicated or reset to an earlier state. Linux and
-    /// Windows then get new random numbers.
+    /// Adds a VM generation ID at [`GENERATION_ID`]. A changed value, announced by an ACPI event,
+    /// means that this machine was cloned or rolled back. Linux and Windows then reseed their RNGs.
     #[must_use]
     pub fn with_generation_id(self) -> Self {
         let has_generation_id = true;
@@ -104,8 +103,8 @@ impl AcpiTables {
         self
     }
 
-    /// Returns all tables for memory from [`ACPI_TABLES`] on, where the RSDP is. The MP table is at
-    /// [`MP_TABLE`].
+    /// Returns all tables as an image to load at [`ACPI_TABLES`], with the RSDP first. The MP table
+    /// is at [`MP_TABLE`].
     ///
     /// # Panics
     ///
@@ -261,7 +260,7 @@ mod tests {
         u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap())
     }
 
-    /// The table at a physical address, read like a guest: the length is in its header.
+    /// Reads the table at a physical address as a guest would, taking the length from its header.
     fn table(image: &[u8], address: u64) -> &[u8] {
         let at = usize::try_from(address - ACPI_TABLES).unwrap();
         let length = usize::try_from(u32_at(image, at + 4)).unwrap();
@@ -291,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_fadt_leads_to_facs_dsdt_and_the_registers() {
+    fn fadt_points_to_facs_dsdt_and_pm_registers() {
         let image = with_a_table(1);
         let xsdt = table(&image, u64::from(u32_at(&image, 24)));
         let fadt = table(&image, u64::from(u32_at(xsdt, 36)));

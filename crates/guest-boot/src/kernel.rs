@@ -76,9 +76,9 @@ pub fn allocate_shared_ram(size: u64) -> Result<Ram, LoadError> {
     })
 }
 
-/// Maps a file such that huge pages of the file are aligned to huge pages of the address space. The
-/// address chosen by the host is only known afterwards, and the next mapping is very likely placed
-/// at the same address.
+/// Maps a file such that huge pages of the file are aligned to huge pages of the address space. A
+/// first mapping reveals the address that the host chooses, which the next mapping is very likely
+/// to get too.
 fn map_aligned(
     start: GuestAddress,
     length: usize,
@@ -203,7 +203,8 @@ pub enum LoadError {
     BootData(#[source] vm_memory::GuestMemoryError),
 }
 
-/// An initramfs must end below 2 GiB, and more memory does not help beyond that.
+/// Builds the out-of-memory error. An initramfs must end below 2 GiB, so more memory than that does
+/// not help.
 fn too_little(needed: u64, given: u64) -> String {
     if needed > given {
         format!("{given} bytes of memory are too little: kernel and RAM disk need {needed}")

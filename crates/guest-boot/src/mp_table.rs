@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn floating_pointer_leads_to_all_cpus() {
+    fn mp_table_lists_all_cpus() {
         let bytes = mp_table(0xf_0000, 3, (0, 0), PciRoot::Shown);
         let (pointer, table) = bytes.split_at(16);
         assert_eq!((&pointer[..4], complement(pointer)), (&b"_MP_"[..], 0));

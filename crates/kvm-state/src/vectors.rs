@@ -26,7 +26,8 @@ pub fn area(state: &VcpuState) -> Area {
     encode(&state.fx, &state.vectors, state.vectors.xcr0 & AVX != 0)
 }
 
-/// The area for an image of FXSAVE64, with the upper halves of the YMM registers if `has_avx`.
+/// Builds an XSAVE area from an FXSAVE64 image, with the upper halves of the YMM registers if
+/// `has_avx`.
 pub fn encode(fx: &[u8; 512], vectors: &VectorState, has_avx: bool) -> Area {
     let mut area = [0; 4096];
     area[..HEADER].copy_from_slice(fx);
@@ -46,7 +47,7 @@ pub fn take_area(state: &mut VcpuState, area: &Area) {
     decode(area, &mut state.fx, &mut state.vectors);
 }
 
-/// Like [`take_area`], for an image of FXSAVE64 and the YMM registers.
+/// Like [`take_area`], but loads a separate FXSAVE64 image and the YMM registers.
 pub fn decode(area: &Area, fx: &mut [u8; 512], vectors: &mut VectorState) {
     let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| area[at + byte]));
     let has = |component: u64| word(HEADER) & component != 0;

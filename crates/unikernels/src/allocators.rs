@@ -1,4 +1,4 @@
-//! The allocators of `unikernel::heap`, each with the same load.
+//! Benchmarks the allocators of `unikernel::heap` with the same workload.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::image::Image;
 /// The results of one allocator.
 #[derive(Clone, Copy, Debug)]
 pub struct Outcome {
-    /// Allocations and releases until memory ran out, 200,000 at most.
+    /// The number of allocations and frees until memory ran out, at most 200,000.
     pub changes: u64,
     /// Host nanoseconds per operation.
     pub ns: f64,
@@ -38,7 +38,7 @@ pub fn outcome(image: &Image, allocator: &str) -> Result<Outcome> {
     Ok(Outcome { changes, ns, used })
 }
 
-/// A row for each allocator.
+/// Builds a table with a row for each allocator.
 ///
 /// # Errors
 ///

@@ -8,7 +8,7 @@ use machine::Machine;
 
 use crate::image::Image;
 
-/// From the first instruction to the first character, as the median of some runs.
+/// The cost from the first instruction to the first console output, as the median of several runs.
 #[derive(Clone, Copy, Debug)]
 pub struct FirstWord {
     /// Wall-clock time on the host.
@@ -19,7 +19,7 @@ pub struct FirstWord {
     pub whole: Duration,
 }
 
-/// Starts an image `runs` times.
+/// Boots an image `runs` times, and measures the time to its first output.
 ///
 /// # Errors
 ///
@@ -51,7 +51,8 @@ pub fn first_word(image: &Image, runs: u16) -> Result<FirstWord> {
     Ok(words[words.len() / 2])
 }
 
-/// A row for each of some images; servers, which wait for a network, have only their sizes.
+/// Builds a table of image sizes and boot times. Servers wait for a network, so only their sizes
+/// are listed.
 ///
 /// # Errors
 ///

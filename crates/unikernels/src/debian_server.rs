@@ -23,7 +23,8 @@ pub struct Program {
     name: &'static str,
     /// The library directories of the downloaded packages.
     libraries: Vec<PathBuf>,
-    /// Libraries of packages that this host has, in a version that can no longer be downloaded.
+    /// Libraries of packages that are installed on this host in a version that can no longer be
+    /// downloaded.
     installed: Vec<PathBuf>,
 }
 

@@ -26,7 +26,7 @@ pub struct Walk {
     pub result: u64,
 }
 
-/// Walks a graph of `pages`, of which `frames` are in memory.
+/// Runs the traversals on a graph of `pages` pages, of which `frames` fit in memory.
 ///
 /// # Errors
 ///

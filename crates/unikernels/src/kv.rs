@@ -1,4 +1,4 @@
-//! A key-value server in memory as a unikernel, beside Debian's Redis.
+//! Benchmarks an in-memory key-value unikernel against Debian's Redis.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::load::{Exchange, KeyValue, Load};
 use crate::rates::{new_table, rates, row};
 use crate::{process, program};
 
-/// The image `kv` as a guest.
+/// Describes a server guest that runs the image `kv`.
 ///
 /// # Errors
 ///
@@ -72,7 +72,7 @@ pub fn table(memory: u64, load: Load, runs: usize) -> Result<Table> {
     Ok(table)
 }
 
-/// Debian's Redis.
+/// Prepares Debian's Redis in each of the compared deployments.
 ///
 /// # Errors
 ///

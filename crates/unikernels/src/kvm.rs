@@ -41,7 +41,7 @@ pub(crate) struct Inner {
     ready: Option<String>,
 }
 
-/// The rates of a server on the host with KVM, as a unikernel, and in a Debian guest.
+/// Measures a server's throughput on the KVM host, as a unikernel, and in a Debian guest.
 pub(crate) fn table(server: Server, load: Load) -> Result<Table> {
     let (name, forms, header): (_, Forms, &[_]) = match server {
         Server::Redis => ("redis", kv::forms()?, &["SET/s", "GET/s"]),

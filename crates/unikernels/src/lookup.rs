@@ -24,7 +24,7 @@ pub struct Cost {
     pub time: f64,
 }
 
-/// A table of both.
+/// Builds a table that compares shfs with ext4.
 ///
 /// # Errors
 ///
@@ -46,7 +46,7 @@ pub fn table() -> Result<Table> {
     Ok(table)
 }
 
-/// Lookups on a volume with `FILES` files.
+/// Measures lookups on a shfs volume with `FILES` files.
 ///
 /// # Errors
 ///
@@ -71,7 +71,7 @@ pub fn on_shfs() -> Result<Cost> {
     Ok(ended.since(began))
 }
 
-/// Lookups on ext4, with Debian's caches dropped before each.
+/// Measures lookups on ext4, dropping Debian's caches before each.
 ///
 /// # Errors
 ///

@@ -368,7 +368,7 @@ fn serve(description: Description, port: u16, usage: &str) -> Result<ExitCode> {
     let guest = Guest::start_at(port, description, Duration::from_secs(30))?;
     println!("{usage}{}", guest.address.port());
     guest.wait();
-    // A server that ends has failed.
+    // The server should run forever, so its exit is a failure.
     Ok(ExitCode::FAILURE)
 }
 

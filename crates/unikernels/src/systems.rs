@@ -116,7 +116,8 @@ pub fn table(runs: u16) -> Result<Table> {
     Ok(table)
 }
 
-/// Other systems' `hello`, as Kuenzer et al. measured it (Unikraft, `EuroSys` 2021).
+/// The figures for other systems' `hello`, as Kuenzer et al. measured them (Unikraft, `EuroSys`
+/// 2021).
 #[must_use]
 pub fn published() -> Table {
     let mut table = Table::new();

@@ -1,4 +1,4 @@
-//! A web server for the files of a shfs volume as a unikernel, beside Debian's nginx.
+//! Benchmarks a unikernel web server for a shfs volume against Debian's nginx.
 
 use std::fs;
 use std::io::Write;
@@ -16,7 +16,7 @@ use crate::load::{Exchange, Load, Page};
 use crate::rates::{new_table, rates, row};
 use crate::{process, program};
 
-/// The image `web` as a guest, with the volume in the file `disk`.
+/// Describes a server guest that runs the image `web`, with the volume in the file `disk`.
 ///
 /// # Errors
 ///
@@ -92,7 +92,7 @@ pub fn page() -> Page {
     Page(vec![b'x'; 612])
 }
 
-/// Debian's nginx, with [`page`].
+/// Prepares Debian's nginx, serving [`page`], in each of the compared deployments.
 ///
 /// # Errors
 ///

@@ -34,7 +34,7 @@ fn long_graph_walks_give_the_same_results_with_linux_paging() {
     }
 }
 
-/// Of the mitigations that Linux names, only those in each system call explain its time.
+/// Of the mitigations that Linux lists, only those that run on each system call explain its cost.
 #[test]
 fn only_syscall_mitigations_are_reported() {
     let directory = tempfile::tempdir().unwrap();
@@ -120,7 +120,7 @@ fn hello_boots_in_each_vmm_and_is_small() {
     let xen = table.lines().find(|row| row.contains("Xen")).unwrap();
     let has_xen = linux_guests::debian::package("xen-hypervisor-4.17-amd64").is_ok();
     assert_eq!(xen.contains(" ms"), has_xen, "{table}");
-    // The table has a row for a missing monitor too, but that monitor was not tested.
+    // The table also has a row for a missing VMM, so report a skip for each that was not tested.
     require!("qemu-system-x86_64", qemu);
     require!("debian-packages", has_xen);
 }

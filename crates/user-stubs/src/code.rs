@@ -1,4 +1,4 @@
-//! The stub's machine code, assembled from `stub.s`, and the addresses from which the host allows
+//! The stub's machine code, assembled from `stub.s`, and the call sites from which seccomp allows
 //! system calls.
 
 use std::arch::global_asm;
@@ -41,7 +41,8 @@ pub(crate) fn handler() -> u64 {
     place(&raw const user_stubs_handler)
 }
 
-/// The addresses after the permitted system calls, each for its own calls.
+/// The address after each `syscall` instruction in the stub. Each site may make only its own system
+/// calls.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sites {
     /// [`STOP`]: the stub has stopped, and waits.

@@ -15,7 +15,7 @@ pub(crate) struct Order {
 /// A system call, its arguments, and the required result.
 pub(crate) type Call = (i64, [u64; 6], u64);
 
-/// The option of `arch_prctl` that makes CPUID cause a signal, with 0, or work, with 1.
+/// The `arch_prctl` option that makes CPUID fault (argument 0) or execute normally (argument 1).
 pub(crate) const ARCH_SET_CPUID: u32 = 0x1012;
 
 /// The call that turns the trap for CPUID on or off.
@@ -34,8 +34,8 @@ pub(crate) fn trap_rdtsc(is_trapped: bool) -> Call {
     (libc::SYS_prctl, [option, mode, 0, 0, 0, 0], 0)
 }
 
-/// Up to this length all pages are mapped at once, so that their first use causes no page fault on
-/// the host. It covers a guest's huge page, which the host may otherwise map in 512 faults.
+/// Mappings up to this length are prefaulted, so that their first use causes no page fault on the
+/// host. It covers a guest's huge page, which the host may otherwise map in 512 faults.
 const FILLED_MAX: u64 = 512 * PAGE;
 
 /// Returns whether guest code may have mappings in `[at, at + length)`.

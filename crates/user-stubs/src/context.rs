@@ -1,6 +1,6 @@
 //! The registers of guest code, and why it stopped.
 
-/// All registers of user code. Additional ones of the host, such as those of AVX-512, are cleared
+/// All registers of user code. The host's other registers, such as those of AVX-512, are cleared
 /// whenever guest code is entered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Context {

@@ -19,7 +19,7 @@ use crate::layout::{
 #[derive(Debug)]
 pub(crate) struct Control {
     pages: MmapRegion,
-    /// Number of slots for commands that do not contain the end marker.
+    /// The number of command slots in use, excluding the end marker.
     used: usize,
 }
 
@@ -82,7 +82,7 @@ impl Control {
         self.write(in_control(frame.vectors_at), &frame.vectors);
     }
 
-    /// Makes the stub stop again after it has carried out its commands.
+    /// Makes the stub stop again after executing its commands, without entering guest code.
     pub(crate) fn stay(&mut self) {
         self.set_header(&[0]);
     }
@@ -121,7 +121,7 @@ impl Control {
         }
     }
 
-    /// Reads the frame at an address in the stub, if frames can be there.
+    /// Reads the stub's first signal frame, if its address is in the stub's stack.
     pub(crate) fn first_frame(&self, at: u64) -> Option<Frame> {
         let end = WINDOW + SHARED + (CONTROL_BYTES - SHARED_IN_CONTROL) - FRAME as u64;
         let is_there = (WINDOW + STACK..end).contains(&at);

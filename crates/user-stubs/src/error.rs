@@ -15,8 +15,7 @@ pub enum StubError {
     /// The host could not provide a file or a process.
     #[error("a stub process cannot be started or reached")]
     Host(#[from] io::Error),
-    /// There are more mappings than the host allows (`vm.max_map_count`), or guest code has
-    /// requested its own.
+    /// The host refused a mapping (`vm.max_map_count`), or guest code requested one of its own.
     #[error("a stub process could not map memory")]
     Refused,
     /// Guest code has entered the stub's own pages.
@@ -28,7 +27,8 @@ pub enum StubError {
 }
 
 impl StubError {
-    /// Names the step if the host forbids it, and the limit if it has no more processes.
+    /// Builds the error for a failed `step`. It names the step if the host forbids it, or the
+    /// process limit if that was reached.
     pub(crate) fn of(step: &'static str, error: io::Error) -> Self {
         match error.raw_os_error() {
             Some(libc::EPERM | libc::EACCES | libc::ENOSYS) => Self::Unsupported { step },

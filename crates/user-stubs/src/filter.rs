@@ -1,8 +1,8 @@
-//! The system calls that a stub process can make: six, each from a single place in its code. All
-//! others cause a signal.
+//! The seccomp filters of a stub process. They allow six system calls, each from a single call
+//! site. All others raise a signal.
 //!
-//! The system call with which a stub stops is answered by the VMM, so it needs a second filter. If
-//! the two filters disagree, the host sends the signal.
+//! The system call that reports a stop is handled by the VMM, which needs a second filter. If the
+//! filters disagree, the signal takes precedence.
 
 use libc::{SECCOMP_RET_ALLOW, SECCOMP_RET_TRAP, SECCOMP_RET_USER_NOTIF, sock_filter};
 use vmm_sandbox::bpf::{Condition, Filter, called_from, equal, equal64};
@@ -95,7 +95,7 @@ mod tests {
     fn each_call_is_allowed_only_from_its_site_with_its_arguments() {
         let sites = crate::code::sites();
         let filters = [stops(&sites), filter(&sites)];
-        // The kernel takes the lowest action.
+        // The kernel applies the most restrictive action, which has the lowest value.
         let action = |data| filters.iter().map(|filter| run(filter, data)).min();
         let places = [sites.told, sites.ordered, sites.returned];
         let places = places.map(|at| [at, at + 1, at + REACH]).concat();

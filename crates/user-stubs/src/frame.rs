@@ -22,7 +22,7 @@ pub(crate) const TRAP: usize = 208;
 const CR2: usize = 224;
 const VECTORS_AT: usize = 232;
 const MASK: usize = 304;
-/// Offset of the signal's reason.
+/// Offset of the signal's `si_code`.
 const REASON: usize = 312 + 8;
 /// For SIGSYS: offset of the call's address.
 const CALLED_FROM: usize = 312 + 16;
@@ -50,10 +50,11 @@ pub(crate) fn own_flags(rflags: u64) -> u64 {
     rflags & OWN_FLAGS | INTERRUPTS
 }
 
-/// The encoding's number of each register, in the frame's order.
+/// The x86 encoding number of each register, in the frame's order.
 const ORDER: [usize; 16] = [8, 9, 10, 11, 12, 13, 14, 15, 7, 6, 5, 3, 2, 0, 1, 4];
 
-/// A frame from before any guest code ran, and its address. All later ones have the same layout.
+/// A signal frame captured before any guest code ran, and its address. All later frames have the
+/// same layout.
 #[derive(Debug)]
 pub(crate) struct Frame {
     /// Address in the stub.
@@ -111,7 +112,7 @@ impl Frame {
         word(&self.vectors, SOFTWARE + 8) & PKRU != 0
     }
 
-    /// Reads registers from a frame with the same layout, and returns why there was a `signal`.
+    /// Reads the registers from a frame with the same layout, and returns the cause of `signal`.
     pub(crate) fn take(
         &self,
         bytes: &[u8; FRAME],
@@ -157,7 +158,7 @@ pub(crate) fn selectors(bytes: &[u8; FRAME], told: &Told) -> Selectors {
     }
 }
 
-/// Returns why there was a signal, and sets RIP as documented for [`Exit`].
+/// Returns the cause of the signal, and sets RIP as documented for [`Exit`].
 fn exit(bytes: &[u8; FRAME], told: &Told, context: &mut Context) -> Exit {
     const DEBUG: u8 = 1;
     const BREAKPOINT: u8 = 3;

@@ -1,5 +1,5 @@
-//! The program of a stub process: an ELF file of two pages, which contains its initial system calls
-//! as plain data.
+//! The program of a stub process: an ELF file of two pages, which contains a script of its initial
+//! system calls.
 
 use crate::code;
 use crate::commands::{Call, trap_cpuid, trap_rdtsc};
@@ -17,8 +17,7 @@ struct Step {
     answer: Option<u64>,
 }
 
-/// The program, and a description of each step in its script for the case that the host rejects
-/// one.
+/// The stub's executable, and a description of each script step for error messages.
 pub(crate) struct Image {
     pub(crate) bytes: Vec<u8>,
     pub(crate) steps: Vec<&'static str>,

@@ -9,8 +9,8 @@
 /// Start address of the stub's pages. Address sanitizers, Go and Linux's own layouts do not use
 /// this area.
 pub(crate) const WINDOW: u64 = 0x4242_0000_0000;
-/// Minimum distance of the guest's mappings: the upper half of an address is then enough to
-/// distinguish calls of up to 4 GiB from the stub's pages.
+/// The minimum distance between the guest's mappings and the stub's pages. The upper 32 bits of an
+/// address then show that a call of up to 4 GiB cannot reach those pages.
 pub(crate) const REACH: u64 = 1 << 32;
 
 /// Offsets from [`WINDOW`]. The image comes first.
@@ -19,15 +19,16 @@ pub(crate) const DATA: u64 = 0xa00;
 pub(crate) const CODE: u64 = 0x1000;
 pub(crate) const IMAGE_END: u64 = 0x2000;
 
-/// Whether to run guest code, the bases of FS and GS, the address of its frame, flags that the
-/// frame does not restore, and whether the host has protection keys.
+/// The offset of the header that the VMM writes: whether to run guest code, the bases of FS and GS,
+/// the address of its frame, flags that the frame does not restore, and whether the host has
+/// protection keys.
 pub(crate) const HEADER: u64 = 0x13000;
 /// Values that the VMM publishes for guest code.
 pub(crate) const WORDS: u64 = HEADER + 64;
 pub(crate) const ORDERS: u64 = 0x14000;
 pub(crate) const ORDERS_END: u64 = 0x18000;
-/// The signal, the address of its frame, the bases of FS and GS, the selectors of DS, ES, FS and
-/// GS, and the last byte of an INT3 or INTO.
+/// The offset of the status that the stub writes: the signal, the address of its frame, the bases
+/// of FS and GS, the selectors of DS, ES, FS and GS, and the last byte of an INT3 or INTO.
 pub(crate) const SHARED: u64 = 0x20000;
 pub(crate) const STACK: u64 = 0x21000;
 pub(crate) const SHARED_END: u64 = 0x30000;
@@ -46,7 +47,7 @@ const _: () = assert!((WINDOW + ORDERS).is_multiple_of(ORDERS_END - ORDERS));
 pub(crate) const REFUSED: u64 = 255;
 /// Status in [`SHARED`], instead of a signal number: all of the VMM's commands were executed.
 pub(crate) const OBEYED: u64 = 254;
-/// The value in [`SHARED`] from when the VMM resumes the stub until its next stop.
+/// The value in [`SHARED`] while the stub runs, until its next stop.
 pub(crate) const NO_STATUS: u64 = 0;
 
 /// The system call with which a stub stops. It is answered by the VMM instead of the host's kernel.

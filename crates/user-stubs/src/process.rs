@@ -1,4 +1,4 @@
-//! The stub's process, from its start to its end.
+//! Starts, signals and reaps the stub's process.
 
 use std::ffi::CString;
 use std::io;
@@ -20,7 +20,7 @@ pub(crate) struct Process {
     shared_pid: Arc<Mutex<Option<libc::pid_t>>>,
 }
 
-/// A [`Process`], as other threads use it.
+/// A handle to a [`Process`] for other threads.
 pub(crate) struct Remote {
     pid: Arc<Mutex<Option<libc::pid_t>>>,
     clock: Option<libc::clockid_t>,
@@ -47,7 +47,7 @@ impl Remote {
     }
 }
 
-/// Higher than all file descriptors of a stub.
+/// A descriptor number above all of a stub's file descriptors.
 const BEYOND: i32 = 64;
 
 impl Process {
@@ -174,7 +174,7 @@ impl Process {
         {
             return None;
         }
-        // Other code that waits for all children may have been faster.
+        // Other code that waits for all children may have reaped it first.
         (self.has_ended, *shared_pid) = (true, None);
         Some(match libc::WIFEXITED(status) {
             true => libc::WEXITSTATUS(status),

@@ -1,4 +1,4 @@
-//! Lets a stub and its VMM share one of the host's processors.
+//! Pins a stub and its VMM to the same host CPU.
 
 use std::io;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ fn taken() -> MutexGuard<'static, CpuSet> {
 #[derive(Debug)]
 pub struct OneProcessor {
     before: CpuSet,
-    /// The processor, unless all are taken and another thread has it as well.
+    /// The reserved CPU, or `None` if all were taken and this one is shared with another thread.
     taken: Option<usize>,
 }
 

@@ -1,5 +1,5 @@
-//! Notifies a VMM when a stub has stopped, and lets the stub resume: the stub makes a system call
-//! that the host's kernel leaves to the VMM.
+//! Stop notifications. A stub reports a stop with a system call that seccomp forwards to the VMM,
+//! whose response resumes the stub.
 //!
 //! The stub waits in that call until it is answered, so a program cannot report a stop and keep
 //! running.
@@ -16,7 +16,7 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 #[derive(Debug)]
 pub(crate) struct Stops {
     calls: OwnedFd,
-    /// The call in which the stub waits.
+    /// The notification ID of the system call in which the stub is blocked.
     call: Option<u64>,
 }
 
@@ -72,7 +72,7 @@ impl Stops {
         Ok(false)
     }
 
-    /// Lets the stub resume; returns whether it was waiting for that.
+    /// Resumes the stub. Returns whether it was blocked in its stop call.
     pub(crate) fn resume(&mut self) -> io::Result<bool> {
         let Some(call) = self.call.take() else {
             return Ok(false);

@@ -1,4 +1,4 @@
-//! A stub process, as used by its VMM.
+//! The VMM's interface to a stub process.
 
 mod orders;
 
@@ -44,9 +44,9 @@ pub struct Stub {
     /// How long to wait for the stub to stop after its time limit, on a busy host.
     pub(crate) grace: Duration,
     orders: Vec<Order>,
-    /// Whether CPUID is to be trapped from the next entry on, if that changes.
+    /// A pending change of whether CPUID traps, applied at the next entry.
     cpuid_order: Option<bool>,
-    /// Whether RDTSC is to be trapped from the next entry on, if that changes.
+    /// A pending change of whether RDTSC traps, applied at the next entry.
     rdtsc_order: Option<bool>,
 }
 
@@ -236,7 +236,7 @@ impl Stub {
         Ok(exit)
     }
 
-    /// Returns whether the stub has stopped; if not, it is time to stop it.
+    /// Waits for the stub to stop. Returns `false` if it is still running and must be interrupted.
     fn wait(&mut self, deadline: Instant, bell: Option<BorrowedFd<'_>>) -> io::Result<bool> {
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let Some(watchdog) = self.watchdog.as_ref().filter(|_| bell.is_none()) else {
@@ -254,9 +254,9 @@ impl Stub {
         self.process.remote_alarm()
     }
 
-    /// The segment selectors of guest code when it last stopped. If they differ from those with
-    /// which it is [entered](Self::enter), its kernel must run it in another way: they are lost at
-    /// the next entry, and CS may select 32-bit code.
+    /// The segment selectors of guest code when it last stopped. If they differ from those that
+    /// [`enter`](Self::enter) loads, the caller must run it in another way: they are lost at the
+    /// next entry, and CS may select 32-bit code.
     #[must_use]
     pub fn selectors(&self) -> Selectors {
         self.selectors
@@ -309,7 +309,8 @@ impl Stub {
 
     /// Waits for a stub that has nothing left to do but stop.
     fn expect_stop(&mut self) -> Result<(), StubError> {
-        // Counted in steps, so that a frozen VMM does not use it up.
+        // Count the grace period down in steps, so that time in which the VMM is frozen does not
+        // use it up.
         let mut grace = self.grace;
         let computed = self.process.user_time();
         while !self.stops.wait(SHORT_STEP)? {
@@ -353,6 +354,6 @@ const RESUME_ATTEMPTS: usize = 64;
 const STEP: Duration = Duration::from_millis(20);
 /// Interval for checking a process that should stop.
 const SHORT_STEP: Duration = Duration::from_millis(2);
-/// A signal stops a program before its next instruction, so one that keeps computing for this long
-/// must have blocked it. Hosts measure processor time in ticks of up to 10 ms.
+/// The CPU time after a signal beyond which a program must have blocked it, since a signal stops it
+/// before its next instruction. Hosts measure processor time in ticks of up to 10 ms.
 pub(crate) const DEAF: Duration = Duration::from_millis(10);

@@ -35,7 +35,8 @@ struct State {
 #[derive(Debug)]
 struct Entry {
     deadline: Instant,
-    /// Counted in steps, so that a frozen VMM does not use it up.
+    /// The remaining grace period. It is counted down in steps, so that a frozen VMM does not use
+    /// it up.
     grace: Duration,
     is_signalled: bool,
     /// The stub's user time at the first check after the signal.
@@ -43,7 +44,7 @@ struct Entry {
 }
 
 impl Watchdog {
-    /// `None` if the VMM must poll.
+    /// Starts the thread. Returns `None` if the VMM must poll instead.
     pub(crate) fn start(process: Remote) -> Option<Self> {
         static IS_SUPPORTED: LazyLock<bool> = LazyLock::new(exit_ends_receive);
         let shared = IS_SUPPORTED.then(Arc::<Shared>::default)?;
@@ -103,7 +104,7 @@ impl Shared {
 }
 
 impl Entry {
-    /// Returns the time of the next check.
+    /// Signals or kills the stub if a deadline has passed, and returns the time of the next check.
     fn enforce(&mut self, process: &Remote, now: Instant) -> Instant {
         if now < self.deadline {
             return self.deadline;
@@ -122,7 +123,8 @@ impl Entry {
     }
 }
 
-/// On older hosts, `SECCOMP_IOCTL_NOTIF_RECV` waits forever for a process that has ended.
+/// Whether `SECCOMP_IOCTL_NOTIF_RECV` returns when the process exits. On older hosts it blocks
+/// forever.
 fn exit_ends_receive() -> bool {
     // SAFETY: plain data, for which zeros are valid.
     let mut names: libc::utsname = unsafe { std::mem::zeroed() };

@@ -40,7 +40,7 @@ impl AcpiTables {
     }
 }
 
-/// Reserves configuration space as memory of the mainboard: systems only use the MCFG if it is
+/// Reserves the ECAM region as a motherboard resource. Operating systems use the MCFG only if it is
 /// reserved.
 fn ecam(sink: &mut dyn AmlSink) {
     let id = Name::new("_HID".into(), &EISAName::new("PNP0C02"));
@@ -50,8 +50,8 @@ fn ecam(sink: &mut dyn AmlSink) {
     Scope::new("_SB_".into(), vec![&board]).to_aml_bytes(sink);
 }
 
-/// Microsoft: Virtual Machine Generation ID (2012), with the second hardware id, which has the
-/// maximum length for ACPI.
+/// Describes the device of Microsoft's Virtual Machine Generation ID (2012). It uses the second
+/// hardware ID, which has the maximum length that ACPI allows.
 fn generation_id(sink: &mut dyn AmlSink) {
     let address = [GENERATION_ID & 0xffff_ffff, GENERATION_ID >> 32];
     let address = address.map(|half| u32::try_from(half).expect("32 bits"));
@@ -63,7 +63,7 @@ fn generation_id(sink: &mut dyn AmlSink) {
     let address = Name::new("ADDR".into(), &address);
     let device = Device::new("VGEN".into(), vec![&own_id, &known_ids, &name, &address]);
     Scope::new("\\_SB_".into(), vec![&device]).to_aml_bytes(sink);
-    // 5.6.4: an edge-triggered event has a method with its number in the name.
+    // ACPI 5.6.4: the method for an edge-triggered event has the event's number in its name.
     let method = format!("_E{GENERATION_EVENT:02X}");
     let device = Path::new("\\_SB_.VGEN");
     let notify = Notify::new(&device, &STATUS_CHANGED);

@@ -63,7 +63,7 @@ fn length_at(image: &[u8], at: usize) -> usize {
     usize::try_from(bytes).unwrap_or(0)
 }
 
-/// Instructions of 128 bytes each.
+/// QEMU's table loader script, whose commands have 128 bytes each.
 #[derive(Default)]
 struct TableLoader(Vec<u8>);
 
@@ -107,7 +107,7 @@ const RSDP: &str = "etc/acpi/rsdp";
 const TABLES: &str = "etc/acpi/tables";
 const SCRIPT: &str = "etc/table-loader";
 const HIGH_MEMORY: u8 = 1;
-/// The memory in which systems look for the RSDP.
+/// The allocation zone in which operating systems search for the RSDP.
 const LOW_MEMORY: u8 = 2;
 const RSDP_LENGTH: usize = 36;
 const HEADER: usize = 36;

@@ -39,7 +39,7 @@ const COPROCESSOR: u16 = 1 << 1;
 const ROM: u64 = 0xf_0000;
 /// The address of the empty handler in the original BIOS.
 const UNSUPPORTED_AT: u16 = 0xff53;
-/// The BIOS's answer to unknown functions: sets the carry flag in the saved flags.
+/// The BIOS handler for unsupported functions, which sets the carry flag in the saved flags.
 ///
 /// `push bp; mov bp, sp; or byte [bp + 6], 1; pop bp; iret`
 const UNSUPPORTED: [u8; 9] = [0x55, 0x89, 0xe5, 0x80, 0x4e, 0x06, 0x01, 0x5d, 0xcf];

@@ -24,7 +24,8 @@ pub fn load_firmware(size: u64, firmware: &KernelImage) -> Result<(Ram, StartSta
     if rom.is_empty() || !rom.len().is_multiple_of(64 << 10) || rom.len() > 16 << 20 {
         return Err(refused());
     }
-    // The reset vector may hold any instructions, so only the signs of something else count.
+    // The reset vector may hold any instructions, so reject a file only if it looks like another
+    // format.
     let reset_vector = &rom[rom.len() - 16..];
     let is_other = match Format::of(rom) {
         // UEFI would wait for flash memory that does not exist here.

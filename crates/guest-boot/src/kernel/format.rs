@@ -1,4 +1,4 @@
-//! Detects the format of a file that was given as a kernel, firmware or a raw disk, but is none.
+//! Detects the actual format of a file that was wrongly given as a kernel, firmware or a raw disk.
 
 use std::fmt;
 

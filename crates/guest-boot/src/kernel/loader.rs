@@ -1,4 +1,4 @@
-//! Additional data for loading a guest, and more detailed errors.
+//! The configurable loader, which supports modules, a seed and a screen, and gives detailed errors.
 
 use std::ops::Range;
 
@@ -59,8 +59,8 @@ impl<'a> Loader<'a> {
         }
     }
 
-    /// Gives Linux a seed for its random numbers; otherwise it spends its first second collecting
-    /// one. Two machines with the same seed start with the same numbers. Ignored for other kernels.
+    /// Gives Linux an RNG seed, without which it spends its first second collecting entropy. Two
+    /// machines with the same seed start with the same numbers. Ignored for other kernels.
     #[must_use]
     pub fn with_seed(mut self, seed: [u8; SEED]) -> Self {
         self.seed = Some(seed);
@@ -229,7 +229,7 @@ fn advice(format: Format) -> &'static str {
 }
 
 impl From<GuestError> for LoadError {
-    /// Returns the most similar error.
+    /// Converts to the closest `LoadError`.
     fn from(error: GuestError) -> Self {
         match error {
             GuestError::Load(error) => error,

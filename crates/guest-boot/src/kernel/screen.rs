@@ -1,5 +1,4 @@
-//! A screen: a part of the guest's memory for drawing, announced like a frame buffer that firmware
-//! has set up.
+//! A framebuffer in guest memory, described to the guest as if firmware had set it up.
 
 use linux_loader::loader::bootparam::screen_info;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
@@ -58,7 +57,7 @@ impl Screen {
         Ok(colours.collect())
     }
 
-    /// Returns the start address for this amount of low memory, whose end the screen uses.
+    /// Returns the framebuffer's address, at the end of `low_ram` bytes of low memory.
     pub(super) fn start(&self, low_ram: u64) -> u64 {
         low_ram.saturating_sub(self.bytes()) & !(PAGE - 1)
     }

@@ -174,7 +174,7 @@ fn an_elf_image_without_a_note_is_entered_as_linux() {
 }
 
 #[test]
-fn pvh_start_information_names_command_line_module_and_map() {
+fn pvh_start_info_points_to_command_line_module_and_memory_map() {
     let ram = allocate_ram(64 << 20).unwrap();
     let kernel = image(elf(&[0xf4]));
     load(
@@ -272,7 +272,7 @@ fn inconsistent_multiboot_header_is_rejected() {
 }
 
 #[test]
-fn a_truncated_image_says_how_much_is_missing() {
+fn truncated_image_error_reports_the_missing_length() {
     let mut bytes = bzimage(&[0; 4096]);
     bytes.truncate(3000);
     assert_eq!(
@@ -304,7 +304,7 @@ fn truncated_images_never_panic() {
 }
 
 #[test]
-fn too_little_memory_says_how_much_is_needed() {
+fn out_of_memory_error_reports_the_required_size() {
     assert_eq!(
         refusal(1 << 20, bzimage(&[])),
         "1048576 bytes of memory are too little: kernel and RAM disk need 18878464"
@@ -356,7 +356,7 @@ fn old_kernels_without_a_64_bit_entry_are_refused() {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn missing_file_error_names_the_path() {
     let error = KernelImage::read(Path::new("/no/such/kernel")).unwrap_err();
     assert_eq!(error.to_string(), "cannot read /no/such/kernel");
 }
@@ -462,7 +462,7 @@ fn oversized_initramfs_is_reported() {
 }
 
 #[test]
-fn uefi_firmware_is_refused_whatever_its_reset_vector_does() {
+fn uefi_firmware_is_refused_regardless_of_its_reset_vector() {
     let mut rom = vec![0; 1 << 16];
     rom[(1 << 16) - 16] = 0xe9;
     assert!(load_firmware(1 << 20, &image(rom.clone())).is_ok());
@@ -509,7 +509,7 @@ fn loaded_ranges_match_reported_ranges() {
 }
 
 #[test]
-fn truncated_elf_kernel_has_no_places() {
+fn truncated_elf_kernel_reports_no_load_ranges() {
     let ram = allocate_ram(64 << 20).unwrap();
     for (length, places) in [(100, 0), (121, 0), (122, 1)] {
         let kernel = image(elf(&[0x90; 2])[..length].to_vec());

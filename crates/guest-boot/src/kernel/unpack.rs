@@ -24,7 +24,7 @@ impl KernelImage {
         } else {
             decompress(Format::compression(payload)?, payload).ok()??
         };
-        // A kernel for 32-bit processors is handled with its original header.
+        // A 32-bit kernel stays in its bzImage, with the original header.
         is_elf_kernel(&bytes).then(|| Self {
             name: self.name.clone(),
             bytes,

@@ -152,5 +152,5 @@ const SPEAKER_DATA: u8 = 1 << 1;
 const LOW: u8 = 1;
 const HIGH: u8 = 2;
 const BOTH: u8 = 3;
-/// The low byte is done, and the high one follows.
+/// KVM's access state after the low byte, when the high byte is next.
 const SECOND: u8 = 4;

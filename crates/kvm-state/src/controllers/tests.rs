@@ -75,7 +75,7 @@ fn lapic_timer_keeps_remaining_count() {
 }
 
 #[test]
-fn expired_timer_refires_only_from_kvm() {
+fn expired_timer_refires_only_when_converted_from_kvm() {
     let mut lapic = lapic(0xec, 1_000);
     lapic.advance(THEN + 8_000);
     let kvm = lapic_to_kvm(&lapic.state(), THEN + 8_000).unwrap();

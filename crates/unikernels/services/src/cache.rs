@@ -5,7 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::sync::Arc;
 
-/// Values by name, with a limit for their bytes.
+/// A cache of named values, limited by their total size in bytes.
 #[derive(Debug)]
 pub struct Cache<T> {
     entries: BTreeMap<String, Entry<T>>,
@@ -37,7 +37,7 @@ impl<T> Cache<T> {
         self.limit - self.used
     }
 
-    /// The value of `name`, if it is there.
+    /// Returns the cached value for `name`, if any.
     pub fn get(&mut self, name: &str) -> Option<Arc<T>> {
         let entry = self.entries.get_mut(name)?;
         entry.asked = entry.asked.saturating_add(1);

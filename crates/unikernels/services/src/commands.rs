@@ -40,7 +40,7 @@ struct Watched {
     fingerprint: Option<u64>,
 }
 
-/// A command's name, and the fewest and most arguments that it has, itself among them.
+/// A command's name, and its minimum and maximum number of arguments, including the name.
 type Command = (&'static [u8], usize, usize);
 
 const ANY: usize = usize::MAX;
@@ -99,7 +99,7 @@ fn find(name: &[u8]) -> Option<&'static Command> {
 }
 
 impl Client {
-    /// The most bytes that the answer to a request may have.
+    /// An upper bound on the size of a request's reply, in bytes.
     pub(crate) fn answer_size(&self, store: &mut Store, request: &Request<'_>) -> usize {
         store.select(self.database);
         let name = request.arguments().next().and_then(find);

@@ -1,4 +1,4 @@
-//! GET and HEAD of HTTP/1.1, for files by their names.
+//! HTTP/1.1 GET and HEAD requests for static files.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -19,7 +19,7 @@ pub struct Request {
     pub known: Option<String>,
     /// Whether the client uses HTTP/1.0, which needs an explicit keep-alive header.
     pub is_old: bool,
-    /// The path as it came, without what follows a `?`.
+    /// The path as received, without the query string.
     path: String,
 }
 
@@ -36,17 +36,17 @@ pub enum Status {
     NotFound,
     /// The request is malformed.
     BadRequest,
-    /// Something else than GET and HEAD.
+    /// The method is neither GET nor HEAD.
     MethodNotAllowed,
     /// The server could not read the file.
     Failed,
-    /// The server has no memory for it at the moment.
+    /// The server is temporarily out of memory.
     Busy,
 }
 
 impl Request {
-    /// The request at the beginning of `input`, and how many bytes it has. `None` when some of it
-    /// is still to come.
+    /// Parses the request at the start of `input`, and returns it with its length. Returns `None`
+    /// if it is incomplete.
     ///
     /// # Errors
     ///
@@ -70,7 +70,7 @@ impl Request {
             found.filter_map(|header| str::from_utf8(header.value).ok())
         };
         let header = |name| all(name).next();
-        // A body, which neither method needs, would be taken for the next request.
+        // Neither method needs a body, and one would be mistaken for the next request.
         if header("content-length").is_some_and(|length| length != "0")
             || header("transfer-encoding").is_some()
         {
@@ -300,7 +300,7 @@ mod tests {
         }
     }
 
-    /// The answer to a request for a file of 7 bytes, without its first line.
+    /// The response to a request for a 7-byte file, without its status line.
     fn answer(request: &str, status: Status) -> String {
         let (request, _) = parse(request).unwrap().unwrap();
         let mut output = Vec::new();
@@ -325,7 +325,7 @@ mod tests {
         }
     }
 
-    /// `ab -k` waits for the end of an answer that does not say that the connection stays.
+    /// `ab -k` waits for EOF unless the response says that the connection is kept alive.
     #[test]
     fn response_reports_keep_alive() {
         for (version, header, says) in [

@@ -1,4 +1,4 @@
-//! HELLO and CLIENT: a client's name, its number and its version of the protocol.
+//! The HELLO and CLIENT commands, which manage a client's name, ID and protocol version.
 
 use alloc::vec::Vec;
 
@@ -16,7 +16,7 @@ pub(crate) struct Introduction {
 }
 
 impl Introduction {
-    /// HELLO, by which a client chooses the protocol's version.
+    /// Handles HELLO, with which a client selects the protocol version.
     pub(crate) fn greet(&mut self, store: &mut Store, request: &Request<'_>, output: &mut Vec<u8>) {
         let mut arguments = request.arguments().skip(1);
         let mut replies = Replies::new(output, self.is_resp3);
@@ -85,7 +85,8 @@ impl Introduction {
         }
     }
 
-    /// Keeps the beginning of a longer name: names only help people to find a client.
+    /// Sets the client's name. Long names are truncated, since they only help people to identify a
+    /// client.
     fn set_name(&mut self, name: &[u8]) {
         self.name = name[..name.len().min(NAME_MAX)].into();
     }

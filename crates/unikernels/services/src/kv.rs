@@ -1,5 +1,5 @@
-//! A key-value store in memory that understands some of Redis' commands: the requests of one
-//! client, as they come.
+//! Per-connection request handling for an in-memory key-value store that supports a subset of
+//! Redis's commands.
 
 use alloc::vec::Vec;
 
@@ -25,10 +25,10 @@ pub struct Session {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Over;
 
-/// What is to be done next, apart from sending the answers.
+/// What the caller must do next, besides sending the replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Read more.
+    /// Read more input.
     Read,
     /// Send the output, then call again: the next request needs more room for its answer.
     Continue,
@@ -82,7 +82,7 @@ impl Session {
     /// Like [`received`](Self::received), but allocates at most `spare` more bytes for requests,
     /// stored values and replies.
     ///
-    /// A request whose answer does not fit waits, and with it those that came after it.
+    /// A request whose reply does not fit waits, and so do all requests after it.
     ///
     /// # Errors
     ///
@@ -172,7 +172,7 @@ impl Session {
         Ok(Step::Done)
     }
 
-    /// Removes commands that are done, to make room for the next.
+    /// Removes `count` processed bytes from the input buffer.
     fn forget(&mut self, count: usize) {
         self.input.copy_within(count..self.end, 0);
         self.end -= count;
@@ -213,7 +213,7 @@ impl Session {
     }
 }
 
-/// What became of the next request.
+/// The result of processing the next request.
 enum Step {
     Done,
     /// The request is incomplete and has at least this many bytes.
@@ -247,7 +247,7 @@ fn refuse(error: ProtocolError, output: &mut Vec<u8>) -> Over {
     Over
 }
 
-/// Bytes of requests that are read at once.
+/// The initial size of the request buffer in bytes.
 const INPUT: usize = 4 << 10;
 /// Minimum capacity of the reply buffer in bytes.
 const ANSWERS: usize = 1 << 10;

@@ -1,6 +1,6 @@
-//! Patterns for keys: `*`, `?`, `[a-z]`, `[^a]`, and `\` ahead of a character that is meant itself.
+//! Glob patterns for keys: `*`, `?`, `[a-z]`, `[^a]`, and `\` to escape a character.
 
-/// Whether all of `text` is as `pattern` says.
+/// Whether `pattern` matches all of `text`.
 pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut rest, mut at) = (pattern, 0);
     // Backtracking point: the pattern after the last `*`, and the text offset to resume at.
@@ -31,7 +31,7 @@ pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
-/// The rest of the pattern, if its first element matches `byte`.
+/// Matches the pattern's first element against `byte`, and returns the rest of the pattern.
 fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [b'?', rest @ ..] => Some(rest),
@@ -48,8 +48,8 @@ fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     }
 }
 
-/// Whether a set has `byte`, and what follows its `]`. As in Redis, a set without one goes to the
-/// pattern's end, and `a-]` is a range.
+/// Returns whether a character class contains `byte`, and the pattern after its `]`. As in Redis,
+/// an unclosed class extends to the end of the pattern, and `a-]` is a range.
 fn class(mut set: &[u8], byte: u8) -> (bool, &[u8]) {
     let mut is_in = false;
     loop {

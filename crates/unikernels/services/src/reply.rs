@@ -1,14 +1,14 @@
-//! Answers as Redis gives them, in the version of its protocol that the client chose.
+//! Encodes Redis replies, in the protocol version that the client chose.
 
 use alloc::vec::Vec;
 use core::fmt;
 
 use crate::text::append;
 
-/// The answers to one client, one after the other.
+/// The reply buffer of one client.
 pub(crate) struct Replies<'a> {
     output: &'a mut Vec<u8>,
-    /// RESP3, which has kinds of answers that the older version has not.
+    /// Whether the client uses RESP3, which has more reply types than RESP2.
     is_resp3: bool,
 }
 
@@ -25,7 +25,7 @@ impl<'a> Replies<'a> {
         append(self.output, format_args!("+{word}\r\n"));
     }
 
-    /// An error, whose first word is its kind.
+    /// Appends an error reply. The first word of `text` is the error code.
     pub(crate) fn error(&mut self, text: fmt::Arguments<'_>) {
         append(self.output, format_args!("-{text}\r\n"));
     }
@@ -57,12 +57,12 @@ impl<'a> Replies<'a> {
         }
     }
 
-    /// Where the next answer begins.
+    /// The offset at which the next reply begins.
     pub(crate) fn mark(&self) -> usize {
         self.output.len()
     }
 
-    /// Forgets the answers since `mark`.
+    /// Discards the replies since `mark`.
     pub(crate) fn take_back(&mut self, mark: usize) {
         self.output.truncate(mark);
     }

@@ -1,4 +1,4 @@
-//! Requests as Redis' clients send them: arrays of strings (RESP2), or words on a line.
+//! Parses Redis requests: arrays of bulk strings (RESP2), or inline commands.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -22,7 +22,7 @@ enum Kind {
 /// The result of parsing buffered input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parsed<'a> {
-    /// A request, and how many bytes it has.
+    /// A complete request, and its length in bytes.
     Whole(Request<'a>, usize),
     /// The request is incomplete and has at least this many bytes.
     Part(usize),
@@ -33,9 +33,9 @@ pub enum Parsed<'a> {
 pub enum ProtocolError {
     /// A length is not a number, or is too large.
     Length,
-    /// Something else where `$` or the end of a line should be.
+    /// An unexpected byte instead of `$` or a line ending.
     Byte(u8),
-    /// A quote that does not end, or is followed by no space.
+    /// A quote is unterminated, or is not followed by a space.
     Quotes,
 }
 
@@ -52,7 +52,7 @@ impl fmt::Display for ProtocolError {
 impl core::error::Error for ProtocolError {}
 
 impl<'a> Request<'a> {
-    /// The request at the beginning of `input`.
+    /// Parses the request at the start of `input`.
     ///
     /// # Errors
     ///
@@ -101,25 +101,25 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// How many arguments it has, the command's name among them.
+    /// The number of arguments, including the command name.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether it asks for nothing.
+    /// Whether the request has no command.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Whether it is a line with quotes, which [`unquoted`] reads.
+    /// Whether this is an inline command with quotes, which [`unquoted`] must convert first.
     #[must_use]
     pub fn has_quotes(&self) -> bool {
         self.kind == Kind::Line && self.body.iter().any(|byte| matches!(byte, b'"' | b'\''))
     }
 
-    /// The command's name, and what follows it.
+    /// The command name, followed by its arguments.
     pub fn arguments(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let Self { kind, count, body } = *self;
         let strings = (0..count).scan(0, move |at, _| {
@@ -140,8 +140,8 @@ impl<'a> Request<'a> {
     }
 }
 
-/// A line with quotes as an array. Between double quotes `\n`, `\x41` and their like are bytes,
-/// between single ones only `\'` is.
+/// Converts an inline command with quotes to a RESP array. Double quotes allow escapes such as `\n`
+/// and `\x41`, and single quotes only `\'`.
 ///
 /// # Errors
 ///
@@ -224,13 +224,13 @@ fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 enum Found<'a> {
-    /// A string, and where it ends.
+    /// A complete string, and its end offset.
     Whole(&'a [u8], usize),
     /// An incomplete string, and a lower bound for its end offset.
     Part(usize),
 }
 
-/// `$3\r\nGET\r\n` at `at`.
+/// Parses a bulk string such as `$3\r\nGET\r\n` at offset `at`.
 fn string(input: &[u8], at: usize) -> Result<Found<'_>, ProtocolError> {
     match input.get(at) {
         None => return Ok(Found::Part(at + 1)),
@@ -248,7 +248,7 @@ fn string(input: &[u8], at: usize) -> Result<Found<'_>, ProtocolError> {
     }
 }
 
-/// Digits up to the end of a line, and where the next begins.
+/// Parses a decimal number up to the end of a line, and also returns the offset of the next line.
 pub(crate) fn number(
     input: &[u8],
     at: usize,
@@ -276,11 +276,11 @@ pub(crate) fn number(
     }
 }
 
-/// Bytes of the longest key or value.
+/// The maximum size of a key or value, in bytes.
 pub const STRING_MAX: usize = 1 << 20;
 pub(crate) const ARGUMENTS_MAX: usize = 1 << 16;
 const LINE_MAX: usize = 1 << 16;
-/// Digits of a length, with the end of the line.
+/// The maximum length of a number, including the line ending.
 const DIGITS_MAX: usize = 11;
 
 #[cfg(test)]
@@ -292,7 +292,7 @@ mod tests {
     use alloc::string::ToString;
     use proptest::prelude::*;
 
-    /// The arguments of a request, and how many bytes it has.
+    /// A request's arguments, and its length in bytes.
     type Whole<'a> = Option<(Vec<&'a [u8]>, usize)>;
 
     fn parsed(input: &[u8]) -> Result<Whole<'_>, ProtocolError> {
@@ -359,7 +359,7 @@ mod tests {
     }
 
     proptest! {
-        /// Requests that come byte by byte are those that were sent, and none is seen too early.
+        /// Requests that arrive byte by byte parse unchanged, and only once they are complete.
         #[test]
         fn fragmented_requests_parse_intact(strings in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 0..5)) {
             let mut sent = format!("*{}\r\n", strings.len()).into_bytes();

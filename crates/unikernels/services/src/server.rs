@@ -1,4 +1,4 @@
-//! Commands that are about the server, and about all keys.
+//! Server commands, and commands that affect all keys.
 
 use alloc::vec::Vec;
 
@@ -9,7 +9,7 @@ use crate::resp::Request;
 use crate::store::{DATABASES, Store};
 use crate::text::{append, integer};
 
-/// Answers a command.
+/// Executes a server command, and appends its reply.
 pub(crate) fn answer(
     command: &[u8],
     store: &mut Store,
@@ -44,7 +44,8 @@ pub(crate) fn answer(
         },
         b"keys" => list(store, argument.unwrap_or_default(), replies),
         b"scan" => scan(store, request, replies),
-        // What clients ask before they begin: nothing is documented, and nothing can be configured.
+        // Clients send these at startup. The server has no command documentation and no settings to
+        // report.
         b"command" if is(b"count") => replies.count(COMMANDS.len()),
         b"command" if is(b"docs") => replies.map(0),
         b"command" => replies.array(0),
@@ -83,7 +84,8 @@ fn list(store: &Store, pattern: &[u8], replies: &mut Replies<'_>) {
     found().for_each(|key| replies.string(Some(key)));
 }
 
-/// All keys at once, which SCAN may answer: the cursor 0 says that there are no more.
+/// Handles SCAN by returning all keys at once, which the protocol allows. Cursor 0 means that there
+/// are no more.
 fn scan(store: &Store, request: &Request<'_>, replies: &mut Replies<'_>) {
     let mut arguments = request.arguments().skip(1);
     let cursor = arguments
@@ -119,5 +121,5 @@ fn scan(store: &Store, request: &Request<'_>, replies: &mut Replies<'_>) {
     }
 }
 
-/// The version of Redis whose commands these are.
+/// The Redis version whose commands are implemented.
 pub(crate) const VERSION: &str = "7.0.0";

@@ -15,9 +15,9 @@ pub(crate) struct Skip {
 /// Why a request is discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Why {
-    /// One of its strings is longer than any may be.
+    /// One of its strings exceeds the maximum length.
     TooLong,
-    /// There is no memory for it now.
+    /// There is not enough memory for the request now.
     Memory,
 }
 
@@ -30,7 +30,8 @@ impl Skip {
         }
     }
 
-    /// How many of these bytes belong to the request, and whether it ends with them.
+    /// Skips input. Returns how many bytes belong to the request, and whether the request ends
+    /// there.
     ///
     /// # Errors
     ///

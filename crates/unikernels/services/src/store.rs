@@ -1,4 +1,4 @@
-//! Keys and values in memory, and how much of it they may take.
+//! The in-memory key-value store, and its memory accounting.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -12,22 +12,22 @@ use crate::commands::Client;
 use crate::kv::Over;
 use crate::resp::Request;
 
-/// Keys, values, and how much memory they may take.
+/// An in-memory key-value store with a memory limit.
 #[derive(Debug)]
 pub struct Store {
     databases: [Values; DATABASES],
     /// Index of the selected database.
     selected: usize,
-    /// Bytes of keys and values, and what is needed to keep them.
+    /// Bytes used by keys and values, including overhead.
     used: usize,
     limit: usize,
     /// Bytes that may be allocated during the present call.
     pub(crate) spare: usize,
     /// Number of client IDs assigned.
     clients: i64,
-    /// Milliseconds; nothing expires without a clock.
+    /// The current time in milliseconds. Without a clock, nothing expires.
     now: Option<u64>,
-    /// When values that have expired are looked for again.
+    /// The time of the next sweep for expired values.
     sweep_at: u64,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Value {
     until: u64,
 }
 
-/// What a key held before, if anything.
+/// A key's previous value, if any.
 type Before = Option<Value>;
 
 /// When a value expires.
@@ -47,14 +47,14 @@ type Before = Option<Value>;
 pub(crate) enum Until {
     /// Retains the previous value's expiry time.
     Kept,
-    /// This time by the store's clock.
+    /// Expires at this time on the store's clock.
     At(u64),
 }
 
 /// The expiry time of a persistent value.
 pub(crate) const NEVER: u64 = u64::MAX;
 
-/// Databases, as many as Redis has.
+/// The number of databases, as in Redis.
 pub(crate) const DATABASES: usize = 16;
 
 /// A secret hash seed, against hash flooding.
@@ -83,7 +83,7 @@ pub(crate) fn copy(string: &[u8]) -> Option<Box<[u8]>> {
 }
 
 impl Store {
-    /// An empty store for `limit` bytes, with a seed that clients do not know.
+    /// Creates an empty store of `limit` bytes. The hash seed must be unknown to clients.
     #[must_use]
     pub fn new(limit: usize, seed: [u64; 2]) -> Self {
         Self {
@@ -98,7 +98,7 @@ impl Store {
         }
     }
 
-    /// Bytes that keys and values may still take.
+    /// The bytes still available for keys and values.
     #[must_use]
     pub fn room(&self) -> usize {
         self.limit - self.used
@@ -132,7 +132,7 @@ impl Store {
         self.now
     }
 
-    /// A number that no other client has.
+    /// Allocates a unique client ID.
     pub(crate) fn next_client(&mut self) -> i64 {
         self.clients += 1;
         self.clients
@@ -155,7 +155,7 @@ impl Store {
         self.values().len()
     }
 
-    /// How many keys there are that will expire.
+    /// The number of keys that have an expiry time.
     pub(crate) fn expiring(&self) -> usize {
         let values = self.values().values();
         values.filter(|value| value.until != NEVER).count()
@@ -218,7 +218,7 @@ impl Store {
         Some(values.hasher().hash_one(&value.bytes))
     }
 
-    /// Sets a key. `false` when there is no room: then nothing has changed.
+    /// Sets a key. Returns `false`, and changes nothing, if there is no room.
     pub(crate) fn set(&mut self, key: &[u8], value: &[u8], until: Until) -> bool {
         self.replace(key, value, until).is_some()
     }
@@ -259,7 +259,7 @@ impl Store {
         }
     }
 
-    /// What the key held before; `None` when there is no room.
+    /// Sets a key and returns its previous value, or `None` if there is no room.
     fn replace(&mut self, key: &[u8], value: &[u8], until: Until) -> Option<Before> {
         let old = self.values().get(key);
         let until = match (until, old) {
@@ -314,7 +314,7 @@ impl Store {
     }
 }
 
-/// Bytes that a key takes with its value.
+/// The memory that a key and its value use, in bytes.
 fn size(key: &[u8], value: &[u8]) -> usize {
     ENTRY + room(key) + room(value)
 }

@@ -1,4 +1,4 @@
-//! Numbers and other text as bytes.
+//! Formats and parses numbers in byte strings.
 
 use alloc::vec::Vec;
 use core::fmt::{self, Write};
@@ -17,7 +17,7 @@ pub(crate) fn append(output: &mut Vec<u8>, text: fmt::Arguments<'_>) {
     written.expect("memory takes everything");
 }
 
-/// An integer as Redis reads it: without a plus, a space or a zero that it does not need.
+/// Parses an integer as Redis does, rejecting a plus sign, spaces and leading zeros.
 pub(crate) fn integer(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let is_plain = match digits {

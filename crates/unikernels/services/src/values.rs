@@ -8,8 +8,8 @@ use crate::resp::Request;
 use crate::store::{NEVER, Store, Until, allocate};
 use crate::text::{append, integer};
 
-/// Answers a command; `false` if it is none of these. What does not fit is refused, and nothing has
-/// changed then.
+/// Executes a value command, or returns `false` if the command is not one. A write that does not
+/// fit is refused and changes nothing.
 pub(crate) fn answer(
     command: &[u8],
     store: &mut Store,
@@ -96,7 +96,7 @@ pub(crate) fn answer(
     true
 }
 
-/// Answers with the old value and sets the new one; only if there is room for that.
+/// Sets a new value and replies with the old one, if there is room.
 fn exchange(store: &mut Store, key: &[u8], new: &[u8], until: Until, replies: &mut Replies<'_>) {
     let before = replies.mark();
     replies.string(store.get(key));
@@ -111,7 +111,7 @@ fn exchange(store: &mut Store, key: &[u8], new: &[u8], until: Until, replies: &m
 struct Options {
     /// `Some(true)` for XX (the key must exist), `Some(false)` for NX.
     if_there: Option<bool>,
-    /// Answer with the old value.
+    /// The GET option: reply with the old value.
     is_get: bool,
     until: Option<Until>,
 }
@@ -166,7 +166,7 @@ impl Options {
     }
 }
 
-/// Why a value cannot be set to expire as asked.
+/// Why a requested expiry time cannot be set.
 enum Wrong {
     Syntax,
     Number,
@@ -215,7 +215,7 @@ fn expire(command: &[u8], store: &mut Store, key: &[u8], length: &[u8], replies:
     replies.number(i64::from(done));
 }
 
-/// TTL and PTTL: -1 for a key that stays, -2 for one that is not there.
+/// Handles TTL and PTTL, which reply -1 for a key without expiry and -2 for a missing key.
 fn time_left(command: &[u8], store: &Store, key: &[u8]) -> i64 {
     match (store.until(key), store.time()) {
         (None, _) => -2,

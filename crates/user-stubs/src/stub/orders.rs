@@ -31,7 +31,7 @@ impl Stub {
     }
 
     /// Like [`map`](Self::map), for code that guest code cannot read. Hosts without protection keys
-    /// allow loads all the same.
+    /// still allow loads.
     ///
     /// # Errors
     ///
@@ -72,14 +72,14 @@ impl Stub {
         self.order(Order { at, length, from })
     }
 
-    /// Sets whether CPUID stops guest code, as it does at first, or returns the host's features.
+    /// Sets whether CPUID stops guest code, which is the default, or returns the host's features.
     /// On a host that is itself a virtual machine the trap makes every stop much slower. Without
     /// effect unless the host [hides CPUID](crate::hides_cpuid).
     pub fn trap_cpuid(&mut self, is_trapped: bool) {
         self.cpuid_order = hides_cpuid().then_some(is_trapped);
     }
 
-    /// Sets whether RDTSC and RDTSCP stop guest code, as they do at first, or read the host's
+    /// Sets whether RDTSC and RDTSCP stop guest code, which is the default, or read the host's
     /// counter. This trap slows stops, too.
     pub fn trap_rdtsc(&mut self, is_trapped: bool) {
         self.rdtsc_order = Some(is_trapped);

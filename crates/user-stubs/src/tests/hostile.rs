@@ -1,5 +1,5 @@
-//! Programs that know the stub's code and use it: none gets a page that it was not given, or makes
-//! its own system call.
+//! Hostile programs that know the stub's code. None may gain access to another page or make its own
+//! system call.
 
 use super::*;
 use crate::code::sites;
@@ -40,7 +40,7 @@ program!(deaf:
 const SECRET: u64 = 9;
 const WANTED: u64 = 0x60_0000;
 
-/// Jumps to RBP, and copies the secret page to its own if it returns.
+/// Creates a program that jumps to RBP and, if that returns, copies the secret page to its own.
 fn thief() -> Option<Test> {
     let test = Test::new(steal())?;
     test.memory.write_all_at(&[0x77], SECRET * PAGE).unwrap();
@@ -58,8 +58,8 @@ fn ask(test: &mut Test, call: i64, from: u64) {
     gpr[5] = from;
 }
 
-/// Runs the program to its end: after system calls it continues with its second part, as if they
-/// had been answered.
+/// Runs the program to its end, skipping its system calls as if they had succeeded. Returns whether
+/// it obtained the secret.
 fn robbed(test: &mut Test) -> bool {
     test.stub.grace = Duration::from_millis(300);
     for _ in 0..4 {
@@ -228,7 +228,7 @@ fn feigned_stop(test: &mut Test) {
 
 #[test]
 fn faked_stop_grants_no_access() {
-    // The program claims to have stopped, like the stub, and is thereby stopped.
+    // The program imitates the stub's stop call, which really does stop it.
     let Some(mut test) = thief() else {
         return;
     };
@@ -237,7 +237,7 @@ fn faked_stop_grants_no_access() {
 }
 
 #[test]
-fn no_program_runs_once_its_monitor_believes_it_stopped() {
+fn program_cannot_run_after_reporting_a_stop() {
     // With TF set, the program is interrupted right after the call that reports a stop, and so
     // reports it twice.
     let Some(mut test) = Test::new(twice()) else {

@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     let mut load = Load { heap, random: 3 };
     let began = Instant::now();
     let mut changes = 0;
-    // Some 2 MiB are in use meanwhile.
+    // About 2 MiB are in use during this phase.
     while changes < CHANGES && load.change(&mut places[..PLACES / 4]) {
         changes += 1;
     }
@@ -81,7 +81,7 @@ impl Load {
         self.random >> 33
     }
 
-    /// Mostly some hundred bytes, and now and then a buffer of some pages.
+    /// Allocates a block: usually a few hundred bytes, and occasionally several pages.
     fn allocate(&mut self) -> Option<Block> {
         let choice = self.next();
         let size = match choice % 32 {

@@ -1,5 +1,5 @@
-//! The walks of `graph` as a program for Linux: the edges are mapped from the disk, and the kernel
-//! chooses which of their pages stay in memory.
+//! The graph traversals of `graph` as a Linux program. The edges are mapped from the disk, and the
+//! kernel chooses which pages stay resident.
 //!
 //! It joins a cgroup whose memory limit fits the ranks and the requested number of edge pages.
 

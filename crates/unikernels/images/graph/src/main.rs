@@ -1,7 +1,7 @@
 //! Walks a graph whose edges are on the machine's disk and do not fit into memory, once with the
-//! usual policy for pages and once with its own.
+//! default page eviction policy and once with its own.
 //!
-//! Each page has 64 vertices with 16 neighbours. Vertices that many others lead to come first.
+//! Each page has 64 vertices with 16 neighbours. Vertices with many incoming edges come first.
 #![no_std]
 #![no_main]
 

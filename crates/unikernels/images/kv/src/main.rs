@@ -1,4 +1,4 @@
-//! A key-value server in memory for Redis' clients, on port 6379.
+//! An in-memory key-value server for Redis clients, on port 6379.
 #![no_std]
 #![no_main]
 
@@ -30,7 +30,7 @@ fn main() -> Result<(), net::Error> {
     let limit = limit
         .and_then(|bytes| bytes.parse().ok())
         .unwrap_or(2 << 20);
-    // SAFETY: reads the time-stamp counter, which clients cannot.
+    // SAFETY: this only reads the time-stamp counter, which clients cannot observe.
     let seed = unsafe { [_rdtsc(), _rdtsc()] };
     let store = Arc::new(Mutex::new(Store::new(limit, seed)));
     println!(
@@ -64,7 +64,7 @@ fn has_room(store: &Mutex<Store>) -> bool {
     false
 }
 
-/// Bytes that are left free for what the system and other clients need at any time.
+/// Heap bytes that must stay free for the system and for other clients.
 const RESERVE: usize = 256 << 10;
 /// Capacity in bytes that a connection's reply buffer may retain.
 const OUTPUT_KEPT: usize = 16 << 10;
@@ -82,8 +82,8 @@ fn serve(mut stream: TcpStream, store: &Mutex<Store>) -> Result<(), net::Error> 
     }
 }
 
-/// Answers the requests that have arrived. A request whose answer finds no memory waits for other
-/// answers to be sent.
+/// Replies to the requests that have arrived. A request whose reply does not fit in memory waits
+/// until other replies are sent.
 fn answer(
     stream: &mut TcpStream,
     session: &mut Session,

@@ -1,5 +1,5 @@
-//! Finds files of the shfs volume on the machine's first disk: how many and by which names is on
-//! its command line.
+//! Looks up files in the shfs volume on the first disk. The command line gives the number of
+//! lookups and the names.
 #![no_std]
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Prints a line as `hello` does, but from memory whose page tables it first makes, for a gibibyte.
+//! Prints a line like `hello`, but first builds page tables for 1 GiB of paged memory, and reads
+//! the text from there.
 #![no_std]
 #![no_main]
 

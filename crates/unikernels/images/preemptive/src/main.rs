@@ -80,7 +80,8 @@ fn busy_threads() {
     }
 }
 
-/// Sums in floating-point registers and allocates, while others do the same with other numbers.
+/// Sums in floating-point registers and allocates, while other threads do the same with different
+/// values.
 fn compute(number: u32, rounds: &AtomicU32) -> f64 {
     let expected = f64::from(number + 1) * 100_000.0;
     while !STOP.load(Ordering::Relaxed) {

@@ -1,4 +1,4 @@
-//! The volume, and its files that are in memory.
+//! The shfs volume and its file cache.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -30,7 +30,7 @@ pub enum Error {
     Disk(VirtioError),
     Volume(VolumeError),
     Corrupt(Corrupt),
-    /// There is no memory to read it to.
+    /// There is not enough memory for the file's contents.
     Memory,
 }
 
@@ -104,8 +104,8 @@ impl Files {
         Ok(Some(file))
     }
 
-    /// Reads the bytes of a file from `at` on, as many as fit `into`: a multiple of [`SECTOR`], but
-    /// for the last ones.
+    /// Reads as much of a file from offset `at` as fits in `into`. The length is a multiple of
+    /// [`SECTOR`], except at the end of the file.
     pub fn read(&mut self, file: &File, at: usize, into: &mut Vec<u8>) -> Result<(), Error> {
         let length = (file.length - at).min(PIECE);
         into.resize(length.next_multiple_of(SECTOR), 0);

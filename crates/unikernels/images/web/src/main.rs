@@ -193,11 +193,11 @@ fn fail(output: &mut Vec<u8>, request: &Request, error: &files::Error) {
     request.answer(output, status, 0, "");
 }
 
-/// Bytes of files that stay in memory, unless the command line has `cache=`.
+/// The file cache's size in bytes, unless the command line has `cache=`.
 const CACHE: usize = 2 << 20;
 /// Heap bytes that must stay free for existing connections when a new one is accepted.
 const RESERVE: usize = 768 << 10;
-/// Bytes of requests that are read at once.
+/// The size of the request buffer in bytes.
 const READ: usize = 2048;
 /// Size in bytes of a batch of responses.
 const TOGETHER: usize = 8 << 10;

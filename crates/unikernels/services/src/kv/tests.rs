@@ -14,7 +14,7 @@ fn ask(store: &mut Store, requests: &str) -> String {
 }
 
 #[test]
-fn commands_do_what_redis_does() {
+fn command_replies_match_redis() {
     let store = &mut Store::new(1 << 20, [1, 2]);
     for (request, answer) in [
         ("PING\r\n", "+PONG\r\n"),
@@ -236,7 +236,7 @@ fn watched_key_change_aborts_transaction() {
     assert!(say(store, "multi\r\nset n 5\r\nexec\r\n").ends_with("*1\r\n+OK\r\n"));
 }
 
-/// Sends everything in pieces, as a network does.
+/// Sends the request in fragments, as a network would.
 fn send(session: &mut Session, store: &mut Store, mut requests: &[u8]) -> String {
     let mut output = Vec::new();
     while !requests.is_empty() {
