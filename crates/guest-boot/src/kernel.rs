@@ -169,7 +169,7 @@ pub enum LoadError {
         name: String,
     },
     /// Kernel and initramfs do not fit into memory.
-    #[error("{}", too_little(*needed, *given))]
+    #[error("{}", describe_shortage(*needed, *given))]
     TooLittleMemory {
         /// Number of bytes needed below 2 GiB.
         needed: u64,
@@ -203,9 +203,9 @@ pub enum LoadError {
     BootData(#[source] vm_memory::GuestMemoryError),
 }
 
-/// Builds the out-of-memory error. An initramfs must end below 2 GiB, so more memory than that does
-/// not help.
-fn too_little(needed: u64, given: u64) -> String {
+/// Formats the out-of-memory error. An initramfs must end below 2 GiB, so more memory than that
+/// does not help.
+fn describe_shortage(needed: u64, given: u64) -> String {
     if needed > given {
         format!("{given} bytes of memory are too little: kernel and RAM disk need {needed}")
     } else {

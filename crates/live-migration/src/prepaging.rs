@@ -64,7 +64,7 @@ impl Prepager {
     pub fn ask(&mut self, page: u64, left: &mut PageSet) -> Vec<PageRange> {
         // A fault on a page in transit also shows where the guest is working.
         match self.policy {
-            Prepaging::Bubble { pivots } => self.learn(page, pivots.max(1).into()),
+            Prepaging::Bubble { pivots } => self.update_pivot(page, pivots.max(1).into()),
             Prepaging::ForwardFrom => self.next = page,
             Prepaging::Sequential | Prepaging::Recorded(_) => {}
         }
@@ -79,7 +79,7 @@ impl Prepager {
     }
 
     /// Moves the pivot near `page` to the front.
-    fn learn(&mut self, page: u64, max: usize) {
+    fn update_pivot(&mut self, page: u64, max: usize) {
         let near = |pivot: &Pivot| {
             let (low, high) = (pivot.asked.min(pivot.next), pivot.asked.max(pivot.next));
             (low.saturating_sub(NEAR)..=high.saturating_add(NEAR)).contains(&page)

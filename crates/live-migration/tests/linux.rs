@@ -41,8 +41,8 @@ fn can_post_copy() -> bool {
     true
 }
 
-/// Migrates a guest over connections made by `connect` and `accept`, and returns it once it runs at
-/// the destination.
+/// Migrates a guest over connections made by `connect` and `accept`, and returns the receiver that
+/// holds it.
 fn migrate(
     config: Config,
     memory: fn() -> GuestMemoryMmap,

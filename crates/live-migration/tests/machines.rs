@@ -16,11 +16,11 @@ const LAYOUT: Layout = Layout {
 };
 const MS: u64 = 1_000_000;
 
-fn said(epoch: u32, message: Message) -> SourceEvent {
+fn from_destination(epoch: u32, message: Message) -> SourceEvent {
     SourceEvent::Message { epoch, message }
 }
 
-fn heard(epoch: u32, message: Message) -> DestinationEvent {
+fn from_source(epoch: u32, message: Message) -> DestinationEvent {
     DestinationEvent::Message { epoch, message }
 }
 
@@ -32,7 +32,7 @@ fn pages(first: u64, count: u32) -> Vec<PageRange> {
 fn connected(config: Config) -> (Source, Vec<SourceAction>) {
     let mut source = Source::new(config, LAYOUT, 5).unwrap();
     source.step(SourceEvent::LinkUp { channels: 1 }, 0);
-    let actions = source.step(said(1, Message::Accept(Holds::Nothing)), MS);
+    let actions = source.step(from_destination(1, Message::Accept(Holds::Nothing)), MS);
     (source, actions)
 }
 
@@ -57,7 +57,7 @@ fn pre_copy_step_by_step() {
         send_pages(1, pages(64, 36), false),
     ];
     assert_eq!(actions, first);
-    let ack = |batch, bytes| said(1, Message::Ack { batch, bytes });
+    let ack = |batch, bytes| from_destination(1, Message::Ack { batch, bytes });
     assert_eq!(source.step(ack(0, 64 * 4096), MS), []);
     // 100 pages in 100 ms.
     assert_eq!(
@@ -97,9 +97,9 @@ fn pre_copy_step_by_step() {
     assert_eq!(actions[2], SourceAction::Send(Message::Load { pages: 162 }));
     assert_eq!(actions[3..], [send_pages(3, pages(8, 2), true)]);
     source.step(ack(3, 9000), 163 * MS);
-    let actions = source.step(said(1, Message::Prepared), 164 * MS);
+    let actions = source.step(from_destination(1, Message::Prepared), 164 * MS);
     assert_eq!(actions, [SourceAction::Send(Message::Commit)]);
-    let actions = source.step(said(1, Message::Running), 165 * MS);
+    let actions = source.step(from_destination(1, Message::Running), 165 * MS);
     let SourceAction::Report(round) = actions[0] else {
         panic!("{actions:?}");
     };
@@ -135,7 +135,7 @@ fn destination_protocol_error_keeps_guest_running() {
     for (message, error) in errors {
         let (mut source, _) = connected(Config::PRE_COPY);
         assert_eq!(
-            source.step(said(1, message), 0),
+            source.step(from_destination(1, message), 0),
             [SourceAction::Close(error)]
         );
         assert_eq!(
@@ -177,7 +177,7 @@ fn guest_stays_at_source_after_refusal_or_cancel() {
     let mut source = Source::new(Config::PRE_COPY, LAYOUT, 5).unwrap();
     source.step(SourceEvent::LinkUp { channels: 1 }, 0);
     let refusal = Refusal::Layout(Layout::of_bytes(0));
-    source.step(said(1, Message::Refuse(refusal)), 0);
+    source.step(from_destination(1, Message::Refuse(refusal)), 0);
     assert_eq!(
         source.phase(),
         SourcePhase::Failed(Failure::Refused(refusal))
@@ -242,7 +242,7 @@ fn destination_reports_missing_features() {
     let accepts = Accepts::new(LAYOUT);
     let refuse = |hello: Message, refusal: Refusal| {
         let mut destination = Destination::new(accepts);
-        let actions = destination.step(heard(1, hello), 0);
+        let actions = destination.step(from_source(1, hello), 0);
         let expected = [
             DestinationAction::Send(Message::Refuse(refusal)),
             DestinationAction::Close(refusal.into()),
@@ -263,13 +263,13 @@ fn destination_reports_missing_features() {
     refuse(Message::Hello(other), Refusal::Version(1));
 
     let mut destination = Destination::new(accepts);
-    destination.step(heard(2, hello(1, 2, Features::default())), 0);
+    destination.step(from_source(2, hello(1, 2, Features::default())), 0);
     destination.step(DestinationEvent::LinkDown, 0);
     for (again, refusal) in [
         (hello(1, 2, Features::default()), Refusal::Stale(2)),
         (hello(9, 3, Features::default()), Refusal::Busy),
     ] {
-        let actions = destination.step(heard(2, again), 0);
+        let actions = destination.step(from_source(2, again), 0);
         assert_eq!(
             actions[0],
             DestinationAction::Send(Message::Refuse(refusal))
@@ -289,7 +289,7 @@ fn source_falls_back_without_post_copy() {
     let mut source = Source::new(Config::AUTOMATIC, LAYOUT, 5).unwrap();
     let first = source.step(SourceEvent::LinkUp { channels: 1 }, 0);
     assert_eq!(greeting(&first), Features::POST_COPY);
-    let closes = source.step(said(1, Message::Refuse(refusal)), 0);
+    let closes = source.step(from_destination(1, Message::Refuse(refusal)), 0);
     assert_eq!(closes, [SourceAction::Close(refusal.into())]);
     assert_eq!(source.phase(), SourcePhase::Live);
     let second = source.step(SourceEvent::LinkUp { channels: 1 }, 0);
@@ -297,7 +297,7 @@ fn source_falls_back_without_post_copy() {
 
     let mut source = Source::new(Config::POST_COPY, LAYOUT, 5).unwrap();
     source.step(SourceEvent::LinkUp { channels: 1 }, 0);
-    source.step(said(1, Message::Refuse(refusal)), 0);
+    source.step(from_destination(1, Message::Refuse(refusal)), 0);
     let failure = Failure::Refused(refusal);
     assert_eq!(source.phase(), SourcePhase::Failed(failure));
 }
@@ -330,10 +330,10 @@ fn source_protocol_error_closes_connection() {
     ];
     for (messages, error) in errors {
         let mut destination = Destination::new(accepts);
-        destination.step(heard(1, hello(1, 1, Features::default())), 0);
+        destination.step(from_source(1, hello(1, 1, Features::default())), 0);
         let mut last = vec![];
         for message in messages {
-            last = destination.step(heard(1, message), 0);
+            last = destination.step(from_source(1, message), 0);
         }
         assert_eq!(last, [DestinationAction::Close(error)]);
         assert_eq!(destination.phase(), DestinationPhase::Receiving);
@@ -343,18 +343,18 @@ fn source_protocol_error_closes_connection() {
 /// A destination whose guest runs without pages 90 to 99.
 fn running() -> Destination {
     let mut destination = Destination::new(Accepts::new(LAYOUT));
-    destination.step(heard(1, hello(1, 1, Features::POST_COPY)), 0);
+    destination.step(from_source(1, hello(1, 1, Features::POST_COPY)), 0);
     let mut missing = PageSet::new(100);
     missing.insert_range(pages(90, 10)[0]);
     let part = live_migration::wire::SetPart::of(&missing).remove(0);
-    destination.step(heard(1, Message::Missing(part)), 0);
-    let actions = destination.step(heard(1, Message::Load { pages: 0 }), 0);
+    destination.step(from_source(1, Message::Missing(part)), 0);
+    let actions = destination.step(from_source(1, Message::Load { pages: 0 }), 0);
     assert_eq!(
         actions,
         [DestinationAction::Discard, DestinationAction::Load(vec![])]
     );
     destination.step(DestinationEvent::Loaded(true), 0);
-    let actions = destination.step(heard(1, Message::Commit), 0);
+    let actions = destination.step(from_source(1, Message::Commit), 0);
     assert_eq!(
         actions,
         [
@@ -402,7 +402,7 @@ fn faulted_page_is_requested_once_per_connection() {
     assert_eq!(late, MS + Config::PRE_COPY.patience);
     let closed = [DestinationAction::Close(LinkError::Silent)];
     assert_eq!(destination.step(DestinationEvent::Tick, late), closed);
-    let actions = destination.step(heard(2, hello(1, 2, Features::POST_COPY)), late);
+    let actions = destination.step(from_source(2, hello(1, 2, Features::POST_COPY)), late);
     let accept = Message::Accept(Holds::Running { missing: 10 });
     assert_eq!(actions[1..], [DestinationAction::Send(accept), request]);
 }
@@ -415,17 +415,17 @@ fn input_during_pause_is_migrated() {
     assert!(source.hello(0).features.has(Features::ARRIVALS));
 
     let mut destination = Destination::new(Accepts::new(LAYOUT)).taking_over();
-    destination.step(heard(1, hello(1, 1, Features::ARRIVALS)), 0);
-    destination.step(heard(1, Message::Load { pages: 0 }), 0);
+    destination.step(from_source(1, hello(1, 1, Features::ARRIVALS)), 0);
+    destination.step(from_source(1, Message::Load { pages: 0 }), 0);
     destination.step(DestinationEvent::Loaded(true), 0);
     let frame = |text: &[u8]| Message::State(text.to_vec());
-    destination.step(heard(1, frame(b"lost with ")), 0);
+    destination.step(from_source(1, frame(b"lost with ")), 0);
     // The source sends all buffered input again over the next connection.
     destination.step(DestinationEvent::LinkDown, 0);
-    destination.step(heard(2, hello(1, 2, Features::ARRIVALS)), 0);
-    assert_eq!(destination.step(heard(2, frame(b"one, ")), 0), []);
-    assert_eq!(destination.step(heard(2, frame(b"two")), 0), []);
-    let asks = destination.step(heard(2, Message::Commit), 0);
+    destination.step(from_source(2, hello(1, 2, Features::ARRIVALS)), 0);
+    assert_eq!(destination.step(from_source(2, frame(b"one, ")), 0), []);
+    assert_eq!(destination.step(from_source(2, frame(b"two")), 0), []);
+    let asks = destination.step(from_source(2, Message::Commit), 0);
     assert_eq!(asks, [DestinationAction::AskFence]);
     assert_eq!(destination.arrivals(), b"one, two");
 }
@@ -436,27 +436,27 @@ fn early_sections_are_not_final_state() {
     let state = |bytes: &[u8]| Message::State(bytes.to_vec());
     // A section with an empty name, version 0 and one byte of data.
     let section = [&[0; 5][..], &1u64.to_le_bytes(), &[7]].concat();
-    destination.step(heard(1, hello(1, 1, Features::default())), 0);
-    destination.step(heard(1, state(&section[..9])), 0);
+    destination.step(from_source(1, hello(1, 1, Features::default())), 0);
+    destination.step(from_source(1, state(&section[..9])), 0);
     // Half of the preparation data is lost with the connection, and all is sent again.
     destination.step(DestinationEvent::LinkDown, 0);
-    destination.step(heard(2, hello(1, 2, Features::default())), 0);
+    destination.step(from_source(2, hello(1, 2, Features::default())), 0);
     for part in [&section[..4], &section[4..], &[]] {
         assert_eq!(destination.take_ahead(), None);
-        assert_eq!(destination.step(heard(2, state(part)), 0), []);
+        assert_eq!(destination.step(from_source(2, state(part)), 0), []);
     }
     let ahead = destination.take_ahead().unwrap();
     assert_eq!((ahead.len(), &*ahead[0].bytes), (1, &[7][..]));
     assert_eq!(destination.take_ahead(), None);
-    destination.step(heard(2, Message::Switch), 0);
-    destination.step(heard(2, state(&section)), 0);
-    let actions = destination.step(heard(2, Message::Load { pages: 0 }), 0);
+    destination.step(from_source(2, Message::Switch), 0);
+    destination.step(from_source(2, state(&section)), 0);
+    let actions = destination.step(from_source(2, Message::Load { pages: 0 }), 0);
     assert_eq!(actions, [DestinationAction::Load(ahead)]);
     // The connection is lost before the guest is handed over: it is paused again.
     destination.step(DestinationEvent::Loaded(true), 0);
-    destination.step(heard(3, hello(1, 3, Features::default())), 0);
-    destination.step(heard(3, state(&section)), 0);
-    destination.step(heard(3, state(&[])), 0);
+    destination.step(from_source(3, hello(1, 3, Features::default())), 0);
+    destination.step(from_source(3, state(&section)), 0);
+    destination.step(from_source(3, state(&[])), 0);
     assert_eq!(destination.take_ahead().unwrap()[0].bytes, [7]);
     assert_eq!(destination.arrivals(), b"");
 }

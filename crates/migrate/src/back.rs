@@ -13,16 +13,16 @@ use crate::work::{RIGHT, Work};
 pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     let work = Work::new(&demo.shape.storage)?;
     let home = demo.side(demo.from_engine, &["receive"], &[])?;
-    let address = home.said(LISTENS)?;
+    let address = home.wait_for_message(LISTENS)?;
     let name = strategy.name();
     let on = ["--on-to", &address, "--strategy", &name];
     let Pair {
         source,
         destination: away,
     } = demo.start(strategy, &work, &on)?;
-    source.said(MOVED)?;
-    away.said(MOVED)?;
-    home.said(CAME)?;
+    source.wait_for_message(MOVED)?;
+    away.wait_for_message(MOVED)?;
+    home.wait_for_message(CAME)?;
     let mut seen = work.watch();
     let mut all = Vec::new();
     let before = source.out.try_iter().chain(away.out.try_iter());

@@ -198,7 +198,7 @@ impl Demo {
         here.extend(options(&[("--bandwidth", self.bandwidth)]));
         here.extend(options(&[("--run", work.commands())]));
         let destination = self.side(self.to_engine, &[&["receive"], more].concat(), &there)?;
-        let address = destination.said(LISTENS)?;
+        let address = destination.wait_for_message(LISTENS)?;
         let name = strategy.name();
         let source = self.side(
             self.from_engine,
@@ -245,8 +245,8 @@ impl Demo {
             source,
             destination,
         } = self.start(strategy, &work, &[])?;
-        let sent: Sent = serde_json::from_str(&source.said(MOVED)?)?;
-        let came: ReceiveReport = serde_json::from_str(&destination.said(CAME)?)?;
+        let sent: Sent = serde_json::from_str(&source.wait_for_message(MOVED)?)?;
+        let came: ReceiveReport = serde_json::from_str(&destination.wait_for_message(CAME)?)?;
         let mut seen = work.watch();
         let lines = source.out.try_iter().inspect(|line| seen.line(line));
         let before: Vec<_> = answers(lines).collect();

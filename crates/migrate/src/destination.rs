@@ -37,7 +37,7 @@ struct DestinationSide {
 }
 
 impl DestinationSide {
-    fn came(&self) -> MutexGuard<'_, ReceiveReport> {
+    fn report(&self) -> MutexGuard<'_, ReceiveReport> {
         self.came.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -80,7 +80,7 @@ impl DestinationVmm for DestinationSide {
         if let Some(pretranslator) = &self.pretranslator {
             pretranslator.stop();
         }
-        self.came().whole = now();
+        self.report().whole = now();
         let is_ready = self.drives.virtio.are_in_use();
         let is_ready = is_ready.map_err(anyhow::Error::from);
         let loaded = is_ready.and_then(|()| self.connect(&state)).and_then(|()| {
@@ -88,7 +88,7 @@ impl DestinationVmm for DestinationSide {
             let machine = machine.context("the received state contains no machine")?;
             Ok(self.guest.load(machine.bytes)?)
         });
-        self.came().loaded = now();
+        self.report().loaded = now();
         can_run(&loaded)
     }
 
@@ -108,13 +108,13 @@ impl DestinationVmm for DestinationSide {
     }
 
     fn run(&self) {
-        self.came().runs = now();
+        self.report().runs = now();
         say(RUNS);
         self.guest.run();
     }
 
     fn waits_for(&self, _: u64) {
-        self.came().waits.push(now());
+        self.report().waits.push(now());
     }
 }
 
@@ -174,7 +174,7 @@ pub(crate) fn receive(
             _ => {}
         }
     }
-    let came = serde_json::to_string(&*receiver.vmm().came())?;
+    let came = serde_json::to_string(&*receiver.vmm().report())?;
     say(format_args!("{CAME}{came}"));
     // If its link was cut before it received the answer, the source asks again.
     thread::spawn(move || {

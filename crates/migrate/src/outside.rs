@@ -115,7 +115,7 @@ pub(crate) enum InjectedFailure {
 }
 
 impl InjectedFailure {
-    /// The failure to inject into migration number `place`. Each strikes at a different point.
+    /// The failure to inject into migration number `place`. Each occurs at a different point.
     fn of(place: usize, strategy: Strategy) -> Self {
         let point = Point::Passed(1 + place as u64 * 7 % 24);
         // Memory of a running guest may still be at the source, and would be lost with it.
@@ -164,13 +164,13 @@ impl Route<'_> {
             }
             let sent = match self.accident(place) {
                 Some(InjectedFailure::KillSource) => {
-                    here.said(RUNS)?;
+                    here.wait_for_message(RUNS)?;
                     last.kill()?;
                     None
                 }
-                _ => Some(serde_json::from_str(&last.said(MOVED)?)?),
+                _ => Some(serde_json::from_str(&last.wait_for_message(MOVED)?)?),
             };
-            let came = serde_json::from_str(&here.said(CAME)?)?;
+            let came = serde_json::from_str(&here.wait_for_message(CAME)?)?;
             moves.push(sent.map_or_else(
                 || MigrationResult::from_lost(&came),
                 |sent| MigrationResult::new(&sent, &came),
@@ -192,9 +192,9 @@ impl Route<'_> {
     ) -> Result<()> {
         let had_run = destination.killed_after(RUNS)?;
         ensure!(!had_run, "the guest ran there");
-        source.said(UNKNOWN)?;
+        source.wait_for_message(UNKNOWN)?;
         source.confirm_ownership()?;
-        source.said(STAYS)?;
+        source.wait_for_message(STAYS)?;
         say(format_args!(
             "{}: a destination was killed in the hand-over, and the guest continues at the source as the operator decided",
             self.strategy.name()
@@ -225,7 +225,7 @@ impl Route<'_> {
             words.extend(["--on-to", &on_to, "--strategy", &name]);
         }
         let side = self.start(place, &words, accident)?;
-        side.said(LISTENS)?;
+        side.wait_for_message(LISTENS)?;
         Ok(side)
     }
 

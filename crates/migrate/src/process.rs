@@ -35,7 +35,7 @@ impl MigrateProcess {
     }
 
     /// Waits for `words` on standard error, and returns the text that follows.
-    pub(crate) fn said(&self, words: &str) -> Result<String> {
+    pub(crate) fn wait_for_message(&self, words: &str) -> Result<String> {
         let mut last = String::new();
         while let Ok((_, line)) = self.errors.recv_timeout(TIMEOUT) {
             if let Some(rest) = line.strip_prefix(words) {

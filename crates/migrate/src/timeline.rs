@@ -10,7 +10,11 @@ use crate::demo::{MigrationResult, milliseconds};
 pub(crate) fn draw(moves: &[MigrationResult]) -> Result<String> {
     let charts = [
         chart("memory sent (MiB)", moves, sent),
-        chart("written again after it was sent (MiB)", moves, again),
+        chart(
+            "written again after it was sent (MiB)",
+            moves,
+            dirtied_again,
+        ),
         chart("waits for pages of the source", moves, waits),
         chart("time between two answers of the client (ms)", moves, gaps),
     ];
@@ -128,7 +132,7 @@ fn sent(one: &MigrationResult) -> Vec<(f64, f64)> {
 }
 
 /// The pages of the last round had not been sent before.
-fn again(one: &MigrationResult) -> Vec<(f64, f64)> {
+fn dirtied_again(one: &MigrationResult) -> Vec<(f64, f64)> {
     let mut points = rounds(one, |round| round.left);
     points.pop();
     points

@@ -74,7 +74,7 @@ impl Walker {
                 let due = before + elapsed / (1_000_000_000 / guest.habits.rate.max(1)).max(1);
                 while guest.steps.load(Ordering::Relaxed) < due {
                     guest.step(&memory);
-                    guest.note();
+                    guest.record_pause();
                 }
                 if guest.stop.swap(false, Ordering::AcqRel) {
                     return;
@@ -95,7 +95,7 @@ impl Walker {
     }
 
     /// Records how long the guest has not run.
-    fn note(&self) {
+    fn record_pause(&self) {
         let now = nanoseconds(self.began.elapsed());
         let last = self.last.swap(now, Ordering::Relaxed);
         if last > 0 {

@@ -117,7 +117,7 @@ mod tests {
 
     /// Returns the instruction count at which a program goes native, if ever. The program makes a
     /// system call every `between` instructions, and each instruction takes `nanos`.
-    fn taken(between: u64, nanos: u64, threshold: u64) -> Option<u64> {
+    fn instructions_until_native(between: u64, nanos: u64, threshold: u64) -> Option<u64> {
         let mut profiler = Profiler::default();
         profiler.observe(0x1000, 0);
         let sample = Sample {
@@ -134,15 +134,30 @@ mod tests {
 
     #[test]
     fn selects_programs_by_measured_time() {
-        assert_eq!(taken(100_000, 1, THRESHOLD), Some(THRESHOLD));
-        assert_eq!(taken(40_000, 1, THRESHOLD), None, "a server");
         assert_eq!(
-            taken(40_000, 5, THRESHOLD),
+            instructions_until_native(100_000, 1, THRESHOLD),
+            Some(THRESHOLD)
+        );
+        assert_eq!(
+            instructions_until_native(40_000, 1, THRESHOLD),
+            None,
+            "a server"
+        );
+        assert_eq!(
+            instructions_until_native(40_000, 5, THRESHOLD),
             Some(THRESHOLD),
             "a JIT compiler"
         );
-        assert_eq!(taken(1_000, 1_000, THRESHOLD), None, "a busy host");
-        assert_eq!(taken(40_000, 5, 0), Some(80_000), "a paused program");
+        assert_eq!(
+            instructions_until_native(1_000, 1_000, THRESHOLD),
+            None,
+            "a busy host"
+        );
+        assert_eq!(
+            instructions_until_native(40_000, 5, 0),
+            Some(80_000),
+            "a paused program"
+        );
     }
 
     #[test]

@@ -61,7 +61,10 @@ pub struct ConfigSpaceState {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(
     feature = "serde",
-    serde(try_from = "crate::snapshot::Whole", into = "crate::snapshot::Whole")
+    serde(
+        try_from = "crate::snapshot::SerializedSpace",
+        into = "crate::snapshot::SerializedSpace"
+    )
 )]
 pub struct ConfigSpace {
     pub(crate) bytes: Vec<u8>,

@@ -7,7 +7,9 @@ use crate::registers::*;
 
 /// The serialized form of a [`ConfigSpace`]; untrusted until it is converted.
 #[derive(serde::Serialize, serde::Deserialize)]
-pub(crate) struct Whole {
+// Some formats store the name of the type.
+#[serde(rename = "Whole")]
+pub(crate) struct SerializedSpace {
     bytes: Vec<u8>,
     writable: Vec<u8>,
     clear_by_one: Vec<u8>,
@@ -27,7 +29,7 @@ pub(crate) struct Whole {
 #[error("saved configuration space: its {0} cannot be those of a function")]
 pub(crate) struct Invalid(&'static str);
 
-impl From<ConfigSpace> for Whole {
+impl From<ConfigSpace> for SerializedSpace {
     fn from(space: ConfigSpace) -> Self {
         // Offsets in a space of 4 KiB; those of the lower half are checked by the space itself.
         let short = |offset: usize| u16::try_from(offset).unwrap_or(u16::MAX);
@@ -49,10 +51,10 @@ impl From<ConfigSpace> for Whole {
     }
 }
 
-impl TryFrom<Whole> for ConfigSpace {
+impl TryFrom<SerializedSpace> for ConfigSpace {
     type Error = Invalid;
 
-    fn try_from(whole: Whole) -> Result<Self, Invalid> {
+    fn try_from(whole: SerializedSpace) -> Result<Self, Invalid> {
         let length = whole.bytes.len();
         let masks = [&whole.writable, &whole.clear_by_one, &whole.by_device];
         let is_length = length == SIZE || length == EXTENDED_SIZE;

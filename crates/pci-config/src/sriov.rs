@@ -239,7 +239,7 @@ impl PhysicalFunction {
         let mut restored = self.clone();
         restored.space.restore(&state.space)?;
         restored.page_size = state.page_size;
-        restored.lay_out();
+        restored.lay_out_vf_bars();
         restored.windows.restore(&state.windows)?;
         (restored.control, restored.number) = (state.control, state.number);
         restored.enabled = vec![self.config.template.clone(); expected];
@@ -290,7 +290,7 @@ impl PhysicalFunction {
             }
             if is_page_size(page_size) && page_size != self.page_size {
                 self.page_size = page_size;
-                self.lay_out();
+                self.lay_out_vf_bars();
             }
         }
         for index in 0..6 {
@@ -316,12 +316,12 @@ impl PhysicalFunction {
     fn reset_registers(&mut self) {
         (self.control, self.number, self.page_size) = (0, 0, 1);
         self.enabled.clear();
-        self.lay_out();
+        self.lay_out_vf_bars();
     }
 
     /// Lays out the VF BARs for the current system page size. Each range is at least one page, and
     /// loses its address when the page size changes.
-    fn lay_out(&mut self) {
+    fn lay_out_vf_bars(&mut self) {
         let page = u64::from(self.page_size) * PAGE;
         self.windows = windows(&self.config.bars, page).expect("a page is a size for a window");
     }

@@ -96,9 +96,8 @@ impl Payload {
                 let ram = allocate(size).context("cannot allocate memory for the snapshot")?;
                 Ok((ram, StartState::reset()))
             }
-            Self::Firmware(image) => {
-                Ok(kernel::load_firmware(size, image).map_err(|error| named(error, image))?)
-            }
+            Self::Firmware(image) => Ok(kernel::load_firmware(size, image)
+                .map_err(|error| with_detected_format(error, image))?),
             Self::Kernel(kernel) => {
                 let ram = allocate(size)?;
                 machine::x86_dbt::Ram::prefer_huge_pages(&ram);
@@ -172,7 +171,7 @@ fn with_memory_advice(error: GuestError) -> anyhow::Error {
 }
 
 /// Improves a "not firmware" error with the file's actual format.
-fn named(error: LoadError, image: &KernelImage) -> GuestError {
+fn with_detected_format(error: LoadError, image: &KernelImage) -> GuestError {
     match (error, Format::of(&image.bytes)) {
         (LoadError::NotFirmware { name }, Some(format)) => GuestError::Format { name, format },
         (error, _) => error.into(),

@@ -121,7 +121,7 @@ fn from_cache(config: &Config, name: &str, is_requested: bool) -> Result<WarmSta
     }
     let unwritable = || format!("cannot write to {}", cache.dir().display());
     create::check_space(cache.dir()).with_context(unwritable)?;
-    let _turn = create::await_turn(&cache, name, config).with_context(unwritable)?;
+    let _turn = create::acquire_boot_lock(&cache, name, config).with_context(unwritable)?;
     if let Some(start) = cached() {
         return Ok(start);
     }

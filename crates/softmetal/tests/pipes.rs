@@ -15,7 +15,7 @@ const LEFT: [&str; 2] = [
 ];
 
 /// The two ways to pass the same command.
-fn ways(commands: &str) -> [Vec<&str>; 2] {
+fn invocations(commands: &str) -> [Vec<&str>; 2] {
     [vec!["--run", commands], vec!["--", "sh", "-c", commands]]
 }
 
@@ -31,7 +31,7 @@ fn background_process_loses_no_output() {
     require!(program "apt-get");
     for left in LEFT {
         let commands = format!("{left} seq 1 20000; exit 3");
-        for arguments in ways(&commands) {
+        for arguments in invocations(&commands) {
             let mut child = started(&arguments);
             let mut out = child.stdout.take().unwrap();
             // A slow reader blocks the guest repeatedly.
@@ -56,7 +56,7 @@ fn background_process_loses_no_output() {
 #[ignore = "system test"]
 fn closed_stdout_raises_sigpipe() {
     require!(program "apt-get");
-    for arguments in ways("yes") {
+    for arguments in invocations("yes") {
         // Unread input does not keep the command alive.
         let mut command = booted(&arguments);
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());

@@ -47,7 +47,7 @@ rm -rf ../report.xml ../.pytest_cache ~/.cache/tool
 const WARM: &str = "$RUN --timeout=300 --warm --";
 
 fn recipes_work(account: &Account) {
-    home_is_writable_but_not_kept(account);
+    writes_to_home_are_discarded(account);
     require!(program "go");
     require!(program "pytest-3");
     for (recipe, expected) in [
@@ -63,7 +63,7 @@ fn recipes_work(account: &Account) {
     }
 }
 
-fn home_is_writable_but_not_kept(account: &Account) {
+fn writes_to_home_are_discarded(account: &Account) {
     account.succeed("mkdir ~/old; echo one > ~/old/file");
     let script = "echo two >> ~/old/file; mv ~/old ~/new; cat ~/new/file > kept; : > ~/\"a\nexit 0\"
         stat -c %a ~; grep -e ^flags -e ^model /proc/cpuinfo; uname -r; cut -d \" \" -f 2,3 /proc/mounts; exit 3";

@@ -115,14 +115,14 @@ fn system_call() -> Result<f64> {
     let mut machine = Machine::builder(linux_guests::kernel::read(&files.kernel)?)
         .initrd(initrd)
         .build()?;
-    between(&mut machine, 2 * BYTES)
+    time_per_call(&mut machine, 2 * BYTES)
 }
 
 /// Nanoseconds per call in the image `calls`, which reads the clock.
 fn function_call() -> Result<f64> {
     let image = Image::build("calls")?;
     let mut machine = Machine::builder(image.kernel()?).memory(8 << 20).build()?;
-    between(&mut machine, 2_000_000)
+    time_per_call(&mut machine, 2_000_000)
 }
 
 /// Nanoseconds per thread switch, without and with the floating-point state.
@@ -131,13 +131,13 @@ fn switches() -> Result<[f64; 2]> {
     let mut machine = Machine::builder(image.kernel()?).memory(8 << 20).build()?;
     // The count includes the switches of both threads.
     Ok([
-        between(&mut machine, 200_000)?,
-        between(&mut machine, 200_000)?,
+        time_per_call(&mut machine, 200_000)?,
+        time_per_call(&mut machine, 200_000)?,
     ])
 }
 
 /// The host's CPU time between the guest's "begin" and "end", in nanoseconds per call.
-fn between(machine: &mut Machine, count: u32) -> Result<f64> {
+fn time_per_call(machine: &mut Machine, count: u32) -> Result<f64> {
     machine.run_until("begin\r\n")?;
     let began = processor_time();
     machine.run_until("end\r\n")?;

@@ -36,7 +36,7 @@ pub fn walks(pages: usize, frames: usize) -> Result<Vec<Walk>> {
     let builder = Machine::builder(image.kernel()?)
         .command_line(&format!("frames={frames}"))
         .memory(16 << 20);
-    let lines = printed(builder, pages, 4)?;
+    let lines = run_and_parse(builder, pages, 4)?;
     let names = ["8 passes over all edges", "20,000 random steps"];
     let walks = names.into_iter().zip(lines.chunks(2)).map(|(name, lines)| {
         let ([usual, result, ..], [own, other, ..]) = (lines[0], lines[1]);
@@ -73,11 +73,11 @@ pub fn on_linux(pages: usize, frames: usize) -> Result<Vec<[u64; 3]>> {
     let builder = Machine::builder(linux_guests::kernel::read(&files.kernel)?)
         .initrd(initrd)
         .command_line("console=ttyS0 quiet panic=-1 cryptomgr.notests");
-    printed(builder, pages, 2)
+    run_and_parse(builder, pages, 2)
 }
 
 /// Runs a VM with the graph on its disk, and parses its `count` result lines.
-fn printed(builder: MachineBuilder, pages: usize, count: usize) -> Result<Vec<[u64; 3]>> {
+fn run_and_parse(builder: MachineBuilder, pages: usize, count: usize) -> Result<Vec<[u64; 3]>> {
     let mut disk = tempfile::NamedTempFile::new()?;
     disk.write_all(&edges(pages))?;
     let mut machine = with_disk(builder, disk.path())?.build()?;

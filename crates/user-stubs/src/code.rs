@@ -38,7 +38,7 @@ unsafe extern "C" {
 
 /// The address to which the stub jumps at each signal.
 pub(crate) fn handler() -> u64 {
-    place(&raw const user_stubs_handler)
+    label_address(&raw const user_stubs_handler)
 }
 
 /// The address after each `syscall` instruction in the stub. Each site may make only its own system
@@ -55,14 +55,14 @@ pub(crate) struct Sites {
 
 pub(crate) fn sites() -> Sites {
     Sites {
-        told: place(&raw const user_stubs_told),
-        ordered: place(&raw const user_stubs_ordered),
-        returned: place(&raw const user_stubs_returned),
+        told: label_address(&raw const user_stubs_told),
+        ordered: label_address(&raw const user_stubs_ordered),
+        returned: label_address(&raw const user_stubs_returned),
     }
 }
 
 /// Returns the address of a label in a stub process.
-fn place(label: *const u8) -> u64 {
+fn label_address(label: *const u8) -> u64 {
     let start = &raw const user_stubs_code;
     WINDOW + CODE + (label.addr() - start.addr()) as u64
 }

@@ -5,7 +5,7 @@ use crate::layout::{FIRST_RAM, PAGE, REACH, USER_END, WINDOW};
 
 /// A mapping to create or remove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Order {
+pub(crate) struct Command {
     pub(crate) at: u64,
     pub(crate) length: u64,
     /// The file, the offset, and the `PROT_` flags; `None` to unmap.
@@ -50,7 +50,7 @@ pub(crate) fn protection(rights: Rights) -> i32 {
     libc::PROT_READ | flag(rights.write, libc::PROT_WRITE) | flag(rights.execute, libc::PROT_EXEC)
 }
 
-impl Order {
+impl Command {
     /// Merges `next` into this command if their ranges are contiguous.
     pub(crate) fn extend(&mut self, next: &Self) -> bool {
         let goes_on = match (self.from, next.from) {

@@ -25,7 +25,7 @@ pub(crate) struct Control {
 
 /// The data that a stub provides at each stop. Guest code can forge all of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Told {
+pub(crate) struct StopReport {
     pub(crate) signal: u64,
     pub(crate) frame: u64,
     pub(crate) fs_base: u64,
@@ -83,7 +83,7 @@ impl Control {
     }
 
     /// Makes the stub stop again after executing its commands, without entering guest code.
-    pub(crate) fn stay(&mut self) {
+    pub(crate) fn skip_guest_entry(&mut self) {
         self.set_header(&[0]);
     }
 
@@ -104,14 +104,14 @@ impl Control {
         self.write(SHARED_IN_CONTROL as usize, &NO_STATUS.to_le_bytes());
     }
 
-    pub(crate) fn told(&self) -> Told {
+    pub(crate) fn stop_report(&self) -> StopReport {
         let bytes: [u8; 48] = self.read(SHARED_IN_CONTROL as usize);
         let word = |at: usize| {
             let mut word = [0; 8];
             word.copy_from_slice(&bytes[at * 8..at * 8 + 8]);
             u64::from_le_bytes(word)
         };
-        Told {
+        StopReport {
             signal: word(0),
             frame: word(1),
             fs_base: word(2),

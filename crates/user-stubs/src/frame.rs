@@ -2,7 +2,7 @@
 //! stopped program, and from which it restores them.
 
 use crate::context::{Context, Exit, Selectors};
-use crate::control::Told;
+use crate::control::StopReport;
 use crate::layout::{SHARED_END, STACK, WINDOW};
 
 /// Length of the relevant part in bytes, up to the signal's origin.
@@ -33,7 +33,7 @@ const PRESENT: usize = 512;
 const YMM: usize = 576;
 const AVX: u64 = 1 << 2;
 /// State components: x87, SSE, AVX, MPX and AVX-512.
-const OURS: u64 = 0xff;
+const XSTATE_COMPONENTS: u64 = 0xff;
 
 /// The bits of RFLAGS that programs can change.
 const FLAGS: u64 = 0x4_0dd5 | OWN_FLAGS;
@@ -89,7 +89,7 @@ impl Frame {
         set(&mut self.bytes, RFLAGS, context.rflags);
         set(&mut self.bytes, MASK, 0);
         self.vectors[..SOFTWARE].copy_from_slice(&context.fx[..SOFTWARE]);
-        let present = word(&self.vectors, PRESENT) & !OURS | 3;
+        let present = word(&self.vectors, PRESENT) & !XSTATE_COMPONENTS | 3;
         let halves = context.ymm_upper.iter().flatten();
         if self.has_avx() {
             for (at, &half) in (YMM..).step_by(8).zip(halves) {
@@ -117,7 +117,7 @@ impl Frame {
         &self,
         bytes: &[u8; FRAME],
         vectors: &[u8; VECTORS],
-        told: &Told,
+        told: &StopReport,
         context: &mut Context,
     ) -> Exit {
         for (at, register) in (REGISTERS..).step_by(8).zip(ORDER) {
@@ -145,7 +145,7 @@ pub(crate) fn has_avx512_state(vectors: &[u8; VECTORS]) -> bool {
 }
 
 /// Returns the program's segment selectors.
-pub(crate) fn selectors(bytes: &[u8; FRAME], told: &Told) -> Selectors {
+pub(crate) fn selectors(bytes: &[u8; FRAME], told: &StopReport) -> Selectors {
     let frame = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
     let data = |number: u32| (told.data_selectors >> (16 * number)) as u16;
     Selectors {
@@ -159,7 +159,7 @@ pub(crate) fn selectors(bytes: &[u8; FRAME], told: &Told) -> Selectors {
 }
 
 /// Returns the cause of the signal, and sets RIP as documented for [`Exit`].
-fn exit(bytes: &[u8; FRAME], told: &Told, context: &mut Context) -> Exit {
+fn exit(bytes: &[u8; FRAME], told: &StopReport, context: &mut Context) -> Exit {
     const DEBUG: u8 = 1;
     const BREAKPOINT: u8 = 3;
     const OVERFLOW: u8 = 4;

@@ -48,7 +48,7 @@ impl Remote {
 }
 
 /// A descriptor number above all of a stub's file descriptors.
-const BEYOND: i32 = 64;
+const FIRST_SPARE_FD: i32 = 64;
 
 impl Process {
     /// Starts `program` with `files` as its file descriptors 0 and up. It gets its own process
@@ -60,7 +60,7 @@ impl Process {
         let mut environment = [ptr::null_mut()];
         // Duplicates the files to high numbers, so that they cannot overwrite each other.
         let files: Result<Vec<_>, _> = (files.iter())
-            .map(|file| fcntl_dupfd_cloexec(file, BEYOND))
+            .map(|file| fcntl_dupfd_cloexec(file, FIRST_SPARE_FD))
             .collect();
         let files = files?;
         let mut actions = Actions::new()?;

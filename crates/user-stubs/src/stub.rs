@@ -11,9 +11,9 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use crate::StubError;
-use crate::commands::{Order, is_free, trap_cpuid, trap_rdtsc};
+use crate::commands::{Command, is_free, trap_cpuid, trap_rdtsc};
 use crate::context::{Context, Exit, Selectors};
-use crate::control::{Control, Told};
+use crate::control::{Control, StopReport};
 use crate::frame::{Frame, has_avx512_state, selectors};
 use crate::image::image;
 use crate::layout::{IMAGE_END, NO_STATUS, OBEYED, REFUSED, WINDOW};
@@ -43,7 +43,7 @@ pub struct Stub {
     files: usize,
     /// How long to wait for the stub to stop after its time limit, on a busy host.
     pub(crate) grace: Duration,
-    orders: Vec<Order>,
+    orders: Vec<Command>,
     /// A pending change of whether CPUID traps, applied at the next entry.
     cpuid_order: Option<bool>,
     /// A pending change of whether RDTSC traps, applied at the next entry.
@@ -117,7 +117,7 @@ impl Stub {
             let step = step.copied().unwrap_or("run a program from memory");
             return Err(StubError::Unsupported { step });
         }
-        let frame = control.first_frame(control.told().frame);
+        let frame = control.first_frame(control.stop_report().frame);
         let step = "tell where it keeps registers";
         let (Some(stops), Some(frame)) = (stops, frame) else {
             return Err(StubError::Unsupported { step });
@@ -164,14 +164,14 @@ impl Stub {
     pub fn settle(&mut self) -> Result<bool, StubError> {
         let has_orders = !self.orders.is_empty();
         if has_orders {
-            self.obey()?;
+            self.run_commands()?;
         }
         Ok(has_orders)
     }
 
     /// Carries out the commands without running guest code.
-    fn obey(&mut self) -> Result<(), StubError> {
-        self.control.stay();
+    fn run_commands(&mut self) -> Result<(), StubError> {
+        self.control.skip_guest_entry();
         match self.run_until_stop(Self::expect_stop)?.signal {
             OBEYED => Ok(()),
             REFUSED => Err(self.end(StubError::Refused)),
@@ -280,7 +280,7 @@ impl Stub {
     fn run_until_stop(
         &mut self,
         mut wait: impl FnMut(&mut Self) -> Result<(), StubError>,
-    ) -> Result<Told, StubError> {
+    ) -> Result<StopReport, StubError> {
         if self.process.has_ended() {
             return Err(StubError::Ended);
         }
@@ -299,7 +299,7 @@ impl Stub {
             // Linux can accept a response to an interrupted call and then discard it
             // (`seccomp_do_user_notification`). The repeated call looks like the next stop, except
             // that the stub has written no status.
-            let told = self.control.told();
+            let told = self.control.stop_report();
             if told.signal != NO_STATUS {
                 return Ok(told);
             }
@@ -315,8 +315,9 @@ impl Stub {
         let computed = self.process.user_time();
         while !self.stops.wait(SHORT_STEP)? {
             grace = grace.saturating_sub(SHORT_STEP);
-            let is_deaf = self.process.user_time().saturating_sub(computed) > DEAF;
-            if is_deaf || self.process.ended().is_some() || grace.is_zero() {
+            let blocks_signal =
+                self.process.user_time().saturating_sub(computed) > BLOCKED_SIGNAL_CPU_TIME;
+            if blocks_signal || self.process.ended().is_some() || grace.is_zero() {
                 return Err(self.end(StubError::Ended));
             }
         }
@@ -356,4 +357,4 @@ const STEP: Duration = Duration::from_millis(20);
 const SHORT_STEP: Duration = Duration::from_millis(2);
 /// The CPU time after a signal beyond which a program must have blocked it, since a signal stops it
 /// before its next instruction. Hosts measure processor time in ticks of up to 10 ms.
-pub(crate) const DEAF: Duration = Duration::from_millis(10);
+pub(crate) const BLOCKED_SIGNAL_CPU_TIME: Duration = Duration::from_millis(10);

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::process::Remote;
-use crate::stub::DEAF;
+use crate::stub::BLOCKED_SIGNAL_CPU_TIME;
 
 /// How late a time limit may be noticed.
 const SLACK: Duration = Duration::from_micros(200);
@@ -112,7 +112,9 @@ impl Entry {
         if std::mem::replace(&mut self.is_signalled, true) {
             let time = process.user_time();
             self.grace = self.grace.saturating_sub(STEP);
-            if time > *self.computed.get_or_insert(time) + DEAF || self.grace.is_zero() {
+            if time > *self.computed.get_or_insert(time) + BLOCKED_SIGNAL_CPU_TIME
+                || self.grace.is_zero()
+            {
                 process.signal(libc::SIGKILL);
             }
         } else {

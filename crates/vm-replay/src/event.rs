@@ -99,7 +99,7 @@ impl fmt::Debug for Frames<'_> {
 /// The previous event, relative to which the next one is encoded. It is reset for each block, so
 /// that blocks can be decoded separately.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Last {
+pub(crate) struct PreviousEvent {
     pos: Pos,
     nth: u64,
 }
@@ -119,7 +119,7 @@ const KIND: u8 = 0x0f;
 const HAS_FAULTS: u8 = 0x10;
 const HAS_TIME: u8 = 0x20;
 
-impl Last {
+impl PreviousEvent {
     /// Returns the predicted position `ticks` instructions later, assuming no faults or idle time.
     fn expected(&self, ticks: u64, ns_per_tick: u64) -> Pos {
         let passed = ticks.wrapping_mul(ns_per_tick);

@@ -2,7 +2,7 @@
 
 use twox_hash::XxHash3_64;
 
-use crate::event::{Event, Last};
+use crate::event::{Event, PreviousEvent};
 use crate::header;
 use crate::pos::Pos;
 
@@ -39,7 +39,7 @@ pub(crate) struct Head {
     /// Number of events left in the block, and its end.
     left: u64,
     end: usize,
-    last: Last,
+    last: PreviousEvent,
     /// The position of the previous event.
     pos: Pos,
     /// Whether an [`Event::End`] was read.
@@ -103,7 +103,7 @@ impl Head {
             at: header::LENGTH,
             left: 0,
             end: header::LENGTH,
-            last: Last::default(),
+            last: PreviousEvent::default(),
             pos: Pos::default(),
             ended: false,
         }
@@ -209,7 +209,7 @@ impl Head {
         self.end = block.end(self.at);
         self.at += BLOCK_HEADER;
         self.left = block.events;
-        self.last = Last::default();
+        self.last = PreviousEvent::default();
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Recording a log while the machine runs.
 
-use crate::event::{Event, Frames, Last};
+use crate::event::{Event, Frames, PreviousEvent};
 use crate::head::put_block;
 use crate::header::Header;
 use crate::pos::Pos;
@@ -55,7 +55,7 @@ pub struct Recorder {
     /// The current block: its events, their number, and the last of them.
     block: Vec<u8>,
     in_block: u64,
-    last: Last,
+    last: PreviousEvent,
 }
 
 impl Recorder {
@@ -69,7 +69,7 @@ impl Recorder {
             log: header.to_bytes(),
             block: Vec::new(),
             in_block: 0,
-            last: Last::default(),
+            last: PreviousEvent::default(),
         }
     }
 
@@ -182,7 +182,7 @@ impl Recorder {
             put_block(&mut self.log, before, self.in_block, &self.block);
             self.block.clear();
             self.in_block = 0;
-            self.last = Last::default();
+            self.last = PreviousEvent::default();
         }
     }
 }

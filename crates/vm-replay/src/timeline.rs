@@ -142,7 +142,7 @@ impl<I: Clone> Timeline<I> {
             restore,
             from,
             run_to: target,
-            keep_at: self.on_the_way(from.ticks, target.ticks),
+            keep_at: self.intermediate_snapshots(from.ticks, target.ticks),
         })
     }
 
@@ -163,7 +163,7 @@ impl<I: Clone> Timeline<I> {
 
     /// Returns the positions at which to take snapshots during a seek. Their spacing grows with the
     /// distance from the current position.
-    fn on_the_way(&self, from: u64, to: u64) -> Vec<u64> {
+    fn intermediate_snapshots(&self, from: u64, to: u64) -> Vec<u64> {
         let Spacing {
             ticks, dense, step, ..
         } = self.spacing;

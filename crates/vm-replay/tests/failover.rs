@@ -166,7 +166,7 @@ impl World {
     }
 
     /// Returns the rule that is violated, if any.
-    fn broken(&self) -> Option<&'static str> {
+    fn violated_rule(&self) -> Option<&'static str> {
         let primary = self.primary.as_ref().map(Primary::role);
         let backup = self.backup.as_ref().map(Backup::role);
         let taken_over = matches!(backup, Some(BackupRole::Draining | BackupRole::Live));
@@ -215,7 +215,7 @@ fn search(careless: bool) -> Result<usize, &'static str> {
     let mut new: Vec<_> = seen.iter().cloned().collect();
     while let Some(world) = new.pop() {
         for next in world.next() {
-            if let Some(rule) = next.broken() {
+            if let Some(rule) = next.violated_rule() {
                 return Err(rule);
             }
             if !seen.contains(&next) {

@@ -405,7 +405,10 @@ impl World {
     }
 
     /// Returns the rule that is violated, if any.
-    fn broken(&self, judged: &mut HashMap<Vec<(u8, Option<u8>)>, bool>) -> Option<&'static str> {
+    fn violated_rule(
+        &self,
+        judged: &mut HashMap<Vec<(u8, Option<u8>)>, bool>,
+    ) -> Option<&'static str> {
         let lives = |host: &&Host| match host {
             Host::Leads(leader) => leader.primary.role() == PrimaryRole::Alone,
             Host::Follows(follower) => follower.backup.role() == BackupRole::Draining,
@@ -492,7 +495,7 @@ fn search(scope: Scope) -> Result<usize, &'static str> {
     while let Some(world) = new.pop() {
         let nexts = world.next(scope);
         for next in nexts {
-            if let Some(rule) = next.broken(&mut judged) {
+            if let Some(rule) = next.violated_rule(&mut judged) {
                 return Err(rule);
             }
             if !seen.contains(&next) {

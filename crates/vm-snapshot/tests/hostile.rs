@@ -49,7 +49,7 @@ proptest! {
 
     /// Any index results in an error or a snapshot, without using more memory than the file has.
     #[test]
-    fn forged_indexes_do_no_harm(changes in prop::collection::vec((1_usize..300, any::<u8>()), 1..8)) {
+    fn forged_indexes_are_handled_safely(changes in prop::collection::vec((1_usize..300, any::<u8>()), 1..8)) {
         let mut file = small();
         for (before_end, value) in changes {
             let at = file.len() - before_end;

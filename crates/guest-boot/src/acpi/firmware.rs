@@ -36,12 +36,12 @@ impl AcpiTables {
                     }
                 }
             }
-            script.sum(TABLES, table + 9, table, length_at(&image, table + 4));
+            script.add_checksum(TABLES, table + 9, table, length_at(&image, table + 4));
         }
         let rsdp = image[..RSDP_LENGTH].to_vec();
         script.add_pointer(RSDP, 24, 8);
-        script.sum(RSDP, 8, 0, 20);
-        script.sum(RSDP, 32, 0, RSDP_LENGTH);
+        script.add_checksum(RSDP, 8, 0, 20);
+        script.add_checksum(RSDP, 32, 0, RSDP_LENGTH);
         let files = [(RSDP, rsdp), (TABLES, image), (SCRIPT, script.0)];
         files.map(|(name, bytes)| (name.to_owned(), bytes)).into()
     }
@@ -78,7 +78,7 @@ impl TableLoader {
     }
 
     /// Sets the checksum at `at` so that the bytes add up to 0.
-    fn sum(&mut self, file: &str, at: usize, start: usize, length: usize) {
+    fn add_checksum(&mut self, file: &str, at: usize, start: usize, length: usize) {
         let range = [word(start), word(length)].concat();
         self.add(3, &[file], &word(at), &range);
     }

@@ -159,7 +159,7 @@ impl Apt {
             simulation.extend(names);
             let chosen = self.query_of("apt-get", &simulation)?;
             let mut query_args = vec!["show", "--no-all-versions"];
-            query_args.extend(dependencies::chosen(&chosen));
+            query_args.extend(dependencies::packages_to_install(&chosen));
             let output = self.query(&query_args)?;
             let needed = dependencies::needed(names, &output)?;
             let record = |name| Ok(vec![Record::find(name, &output)?]);

@@ -6,7 +6,7 @@ use super::record::no_package;
 use crate::Result;
 
 /// The packages that `apt-get --simulate install` says it would install.
-pub(super) fn chosen(simulated: &str) -> impl Iterator<Item = &str> {
+pub(super) fn packages_to_install(simulated: &str) -> impl Iterator<Item = &str> {
     let installed = simulated
         .lines()
         .filter_map(|line| line.strip_prefix("Inst "));
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn dependencies_exclude_base_system() {
         let simulated = "Reading package lists...\nInst libc6 (2.36 Debian [amd64]) []\nInst server:amd64 (1)\nConf libc6 (2.36)\n";
-        assert!(chosen(simulated).eq(["libc6", "server"]));
+        assert!(packages_to_install(simulated).eq(["libc6", "server"]));
         let record = |name: &str, priority: &str, section: &str, depends: &str| {
             format!(
                 "Package: {name}\nPriority: {priority}\nSection: {section}\nDepends: {depends}\n\n"

@@ -108,7 +108,7 @@ impl PageEncoder {
         for page in batch.pages.iter().flat_map(|range| range.pages()) {
             let space = &mut self.frame[end..end + self.page_size];
             read(page, space);
-            let (form, length) = shorten(
+            let (form, length) = encode_shortest(
                 page,
                 space,
                 batch.delta,
@@ -187,7 +187,7 @@ impl PageEncoder {
 
 /// Encodes the page in `space` in place, in its shortest form, and returns that form and its
 /// length.
-fn shorten(
+fn encode_shortest(
     page: u64,
     space: &mut [u8],
     delta: bool,

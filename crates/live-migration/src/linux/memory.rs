@@ -37,7 +37,7 @@ impl Memory {
 
     /// Predicts which pages a payload of `length` bytes holds, assuming raw pages that follow the
     /// previous batch. Only pages not yet received qualify, so a misprediction is harmless.
-    pub(super) fn guess(&self, length: usize) -> Option<PageRange> {
+    pub(super) fn predict_pages(&self, length: usize) -> Option<PageRange> {
         let count = length / self.page_size;
         let records = length % self.page_size;
         if !RECORDS.contains(&records) || lock(&self.faults).is_some() {
@@ -131,7 +131,7 @@ impl Memory {
         let mut scratch = vec![0; self.page_size];
         if batch.ranges() == wanted {
             for (pages, body) in batch.runs() {
-                self.put(pages, body, replace, faults.as_deref(), &mut scratch)?;
+                self.write_run(pages, body, replace, faults.as_deref(), &mut scratch)?;
             }
             return Ok(());
         }
@@ -141,12 +141,12 @@ impl Memory {
                 first: record.page,
                 count: 1,
             };
-            self.put(pages, record.body, replace, faults.as_deref(), &mut scratch)?;
+            self.write_run(pages, record.body, replace, faults.as_deref(), &mut scratch)?;
         }
         Ok(())
     }
 
-    fn put(
+    fn write_run(
         &self,
         pages: PageRange,
         body: Body<'_>,

@@ -130,13 +130,14 @@ impl<V: DestinationVmm> Receiver<V> {
 
     /// Cancels the migration, if the guest was not given to this side.
     pub fn cancel(&self) {
-        self.0.act(DestinationEvent::Cancel, Pages::None);
+        self.0.handle_event(DestinationEvent::Cancel, Pages::None);
     }
 
     /// Applies an operator's decision on which side owns the guest, if the source is lost
     /// permanently: see [`DestinationEvent::Fence`].
     pub fn decide(&self, is_ours: bool) {
-        self.0.act(DestinationEvent::Fence(is_ours), Pages::None);
+        self.0
+            .handle_event(DestinationEvent::Fence(is_ours), Pages::None);
     }
 
     /// Accepts as many streams from `accept` as the source has opened, and continues the migration
@@ -175,7 +176,7 @@ impl<V: DestinationVmm> Receiver<V> {
             ..hello
         });
         let epoch = hello.epoch;
-        shared.act(DestinationEvent::Message { epoch, message }, Pages::None);
+        shared.handle_event(DestinationEvent::Message { epoch, message }, Pages::None);
         std::thread::scope(|scope| {
             let (over, is_over) = mpsc::channel();
             scope.spawn(move || shared.run_timer(&is_over));
@@ -189,7 +190,7 @@ impl<V: DestinationVmm> Receiver<V> {
             }
             drop(over);
         });
-        shared.act(DestinationEvent::LinkDown, Pages::None);
+        shared.handle_event(DestinationEvent::LinkDown, Pages::None);
         *lock(&shared.link) = Link::default();
         Ok(match self.phase() {
             DestinationPhase::Failed(failure) => End::Finished(Err(failure)),
@@ -262,7 +263,7 @@ struct Write {
 impl<V: DestinationVmm> Shared<V> {
     /// Processes an event and executes the resulting actions. `pages` are the contents of its
     /// pages.
-    fn act(self: &Arc<Self>, event: DestinationEvent, pages: Pages<'_>) {
+    fn handle_event(self: &Arc<Self>, event: DestinationEvent, pages: Pages<'_>) {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             let mut writes = Vec::new();
@@ -363,7 +364,7 @@ impl<V: DestinationVmm> Shared<V> {
         let shared = Arc::clone(self);
         std::thread::spawn(move || {
             let event = find(&shared);
-            shared.act(event, Pages::None);
+            shared.handle_event(event, Pages::None);
         });
     }
 
@@ -389,7 +390,7 @@ impl<V: DestinationVmm> Shared<V> {
     fn watch(self: &Arc<Self>, faults: &Faults) {
         while let Ok(Some(pages)) = faults.wait() {
             for page in pages {
-                self.act(DestinationEvent::Fault(page), Pages::None);
+                self.handle_event(DestinationEvent::Fault(page), Pages::None);
             }
         }
     }
@@ -404,7 +405,7 @@ impl<V: DestinationVmm> Shared<V> {
         loop {
             let place = frames
                 .pages_due()
-                .and_then(|length| self.memory.guess(length));
+                .and_then(|length| self.memory.predict_pages(length));
             let result = match (socket, place) {
                 (Some(socket), Some(place)) => {
                     self.take_in_place(&mut stream, socket, &mut frames, place)
@@ -446,7 +447,7 @@ impl<V: DestinationVmm> Shared<V> {
                     bytes: u32::try_from(length + HEADER_LEN).expect("short"),
                     pages: vec![pages],
                 };
-                self.act(event, Pages::InPlace);
+                self.handle_event(event, Pages::InPlace);
                 Ok(())
             }
             _ => {
@@ -462,7 +463,7 @@ impl<V: DestinationVmm> Shared<V> {
         match frame.kind {
             Kind::Message => {
                 let message = Message::decode(frame.payload).map_err(invalid)?;
-                self.act(DestinationEvent::Message { epoch, message }, Pages::None);
+                self.handle_event(DestinationEvent::Message { epoch, message }, Pages::None);
             }
             Kind::Pages => self.take_pages(epoch, frame.payload)?,
         }
@@ -480,7 +481,7 @@ impl<V: DestinationVmm> Shared<V> {
             bytes: u32::try_from(payload.len() + HEADER_LEN).expect("short"),
             pages,
         };
-        self.act(event, Pages::Of(&batch));
+        self.handle_event(event, Pages::Of(&batch));
         Ok(())
     }
 
@@ -493,7 +494,7 @@ impl<V: DestinationVmm> Shared<V> {
             if is_over.recv_timeout(Duration::from_nanos(wait)) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
-            self.act(DestinationEvent::Tick, Pages::None);
+            self.handle_event(DestinationEvent::Tick, Pages::None);
         }
     }
 }

@@ -268,21 +268,21 @@ impl<V: SourceVmm> Sender<V> {
                 ahead,
                 has_switched: AtomicBool::new(false),
             });
-            shared.act(SourceEvent::LinkUp { channels: count }, &link);
+            shared.handle_event(SourceEvent::LinkUp { channels: count }, &link);
             let (over, is_over) = mpsc::channel();
             let other = Arc::clone(&link);
             scope.spawn(move || shared.run_timer(&is_over, &other));
             let other = Arc::clone(&link);
             scope.spawn(move || {
                 while let Ok(Some(event)) = orders.recv() {
-                    shared.act(event, &other);
+                    shared.handle_event(event, &other);
                 }
             });
             // The state machine is notified of any result.
             let _ = shared.read(&mut BufReader::new(readers.swap_remove(0)), &link);
             link.close(Shutdown::Both);
-            shared.act(SourceEvent::LinkDown, &link);
-            shared.act(SourceEvent::Tick, &link);
+            shared.handle_event(SourceEvent::LinkDown, &link);
+            shared.handle_event(SourceEvent::Tick, &link);
             drop(over);
             let _ = self.control.send(None);
         });
@@ -304,7 +304,7 @@ impl<V: SourceVmm> Sender<V> {
             let time = Duration::from_nanos(next.saturating_sub(now));
             let order = self.orders.recv_timeout(time).ok().flatten();
             let event = order.unwrap_or(SourceEvent::Tick);
-            self.shared.act(event, &link);
+            self.shared.handle_event(event, &link);
         }
     }
 
@@ -341,7 +341,7 @@ impl Link<'static> {
 
 impl<V: SourceVmm> Shared<V> {
     /// Processes an event and executes the resulting actions.
-    fn act(&self, event: SourceEvent, link: &Link<'_>) {
+    fn handle_event(&self, event: SourceEvent, link: &Link<'_>) {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             let actions = lock(&self.source).step(event, self.clock.now());
@@ -460,7 +460,7 @@ impl<V: SourceVmm> Shared<V> {
             let epoch = frame.epoch;
             let message = Message::decode(frame.payload).map_err(invalid)?;
             let is_begun = matches!(message, Message::Accept(Holds::Nothing | Holds::Pages));
-            self.act(SourceEvent::Message { epoch, message }, link);
+            self.handle_event(SourceEvent::Message { epoch, message }, link);
             if is_begun {
                 link.send_ahead()?;
             }
@@ -501,7 +501,7 @@ impl<V: SourceVmm> Shared<V> {
             if is_over.recv_timeout(Duration::from_nanos(wait)) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
-            self.act(SourceEvent::Tick, link);
+            self.handle_event(SourceEvent::Tick, link);
             let over = !matches!(self.end(), End::LinkLost);
             if over && std::mem::replace(&mut last, over) {
                 // The other side has had time to read the last message.

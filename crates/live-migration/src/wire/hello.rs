@@ -102,7 +102,7 @@ pub struct Hello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
     /// The destination has another version of the protocol.
-    #[error("{}", spoken(*.0))]
+    #[error("{}", describe_version(*.0))]
     Version(u16),
     /// The destination's memory layout or machine configuration differs.
     #[error("the destination has {pages} pages of {page_size} bytes, machine {machine:#x}", pages = .0.pages, page_size = .0.page_size, machine = .0.machine)]
@@ -118,7 +118,7 @@ pub enum Refusal {
     Stale(u32),
 }
 
-fn spoken(version: u16) -> String {
+fn describe_version(version: u16) -> String {
     match version {
         SEALED_VERSION => "the destination wants a secret".to_owned(),
         version => format!("the destination speaks version {version}"),

@@ -6,15 +6,18 @@ use live_migration::{
     SourceAction, SourceEvent,
 };
 
-use super::{LAYOUT, MS, heard, hello, pages, said, send_pages};
+use super::{LAYOUT, MS, from_destination, from_source, hello, pages, send_pages};
 
 /// Runs the pre-copy round, in which the guest dirties pages 5 and 6, and returns the source's
 /// actions. The source then waits up to 10 ms for its destination.
 fn waiting(epoch: u32, source: &mut Source, now: u64) -> Vec<SourceAction> {
-    source.step(said(epoch, Message::Accept(Holds::Nothing)), now);
+    source.step(
+        from_destination(epoch, Message::Accept(Holds::Nothing)),
+        now,
+    );
     let ack = |batch| Message::Ack { batch, bytes: 4096 };
     assert_eq!(
-        source.step(said(epoch, ack(0)), now),
+        source.step(from_destination(epoch, ack(0)), now),
         [SourceAction::ReadDirty]
     );
     let mut dirty = PageSet::new(100);
@@ -22,7 +25,7 @@ fn waiting(epoch: u32, source: &mut Source, now: u64) -> Vec<SourceAction> {
     source.step(SourceEvent::Dirty(dirty), now)
 }
 
-fn patient() -> Source {
+fn source_with_preparation() -> Source {
     let mut source = Source::new(Config::PRE_COPY, LAYOUT, 5).unwrap();
     source.wait_for_preparation(10 * MS);
     source.step(SourceEvent::LinkUp { channels: 1 }, 0);
@@ -40,7 +43,7 @@ fn the_guest_is_not_paused_before_the_destination_has_prepared() {
         bytes: 9000,
     };
     for comes in [true, false] {
-        let mut source = patient();
+        let mut source = source_with_preparation();
         let actions = waiting(1, &mut source, MS);
         assert!(
             matches!(actions[..], [SourceAction::Report(_)]),
@@ -50,22 +53,22 @@ fn the_guest_is_not_paused_before_the_destination_has_prepared() {
         assert_eq!(source.step(SourceEvent::Tick, 10 * MS), []);
         // Pages written meanwhile are sent first.
         let actions = match comes {
-            true => source.step(said(1, HAS_PREPARED), 10 * MS),
+            true => source.step(from_destination(1, HAS_PREPARED), 10 * MS),
             false => source.step(SourceEvent::Tick, 11 * MS),
         };
         assert_eq!(actions, again);
-        source.step(said(1, ack.clone()), 12 * MS);
+        source.step(from_destination(1, ack.clone()), 12 * MS);
         let actions = source.step(SourceEvent::Dirty(PageSet::new(100)), 12 * MS);
         assert_eq!(actions[1..], [SourceAction::Pause]);
         // A late or duplicate "prepared" message is ignored.
-        assert_eq!(source.step(said(1, HAS_PREPARED), 12 * MS), []);
+        assert_eq!(source.step(from_destination(1, HAS_PREPARED), 12 * MS), []);
     }
 }
 
 #[test]
 fn ready_destination_migrates_immediately() {
-    let mut source = patient();
-    source.step(said(1, HAS_PREPARED), 0);
+    let mut source = source_with_preparation();
+    source.step(from_destination(1, HAS_PREPARED), 0);
     assert_eq!(waiting(1, &mut source, MS)[1..], [SourceAction::Pause]);
     // The destination prepares again for each connection.
     source.step(SourceEvent::LinkDown, MS);
@@ -88,9 +91,9 @@ fn ready_destination_migrates_immediately() {
 
 #[test]
 fn source_does_not_wait_without_prepare_support() {
-    let mut source = patient();
+    let mut source = source_with_preparation();
     let lacks = Message::Refuse(Refusal::Features(Features::PREPARED_AHEAD));
-    let actions = source.step(said(1, lacks), 0);
+    let actions = source.step(from_destination(1, lacks), 0);
     assert!(
         matches!(actions[..], [SourceAction::Close(_)]),
         "{actions:?}"
@@ -101,9 +104,9 @@ fn source_does_not_wait_without_prepare_support() {
     assert_eq!(waiting(2, &mut source, MS)[1..], [SourceAction::Pause]);
 
     let mut destination = Destination::new(Accepts::new(LAYOUT));
-    destination.step(heard(1, hello(1, 1, Features::default())), 0);
+    destination.step(from_source(1, hello(1, 1, Features::default())), 0);
     assert_eq!(destination.prepared_ahead(), None);
-    destination.step(heard(2, hello(1, 2, Features::PREPARED_AHEAD)), 0);
+    destination.step(from_source(2, hello(1, 2, Features::PREPARED_AHEAD)), 0);
     assert_eq!(destination.prepared_ahead(), Some(HAS_PREPARED));
     destination.step(DestinationEvent::LinkDown, 0);
     assert_eq!(destination.prepared_ahead(), None);

@@ -264,7 +264,7 @@ impl World {
             }
         }
         self.link_changes(&mut add);
-        self.accidents(&mut add);
+        self.inject_faults(&mut add);
         for page in 0..self.truth.len() as u64 {
             if self.budget.writes > 0 && self.runs != [false; 2] {
                 add(format_args!("the guest writes {page}"), &|world| {
@@ -303,7 +303,7 @@ impl World {
         }
     }
 
-    fn accidents(&self, add: &mut impl FnMut(Arguments<'_>, &dyn Fn(&mut Self))) {
+    fn inject_faults(&self, add: &mut impl FnMut(Arguments<'_>, &dyn Fn(&mut Self))) {
         if self.budget.cuts > 0 && self.link {
             add(format_args!("CUT"), &|world| {
                 world.budget.cuts -= 1;

@@ -142,18 +142,18 @@ pub(super) fn set_lapic(vcpu: &VcpuFd, lapic: &LapicRegisters) -> Result<(), Kvm
 
 /// Returns `None` if KVM does not support the MSR.
 fn read_msr(vcpu: &VcpuFd, index: u32) -> Result<Option<u64>, EngineError> {
-    let mut msrs = one(index, 0);
+    let mut msrs = single_msr(index, 0);
     let read = vcpu.get_msrs(&mut msrs).map_err(failed("read an MSR"))?;
     Ok((read == 1).then(|| msrs.as_slice()[0].data))
 }
 
 /// Returns whether KVM accepted the value.
 fn write_msr(vcpu: &VcpuFd, index: u32, value: u64) -> Result<bool, EngineError> {
-    let written = vcpu.set_msrs(&one(index, value));
+    let written = vcpu.set_msrs(&single_msr(index, value));
     Ok(written.map_err(failed("set an MSR"))? == 1)
 }
 
-fn one(index: u32, data: u64) -> Msrs {
+fn single_msr(index: u32, data: u64) -> Msrs {
     let entry = kvm_msr_entry {
         index,
         data,

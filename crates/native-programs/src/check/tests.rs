@@ -53,7 +53,10 @@ fn processor(code: &[u8]) -> Cpu {
 }
 
 /// Checks `program` against a simulated native run that ends with `flags` inverted.
-fn found(program: fn(&mut CodeAssembler) -> Result<(), IcedError>, flags: u64) -> Checks {
+fn check_with_flipped_flags(
+    program: fn(&mut CodeAssembler) -> Result<(), IcedError>,
+    flags: u64,
+) -> Checks {
     let mut a = CodeAssembler::new(64).unwrap();
     program(&mut a).unwrap();
     let length = a.instructions().len() as u64;
@@ -98,21 +101,36 @@ fn only_undefined_flags_may_differ() {
         (0..100).try_for_each(|_| a.mov(ecx, 1))
     };
     let same = [
-        (found(shift, 0), "nothing differs"),
-        (found(shift, AF | OF), "a shift by 2"),
-        (found(by_one, AF), "one by 1"),
-        (found(division, AF | OF), "a division"),
-        (found(long_ago, AF), "a product 100 instructions ago"),
+        (check_with_flipped_flags(shift, 0), "nothing differs"),
+        (check_with_flipped_flags(shift, AF | OF), "a shift by 2"),
+        (check_with_flipped_flags(by_one, AF), "one by 1"),
+        (check_with_flipped_flags(division, AF | OF), "a division"),
+        (
+            check_with_flipped_flags(long_ago, AF),
+            "a product 100 instructions ago",
+        ),
     ];
     for (found, what) in same {
         assert_eq!((found.same, found.different), (1, 0), "{what}: {found:?}");
     }
     let different = [
-        (found(shift, CF), "the bit shifted out"),
-        (found(by_one, OF), "defined after a shift by 1"),
-        (found(by_none, AF), "the sum's, as a shift by 0 leaves it"),
-        (found(division, CF), "set after the division"),
-        (found(long_ago, CF), "the product's overflow"),
+        (check_with_flipped_flags(shift, CF), "the bit shifted out"),
+        (
+            check_with_flipped_flags(by_one, OF),
+            "defined after a shift by 1",
+        ),
+        (
+            check_with_flipped_flags(by_none, AF),
+            "the sum's, as a shift by 0 leaves it",
+        ),
+        (
+            check_with_flipped_flags(division, CF),
+            "set after the division",
+        ),
+        (
+            check_with_flipped_flags(long_ago, CF),
+            "the product's overflow",
+        ),
     ];
     for (found, what) in different {
         assert_eq!((found.same, found.different), (0, 1), "{what}: {found:?}");

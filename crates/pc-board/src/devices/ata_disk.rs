@@ -129,7 +129,7 @@ impl Device for AtaDisk {
     }
 
     fn read(&mut self, at: Place, data: &mut [u8], board: &mut Context<'_>) {
-        as_pio_4(board);
+        use_pio_4_latency(board);
         let (disks, port) = self.channel(at.port());
         // Device 0 responds on behalf of an absent device 1.
         let selected = disks.iter().position(Ata::is_selected).unwrap_or(0);
@@ -139,7 +139,7 @@ impl Device for AtaDisk {
     }
 
     fn write(&mut self, at: Place, data: &[u8], board: &mut Context<'_>) {
-        as_pio_4(board);
+        use_pio_4_latency(board);
         let (disks, port) = self.channel(at.port());
         for disk in disks {
             disk.write(port, data);
@@ -237,7 +237,7 @@ impl HostSide for AtaDisk {
 }
 
 /// Shortens the port latency to approximate PIO mode 4.
-fn as_pio_4(board: &mut Context<'_>) {
+fn use_pio_4_latency(board: &mut Context<'_>) {
     board.set_access_ns(board.access_ns() / 8);
 }
 

@@ -207,7 +207,7 @@ impl Network {
             return;
         }
         if let Some(address) = self.planted_dma.take() {
-            stray(&self.memory, GuestAddress(address));
+            inject_stray_dma(&self.memory, GuestAddress(address));
         }
         let now = board.now();
         self.card.process(&self.memory, &mut self.cable, now);
@@ -331,7 +331,7 @@ impl HostSide for Network {
 }
 
 /// Performs the injected stray DMA. Like real hardware, the NIC ignores faults.
-fn stray(memory: &BusMemory, address: GuestAddress) {
+fn inject_stray_dma(memory: &BusMemory, address: GuestAddress) {
     let _ = memory.write_obj(u32::MAX, address);
     let _ = memory.read_obj::<u32>(address);
 }

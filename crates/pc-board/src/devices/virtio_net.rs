@@ -218,6 +218,7 @@ impl VirtioPci {
         })
     }
 
+    /// Returns the receive buffers that the device holds to their queues, so that it can be saved.
     fn put_back(&mut self) {
         for pair in 0..self.net.active_pairs() {
             if let Some(queue) = self.transport.registers.queue(2 * pair) {

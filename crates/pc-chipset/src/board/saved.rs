@@ -28,7 +28,7 @@ pub struct SavedBoard {
     pci: (u32, Option<u8>),
     slots: Vec<SavedSlot>,
     /// Whether ECAM is enabled. Omitted when false, to keep the earlier encoding.
-    #[serde(default, skip_serializing_if = "is_not_there")]
+    #[serde(default, skip_serializing_if = "is_false")]
     has_ecam: bool,
 }
 
@@ -43,8 +43,8 @@ pub(super) struct SavedSlot {
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
-fn is_not_there(is_there: &bool) -> bool {
-    !is_there
+fn is_false(flag: &bool) -> bool {
+    !flag
 }
 
 /// Why a board cannot be saved or restored.

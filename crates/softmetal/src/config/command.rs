@@ -100,7 +100,7 @@ impl Config {
         let program = Path::new(&self.program.command[0]);
         let in_var_tmp =
             || hidden_in(&["/var/tmp"], here, program).filter(|_| self.has_full_setup());
-        if let Some(dir) = hidden(here, program).or_else(in_var_tmp) {
+        if let Some(dir) = hidden_program_dir(here, program).or_else(in_var_tmp) {
             self.add_share(&dir, ":ro")?;
         }
         if let Some(home) = home
@@ -197,7 +197,7 @@ fn named_path(argument: &str) -> Option<PathBuf> {
 
 /// The directory to share if the guest's own `/tmp` or `/run` would hide `program`. It is the
 /// topmost one below these, because a program may need its whole project.
-pub(crate) fn hidden(here: &Path, program: &Path) -> Option<PathBuf> {
+pub(crate) fn hidden_program_dir(here: &Path, program: &Path) -> Option<PathBuf> {
     hidden_in(&GUEST_MOUNTS, here, program)
 }
 
@@ -320,13 +320,19 @@ mod tests {
     #[test]
     fn program_under_tmp_is_shared() {
         let here = Path::new("/usr");
-        assert_eq!(hidden(here, Path::new("bin/env")), None);
-        assert_eq!(hidden(here, Path::new("env")), None);
+        assert_eq!(hidden_program_dir(here, Path::new("bin/env")), None);
+        assert_eq!(hidden_program_dir(here, Path::new("env")), None);
         let place = tempfile::tempdir_in("/tmp").unwrap();
         let program = place.path().join("debug/deps/test");
         std::fs::create_dir_all(program.parent().unwrap()).unwrap();
         std::fs::write(&program, "").unwrap();
-        assert_eq!(hidden(here, &program).as_deref(), Some(place.path()));
-        assert_eq!(hidden(place.path(), Path::new("debug/deps/test")), None);
+        assert_eq!(
+            hidden_program_dir(here, &program).as_deref(),
+            Some(place.path())
+        );
+        assert_eq!(
+            hidden_program_dir(place.path(), Path::new("debug/deps/test")),
+            None
+        );
     }
 }

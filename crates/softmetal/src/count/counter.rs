@@ -158,7 +158,7 @@ impl Counter {
         }
     }
 
-    fn now(&mut self, engine: &mut DbtEngine) -> Totals {
+    fn current_totals(&mut self, engine: &mut DbtEngine) -> Totals {
         let totals = &mut self.totals;
         (totals.instructions, totals.page_faults) = Default::default();
         for cpu in engine.all_processors() {
@@ -175,7 +175,7 @@ impl Counter {
         let call = usize::try_from(gpr[RAX]).unwrap_or(CALLS);
         match (&self.phase, Sysno::new(call)) {
             (Phase::Preparing, Some(Sysno::execve)) if path(cpu, gpr[RDI]) == self.program.path => {
-                let start = self.now(engine);
+                let start = self.current_totals(engine);
                 self.phase = Phase::Running { start, exit: None };
             }
             (Phase::Preparing | Phase::Ended(_), _) => return,
@@ -183,7 +183,7 @@ impl Counter {
                 self.phase = Phase::Ended(exit.as_ref().unwrap_or(start).since(start));
             }
             (_, Some(Sysno::exit | Sysno::exit_group)) => {
-                let now = self.now(engine);
+                let now = self.current_totals(engine);
                 if let Phase::Running { exit, .. } = &mut self.phase {
                     *exit = Some(now);
                 }
@@ -237,7 +237,7 @@ impl Counter {
             Pass::Test(listing) => listing.start(line),
             Pass::Only | Pass::Warm(_) => return,
         };
-        let now = self.now(engine);
+        let now = self.current_totals(engine);
         if let Some((name, false_ends)) = start {
             self.end_benchmark();
             self.benchmark = Some(Benchmark::new(name, false_ends, now));
@@ -280,7 +280,7 @@ impl Counter {
     }
 
     fn on_clock_read(&mut self, engine: &mut DbtEngine, number: usize) {
-        let now = self.now(engine);
+        let now = self.current_totals(engine);
         let cpu = vcpu(engine, number);
         let mut registers = cpu.registers();
         let gpr = &mut registers.gpr;
@@ -296,7 +296,7 @@ impl Counter {
     }
 
     fn marker(&mut self, engine: &mut DbtEngine, number: usize, request: u32) {
-        let now = self.now(engine);
+        let now = self.current_totals(engine);
         let cpu = vcpu(engine, number);
         let mut registers: Registers = cpu.registers();
         let gpr = &mut registers.gpr;

@@ -17,7 +17,7 @@ use super::counter::END_PROCESS;
 use super::listing::Listing;
 use super::results::Setting;
 use super::warm_up::{self, FirstCalls};
-use crate::config::{Config, ConsoleArg, EngineArg, StreamsArg, hidden, text};
+use crate::config::{Config, ConsoleArg, EngineArg, StreamsArg, hidden_program_dir, text};
 use crate::payload;
 
 /// One run of the program. Criterion's benchmarks need up to three.
@@ -139,7 +139,7 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     let mut preparation = PREPARATION.to_owned();
     // Sorted, so that no mount hides a nested one.
     let mut dirs = vec![here.clone(), program.dir.clone()];
-    dirs.extend(hidden(&here, Path::new(&program.path)));
+    dirs.extend(hidden_program_dir(&here, Path::new(&program.path)));
     dirs.sort();
     dirs.dedup_by(|inner, outer| inner.starts_with(outer));
     for dir in dirs.iter().filter(|dir| dir.parent().is_some()) {

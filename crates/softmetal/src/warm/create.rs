@@ -72,18 +72,22 @@ pub(super) fn check_space(dir: &Path) -> io::Result<()> {
 }
 
 /// A lock with which parallel runs share one boot. It only saves time: publishing is atomic.
-pub(super) struct Turn {
+pub(super) struct BootLock {
     path: PathBuf,
     _file: File,
 }
 
-impl Drop for Turn {
+impl Drop for BootLock {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
 }
 
-pub(super) fn await_turn(cache: &PrivateCache, name: &str, config: &Config) -> io::Result<Turn> {
+pub(super) fn acquire_boot_lock(
+    cache: &PrivateCache,
+    name: &str,
+    config: &Config,
+) -> io::Result<BootLock> {
     let path = cache.dir().join(format!("{UNPUBLISHED}{name}.lock"));
     let (file, started) = (File::create(&path)?, Instant::now());
     let limit = WAIT_SECONDS_MAX.min(config.program.timeout.unwrap_or(u64::MAX));
@@ -93,7 +97,7 @@ pub(super) fn await_turn(cache: &PrivateCache, name: &str, config: &Config) -> i
     {
         thread::sleep(SLICE);
     }
-    Ok(Turn { path, _file: file })
+    Ok(BootLock { path, _file: file })
 }
 
 /// Writes the snapshot with the key `name` to `file`.

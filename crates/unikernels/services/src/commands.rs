@@ -3,7 +3,7 @@
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use crate::introduction::Introduction;
+use crate::introduction::ClientIdentity;
 use crate::kv::Over;
 use crate::reply::Replies;
 use crate::resp::{Parsed, Request};
@@ -14,7 +14,7 @@ use crate::{server, values};
 /// A client's settings and transaction state.
 #[derive(Debug, Default)]
 pub(crate) struct Client {
-    introduction: Introduction,
+    introduction: ClientIdentity,
     database: usize,
     /// The transaction opened by MULTI, if any.
     transaction: Option<Transaction>,
@@ -128,7 +128,7 @@ impl Client {
     }
 
     /// Makes the open transaction fail, because one of its requests was rejected unparsed.
-    pub(crate) fn spoil(&mut self) {
+    pub(crate) fn fail_transaction(&mut self) {
         if let Some(transaction) = &mut self.transaction {
             transaction.is_spoiled = true;
         }
@@ -151,7 +151,7 @@ impl Client {
             Some((name, least, most)) if (*least..=*most).contains(&request.len()) => *name,
             _ => {
                 refuse(name, known.is_some(), &mut replies);
-                self.spoil();
+                self.fail_transaction();
                 return Ok(());
             }
         };
@@ -184,7 +184,7 @@ impl Client {
             }
             (_, Some(transaction)) => {
                 let requests = &mut transaction.requests;
-                if store.may_take(2 * raw.len()) && requests.try_reserve(raw.len()).is_ok() {
+                if store.charge_budget(2 * raw.len()) && requests.try_reserve(raw.len()).is_ok() {
                     requests.extend(raw);
                     transaction.count += 1;
                     replies.word("QUEUED");
@@ -234,7 +234,7 @@ impl Client {
     ) {
         store.select(self.database);
         if command == b"hello" {
-            return self.introduction.greet(store, request, output);
+            return self.introduction.handle_hello(store, request, output);
         }
         let mut replies = Replies::new(output, self.introduction.is_resp3);
         match command {
@@ -275,7 +275,7 @@ impl Client {
             return true;
         }
         let bytes = key.len() + 4 * size_of::<Watched>();
-        if !store.may_take(bytes) || self.watched.try_reserve(1).is_err() {
+        if !store.charge_budget(bytes) || self.watched.try_reserve(1).is_err() {
             return false;
         }
         let fingerprint = store.fingerprint(database, key);

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_name_files() {
+    fn request_paths_map_to_file_names() {
         for (path, name) in [
             ("/", "index.html"),
             ("/a/b.css?v=3", "a/b.css"),

@@ -9,15 +9,20 @@ use crate::store::Store;
 
 /// A client's name, ID and protocol version.
 #[derive(Debug, Default)]
-pub(crate) struct Introduction {
+pub(crate) struct ClientIdentity {
     pub(crate) is_resp3: bool,
     id: Option<i64>,
     name: Vec<u8>,
 }
 
-impl Introduction {
+impl ClientIdentity {
     /// Handles HELLO, with which a client selects the protocol version.
-    pub(crate) fn greet(&mut self, store: &mut Store, request: &Request<'_>, output: &mut Vec<u8>) {
+    pub(crate) fn handle_hello(
+        &mut self,
+        store: &mut Store,
+        request: &Request<'_>,
+        output: &mut Vec<u8>,
+    ) {
         let mut arguments = request.arguments().skip(1);
         let mut replies = Replies::new(output, self.is_resp3);
         match arguments.next() {

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 
 use crate::commands::Client;
 use crate::resp::{Parsed, ProtocolError, Request, unquoted};
-use crate::skip::{Skip, Why};
+use crate::skip::{Skip, SkipReason};
 pub use crate::store::Store;
 use crate::store::allocate;
 use crate::text::append;
@@ -101,27 +101,27 @@ impl Session {
             match self.step(&mut at, store, output)? {
                 Step::Done => {}
                 Step::Needs(length) => {
-                    self.forget(at);
+                    self.consume_input(at);
                     if self.resize(length, store) {
                         return Ok(Next::Read);
                     }
                     // Out of memory: discard the request, including its buffered part.
-                    self.skip = Some(Skip::new(Why::Memory));
+                    self.skip = Some(Skip::new(SkipReason::Memory));
                     at = 0;
                 }
                 Step::Stops(next) => break next,
             }
         };
-        self.forget(at);
+        self.consume_input(at);
         Ok(next)
     }
 
     /// Refuses the request that waits for memory.
     pub fn refuse(&mut self, output: &mut Vec<u8>) {
         if let Ok(Parsed::Whole(_, length)) = Request::parse(&self.input[..self.end]) {
-            self.client.spoil();
-            output.extend(Why::Memory.error());
-            self.forget(length);
+            self.client.fail_transaction();
+            output.extend(SkipReason::Memory.error());
+            self.consume_input(length);
         }
     }
 
@@ -141,7 +141,7 @@ impl Session {
             }
             output.extend(skip.why.error());
             self.skip = None;
-            self.client.spoil();
+            self.client.fail_transaction();
             return Ok(Step::Done);
         }
         let (request, length) = match Request::parse(input) {
@@ -149,7 +149,7 @@ impl Session {
             Ok(Parsed::Whole(request, length)) => (request, length),
             // An oversized request may still be well-formed.
             Err(ProtocolError::Length) if input.first() == Some(&b'*') => {
-                self.skip = Some(Skip::new(Why::TooLong));
+                self.skip = Some(Skip::new(SkipReason::TooLong));
                 return Ok(Step::Done);
             }
             Err(error) => return Err(refuse(error, output)),
@@ -173,7 +173,7 @@ impl Session {
     }
 
     /// Removes `count` processed bytes from the input buffer.
-    fn forget(&mut self, count: usize) {
+    fn consume_input(&mut self, count: usize) {
         self.input.copy_within(count..self.end, 0);
         self.end -= count;
     }
@@ -202,7 +202,7 @@ impl Session {
         if length == self.input.len() || length < self.input.len() && length > INPUT {
             return true;
         }
-        let input = store.may_take(length).then(|| allocate(length));
+        let input = store.charge_budget(length).then(|| allocate(length));
         let Some(mut input) = input.flatten() else {
             return needed <= self.input.len();
         };
@@ -221,7 +221,7 @@ enum Step {
     Stops(Next),
 }
 
-impl Why {
+impl SkipReason {
     fn error(self) -> &'static [u8] {
         match self {
             Self::TooLong => b"-ERR a key or a value may have 1048576 bytes at most\r\n",
@@ -237,9 +237,9 @@ fn make_room(output: &mut Vec<u8>, needed: usize, store: &mut Store) -> bool {
     }
     let least = output.len() + needed;
     let sizes = [least.max(2 * output.capacity()).max(ANSWERS), least];
-    sizes
-        .into_iter()
-        .any(|size| store.may_take(size) && output.try_reserve_exact(size - output.len()).is_ok())
+    sizes.into_iter().any(|size| {
+        store.charge_budget(size) && output.try_reserve_exact(size - output.len()).is_ok()
+    })
 }
 
 fn refuse(error: ProtocolError, output: &mut Vec<u8>) -> Over {

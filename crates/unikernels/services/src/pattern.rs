@@ -15,7 +15,7 @@ pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
         if next.is_none() && rest.is_empty() {
             return true;
         }
-        if let Some(after) = next.and_then(|byte| one(rest, *byte)) {
+        if let Some(after) = next.and_then(|byte| match_element(rest, *byte)) {
             rest = after;
             at += 1;
             continue;
@@ -32,7 +32,7 @@ pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
 }
 
 /// Matches the pattern's first element against `byte`, and returns the rest of the pattern.
-fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+fn match_element(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [b'?', rest @ ..] => Some(rest),
         [b'[', b'^', set @ ..] => match class(set, byte) {

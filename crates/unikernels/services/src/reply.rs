@@ -63,7 +63,7 @@ impl<'a> Replies<'a> {
     }
 
     /// Discards the replies since `mark`.
-    pub(crate) fn take_back(&mut self, mark: usize) {
+    pub(crate) fn discard_since(&mut self, mark: usize) {
         self.output.truncate(mark);
     }
 

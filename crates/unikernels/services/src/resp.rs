@@ -72,8 +72,8 @@ impl<'a> Request<'a> {
         let begins = at;
         for _ in 0..count {
             match string(input, at)? {
-                Found::Whole(_, end) => at = end,
-                Found::Part(length) => return Ok(Parsed::Part(length)),
+                ParsedString::Whole(_, end) => at = end,
+                ParsedString::Part(length) => return Ok(Parsed::Part(length)),
             }
         }
         let request = Self {
@@ -123,7 +123,7 @@ impl<'a> Request<'a> {
     pub fn arguments(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let Self { kind, count, body } = *self;
         let strings = (0..count).scan(0, move |at, _| {
-            let Ok(Found::Whole(string, end)) = string(body, *at) else {
+            let Ok(ParsedString::Whole(string, end)) = string(body, *at) else {
                 return None;
             };
             *at = end;
@@ -223,7 +223,7 @@ fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     words.filter(|word| !word.is_empty())
 }
 
-enum Found<'a> {
+enum ParsedString<'a> {
     /// A complete string, and its end offset.
     Whole(&'a [u8], usize),
     /// An incomplete string, and a lower bound for its end offset.
@@ -231,19 +231,19 @@ enum Found<'a> {
 }
 
 /// Parses a bulk string such as `$3\r\nGET\r\n` at offset `at`.
-fn string(input: &[u8], at: usize) -> Result<Found<'_>, ProtocolError> {
+fn string(input: &[u8], at: usize) -> Result<ParsedString<'_>, ProtocolError> {
     match input.get(at) {
-        None => return Ok(Found::Part(at + 1)),
+        None => return Ok(ParsedString::Part(at + 1)),
         Some(b'$') => {}
         Some(&byte) => return Err(ProtocolError::Byte(byte)),
     }
     let Some((length, at)) = number(input, at + 1, STRING_MAX)? else {
-        return Ok(Found::Part(input.len() + 1));
+        return Ok(ParsedString::Part(input.len() + 1));
     };
     let end = at + length;
     match input.get(end..end + 2) {
-        None => Ok(Found::Part(end + 2)),
-        Some(b"\r\n") => Ok(Found::Whole(&input[at..end], end + 2)),
+        None => Ok(ParsedString::Part(end + 2)),
+        Some(b"\r\n") => Ok(ParsedString::Whole(&input[at..end], end + 2)),
         Some(other) => Err(ProtocolError::Byte(other[0])),
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn answer(
             }
             replies.ok();
         }
-        b"info" => inform(store, replies),
+        b"info" => handle_info(store, replies),
         b"type" => match argument.is_some_and(|key| store.get(key).is_some()) {
             true => replies.word("string"),
             false => replies.word("none"),
@@ -54,7 +54,7 @@ pub(crate) fn answer(
     }
 }
 
-fn inform(store: &mut Store, replies: &mut Replies<'_>) {
+fn handle_info(store: &mut Store, replies: &mut Replies<'_>) {
     let mut text = Vec::new();
     let room = store.room();
     append(

@@ -5,7 +5,7 @@ use crate::resp::{ARGUMENTS_MAX, ProtocolError, number};
 /// Parser state within the request being discarded.
 #[derive(Debug)]
 pub(crate) struct Skip {
-    pub(crate) why: Why,
+    pub(crate) why: SkipReason,
     /// Bulk strings still to come; `None` until the array header is parsed.
     strings: Option<usize>,
     /// Remaining bytes of the current string, including CRLF.
@@ -14,7 +14,7 @@ pub(crate) struct Skip {
 
 /// Why a request is discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum SkipReason {
     /// One of its strings exceeds the maximum length.
     TooLong,
     /// There is not enough memory for the request now.
@@ -22,7 +22,7 @@ pub(crate) enum Why {
 }
 
 impl Skip {
-    pub(crate) fn new(why: Why) -> Self {
+    pub(crate) fn new(why: SkipReason) -> Self {
         Self {
             why,
             strings: None,
@@ -82,7 +82,7 @@ mod tests {
         input.extend(b"*1\r\n");
         for size in 1..=input.len() {
             let (mut skip, mut waiting, mut passed, mut is_over) =
-                (Skip::new(Why::TooLong), 0, 0, false);
+                (Skip::new(SkipReason::TooLong), 0, 0, false);
             while !is_over {
                 waiting = (waiting + size).min(input.len() - passed);
                 let (count, ends) = skip.pass(&input[passed..passed + waiting]).unwrap();
@@ -90,7 +90,7 @@ mod tests {
             }
             assert_eq!(passed, request.len(), "{size}");
         }
-        let wrong = Skip::new(Why::Memory).pass(b"*1\r\n$999999999\r\n");
+        let wrong = Skip::new(SkipReason::Memory).pass(b"*1\r\n$999999999\r\n");
         assert_eq!(wrong, Err(ProtocolError::Length));
     }
 }

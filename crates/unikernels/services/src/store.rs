@@ -40,7 +40,7 @@ pub(crate) struct Value {
 }
 
 /// A key's previous value, if any.
-type Before = Option<Value>;
+type PreviousValue = Option<Value>;
 
 /// When a value expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -203,7 +203,7 @@ impl Store {
     }
 
     /// Sets a key's expiry time. Returns `false` if the key is absent.
-    pub(crate) fn keep_until(&mut self, key: &[u8], until: u64) -> bool {
+    pub(crate) fn set_expiry(&mut self, key: &[u8], until: u64) -> bool {
         let is_there = self.find(key).is_some();
         if is_there && let Some(value) = self.values_mut().get_mut(key) {
             value.until = until;
@@ -229,8 +229,8 @@ impl Store {
         count: usize,
         pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>,
     ) -> bool {
-        let mut done: Vec<(&[u8], Before)> = Vec::new();
-        if !self.may_take(count * size_of::<(&[u8], Before)>())
+        let mut done: Vec<(&[u8], PreviousValue)> = Vec::new();
+        if !self.charge_budget(count * size_of::<(&[u8], PreviousValue)>())
             || done.try_reserve_exact(count).is_err()
         {
             return false;
@@ -238,7 +238,7 @@ impl Store {
         for (key, value) in pairs {
             let Some(before) = self.replace(key, value, Until::At(NEVER)) else {
                 while let Some((key, before)) = done.pop() {
-                    self.put_back(key, before);
+                    self.restore_value(key, before);
                 }
                 return false;
             };
@@ -248,7 +248,7 @@ impl Store {
     }
 
     /// Undoes [`replace`](Self::replace).
-    fn put_back(&mut self, key: &[u8], before: Before) {
+    fn restore_value(&mut self, key: &[u8], before: PreviousValue) {
         let Some(before) = before else {
             self.remove(key);
             return;
@@ -260,7 +260,7 @@ impl Store {
     }
 
     /// Sets a key and returns its previous value, or `None` if there is no room.
-    fn replace(&mut self, key: &[u8], value: &[u8], until: Until) -> Option<Before> {
+    fn replace(&mut self, key: &[u8], value: &[u8], until: Until) -> Option<PreviousValue> {
         let old = self.values().get(key);
         let until = match (until, old) {
             (Until::At(until), _) => until,
@@ -271,7 +271,7 @@ impl Store {
             Some(old) => self.used - room(&old.bytes) + room(value),
             None => self.used + size(key, value),
         };
-        if used > self.limit || !self.may_take(room(key) + room(value) + self.growth()) {
+        if used > self.limit || !self.charge_budget(room(key) + room(value) + self.growth()) {
             return None;
         }
         // Allocation can fail below the limit, because of fragmentation.
@@ -299,7 +299,7 @@ impl Store {
     }
 
     /// Deducts `bytes` from this call's allocation budget; `false` if it is insufficient.
-    pub(crate) fn may_take(&mut self, bytes: usize) -> bool {
+    pub(crate) fn charge_budget(&mut self, bytes: usize) -> bool {
         let left = self.spare.checked_sub(bytes);
         self.spare = left.unwrap_or(self.spare);
         left.is_some()

@@ -31,10 +31,10 @@ pub(crate) fn answer(
             let unit = if command == b"setex" { 1000 } else { 1 };
             let value = arguments.next().unwrap_or_default();
             let length = request.arguments().nth(2).unwrap_or_default();
-            match end(store, length, unit) {
+            match expiry_time(store, length, unit) {
                 Ok(until) if store.set(key, value, Until::At(until)) => replies.ok(),
                 Ok(_) => replies.full(),
-                Err(error) => error.say(command, replies),
+                Err(error) => error.write_reply(command, replies),
             }
         }
         b"getset" => exchange(store, key, value, stays, replies),
@@ -51,7 +51,7 @@ pub(crate) fn answer(
                 new
             });
             match new {
-                Some(new) if store.may_take(length) && store.set(key, &new, Until::Kept) => {
+                Some(new) if store.charge_budget(length) && store.set(key, &new, Until::Kept) => {
                     replies.count(new.len());
                 }
                 _ => replies.full(),
@@ -88,7 +88,7 @@ pub(crate) fn answer(
         b"expire" | b"pexpire" => expire(command, store, key, value, replies),
         b"persist" => {
             let expires = store.until(key).is_some_and(|until| until != NEVER);
-            replies.number(i64::from(expires && store.keep_until(key, NEVER)));
+            replies.number(i64::from(expires && store.set_expiry(key, NEVER)));
         }
         b"ttl" | b"pttl" => replies.number(time_left(command, store, key)),
         _ => return false,
@@ -101,7 +101,7 @@ fn exchange(store: &mut Store, key: &[u8], new: &[u8], until: Until, replies: &m
     let before = replies.mark();
     replies.string(store.get(key));
     if !store.set(key, new, until) {
-        replies.take_back(before);
+        replies.discard_since(before);
         replies.full();
     }
 }
@@ -125,7 +125,7 @@ fn set<'a>(
 ) {
     let options = match Options::read(store, options) {
         Ok(options) => options,
-        Err(error) => return error.say(b"set", replies),
+        Err(error) => return error.write_reply(b"set", replies),
     };
     let (is_there, until) = (
         store.get(key).is_some(),
@@ -141,7 +141,10 @@ fn set<'a>(
 }
 
 impl Options {
-    fn read<'a>(store: &Store, mut words: impl Iterator<Item = &'a [u8]>) -> Result<Self, Wrong> {
+    fn read<'a>(
+        store: &Store,
+        mut words: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<Self, ExpiryError> {
         let mut options = Self::default();
         while let Some(word) = words.next() {
             let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
@@ -153,13 +156,13 @@ impl Options {
             } else if is(b"keepttl") && may_end {
                 options.until = Some(Until::Kept);
             } else if (is(b"ex") || is(b"px")) && may_end {
-                let length = words.next().ok_or(Wrong::Syntax)?;
-                let until = end(store, length, if is(b"ex") { 1000 } else { 1 })?;
+                let length = words.next().ok_or(ExpiryError::Syntax)?;
+                let until = expiry_time(store, length, if is(b"ex") { 1000 } else { 1 })?;
                 options.until = Some(Until::At(until));
             } else if is(b"exat") || is(b"pxat") {
-                return Err(Wrong::NoCalendar);
+                return Err(ExpiryError::NoCalendar);
             } else {
-                return Err(Wrong::Syntax);
+                return Err(ExpiryError::Syntax);
             }
         }
         Ok(options)
@@ -167,7 +170,7 @@ impl Options {
 }
 
 /// Why a requested expiry time cannot be set.
-enum Wrong {
+enum ExpiryError {
     Syntax,
     Number,
     Time,
@@ -175,8 +178,8 @@ enum Wrong {
     NoCalendar,
 }
 
-impl Wrong {
-    fn say(&self, command: &[u8], replies: &mut Replies<'_>) {
+impl ExpiryError {
+    fn write_reply(&self, command: &[u8], replies: &mut Replies<'_>) {
         let text = match self {
             Self::Syntax => "ERR syntax error",
             Self::Number => "ERR value is not an integer or out of range",
@@ -195,22 +198,26 @@ impl Wrong {
 }
 
 /// The expiry time for a TTL of `length` times `unit` milliseconds.
-fn end(store: &Store, length: &[u8], unit: u64) -> Result<u64, Wrong> {
-    let now = store.time().ok_or(Wrong::NoClock)?;
-    let length = integer(length).ok_or(Wrong::Number)?;
+fn expiry_time(store: &Store, length: &[u8], unit: u64) -> Result<u64, ExpiryError> {
+    let now = store.time().ok_or(ExpiryError::NoClock)?;
+    let length = integer(length).ok_or(ExpiryError::Number)?;
     let length = u64::try_from(length).ok().filter(|length| *length > 0);
     let length = length.and_then(|length| length.checked_mul(unit));
     let until = length.and_then(|length| now.checked_add(length));
-    until.filter(|until| *until != NEVER).ok_or(Wrong::Time)
+    until
+        .filter(|until| *until != NEVER)
+        .ok_or(ExpiryError::Time)
 }
 
 /// EXPIRE and PEXPIRE. A time that has passed removes the key.
 fn expire(command: &[u8], store: &mut Store, key: &[u8], length: &[u8], replies: &mut Replies<'_>) {
     let unit = if command == b"expire" { 1000 } else { 1 };
-    let done = match end(store, length, unit) {
-        Ok(until) => store.keep_until(key, until),
-        Err(Wrong::Time) if integer(length).is_some_and(|length| length <= 0) => store.remove(key),
-        Err(error) => return error.say(command, replies),
+    let done = match expiry_time(store, length, unit) {
+        Ok(until) => store.set_expiry(key, until),
+        Err(ExpiryError::Time) if integer(length).is_some_and(|length| length <= 0) => {
+            store.remove(key)
+        }
+        Err(error) => return error.write_reply(command, replies),
     };
     replies.number(i64::from(done));
 }

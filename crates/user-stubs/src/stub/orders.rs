@@ -2,7 +2,7 @@
 
 use super::Stub;
 use crate::StubError;
-use crate::commands::{Order, is_free, protection};
+use crate::commands::{Command, is_free, protection};
 use crate::context::Rights;
 use crate::layout::{ORDERS_MAX, PAGE, REACH, WINDOW, WORDS};
 use crate::process::hides_cpuid;
@@ -55,7 +55,7 @@ impl Stub {
         assert!(file < self.files, "there is no file {file}");
         assert!(offset.is_multiple_of(PAGE), "an offset of whole pages");
         let from = Some(from);
-        self.order(Order { at, length, from })
+        self.order(Command { at, length, from })
     }
 
     /// Unmaps `length` bytes at `at`, before guest code runs again.
@@ -69,7 +69,7 @@ impl Stub {
     /// Like [`map`](Self::map).
     pub fn unmap(&mut self, at: u64, length: u64) -> Result<(), StubError> {
         let from = None;
-        self.order(Order { at, length, from })
+        self.order(Command { at, length, from })
     }
 
     /// Sets whether CPUID stops guest code, which is the default, or returns the host's features.
@@ -93,7 +93,7 @@ impl Stub {
         self.control.publish(words);
     }
 
-    fn order(&mut self, mut order: Order) -> Result<(), StubError> {
+    fn order(&mut self, mut order: Command) -> Result<(), StubError> {
         let is_whole = (order.at | order.length).is_multiple_of(PAGE) && order.length > 0;
         assert!(is_whole, "a mapping has whole pages");
         assert!(
@@ -108,7 +108,7 @@ impl Stub {
             if !last.is_some_and(|last| last.extend(&part)) {
                 // Two slots are reserved for the CPUID and RDTSC trap commands.
                 if self.orders.len() == ORDERS_MAX - 2 {
-                    self.obey()?;
+                    self.run_commands()?;
                 }
                 self.orders.push(part);
             }

@@ -41,7 +41,7 @@ const SECRET: u64 = 9;
 const WANTED: u64 = 0x60_0000;
 
 /// Creates a program that jumps to RBP and, if that returns, copies the secret page to its own.
-fn thief() -> Option<Test> {
+fn hostile_program() -> Option<Test> {
     let test = Test::new(steal())?;
     test.memory.write_all_at(&[0x77], SECRET * PAGE).unwrap();
     Some(test)
@@ -60,7 +60,7 @@ fn ask(test: &mut Test, call: i64, from: u64) {
 
 /// Runs the program to its end, skipping its system calls as if they had succeeded. Returns whether
 /// it obtained the secret.
-fn robbed(test: &mut Test) -> bool {
+fn obtains_secret(test: &mut Test) -> bool {
     test.stub.grace = Duration::from_millis(300);
     for _ in 0..4 {
         match test
@@ -86,12 +86,12 @@ fn program_cannot_use_stub_syscall_sites() {
     let places = all.iter().flat_map(|&site| [site - 2, site]);
     for place in places {
         for call in [libc::SYS_mmap, libc::SYS_open, libc::SYS_clone] {
-            let Some(mut test) = thief() else {
+            let Some(mut test) = hostile_program() else {
                 return;
             };
             ask(&mut test, call, place);
             test.context.gpr[4] = DATA + 0x800;
-            assert!(!robbed(&mut test), "call {call} from {place:#x}");
+            assert!(!obtains_secret(&mut test), "call {call} from {place:#x}");
         }
     }
 }
@@ -110,7 +110,7 @@ fn program_cannot_disable_traps() {
         (libc::SYS_prctl, libc::PR_SET_TSC as u64, enable),
         (libc::SYS_prctl, libc::PR_GET_TSC as u64, DATA),
     ] {
-        let Some(mut test) = thief() else {
+        let Some(mut test) = hostile_program() else {
             return;
         };
         test.context.fs_base = 0x1234;
@@ -124,7 +124,7 @@ fn program_cannot_disable_traps() {
 
 #[test]
 fn forged_mmap_kills_stub() {
-    let Some(mut test) = thief() else {
+    let Some(mut test) = hostile_program() else {
         return;
     };
     ask(&mut test, libc::SYS_mmap, sites().ordered - 2);
@@ -135,7 +135,7 @@ fn forged_mmap_kills_stub() {
 
 #[test]
 fn stub_commands_cannot_be_replayed() {
-    let Some(mut test) = thief() else {
+    let Some(mut test) = hostile_program() else {
         return;
     };
     test.context.rip = CODE + 16;
@@ -149,7 +149,7 @@ fn stub_commands_cannot_be_replayed() {
     test.stub.unmap(WANTED, PAGE).unwrap();
     // Repeats the same call, with RBX at each command.
     for order in 0..4 {
-        let Some(mut again) = thief() else {
+        let Some(mut again) = hostile_program() else {
             return;
         };
         again
@@ -165,7 +165,7 @@ fn stub_commands_cannot_be_replayed() {
         again.context.gpr[10] = populated.unsigned_abs().into();
         again.context.gpr[3] = WINDOW + ORDERS + order * 64;
         again.context.rip = CODE;
-        assert!(!robbed(&mut again), "order {order}");
+        assert!(!obtains_secret(&mut again), "order {order}");
     }
 }
 
@@ -229,11 +229,11 @@ fn feigned_stop(test: &mut Test) {
 #[test]
 fn faked_stop_grants_no_access() {
     // The program imitates the stub's stop call, which really does stop it.
-    let Some(mut test) = thief() else {
+    let Some(mut test) = hostile_program() else {
         return;
     };
     feigned_stop(&mut test);
-    assert!(!robbed(&mut test));
+    assert!(!obtains_secret(&mut test));
 }
 
 #[test]

@@ -19,8 +19,7 @@ impl Apt {
     /// Returns one directory for each group of packages, named after the group's first package.
     pub(super) fn unpack_groups(&self, groups: &[Vec<Record<'_>>]) -> Result<Vec<PathBuf>> {
         let (mut directories, mut missing) = (Vec::new(), Vec::new());
-        // Omit the checksums from the log if there are many: a package may have a hundred
-        // dependencies.
+        // List checksums only for a single group: a package may have a hundred dependencies.
         let lists_checksums = groups.len() == 1;
         for group in groups {
             let directory = self.directory_of(group)?;

@@ -88,15 +88,15 @@ impl Faults {
     /// Like [`place`](Self::place), with one page of zeros. Returns whether it was missing.
     pub(in crate::linux) fn place_zero(&self, page: u64) -> io::Result<bool> {
         // SAFETY: one registered page, which no thread has seen yet, or which is not changed.
-        Ok(unsafe { self.fd.zero(self.one(page)) }?)
+        Ok(unsafe { self.fd.zero(self.host_range(page)) }?)
     }
 
     /// Wakes the threads that wait for the page.
     pub(in crate::linux) fn wake(&self, page: u64) -> io::Result<()> {
-        Ok(self.fd.wake(self.one(page))?)
+        Ok(self.fd.wake(self.host_range(page))?)
     }
 
-    fn one(&self, page: u64) -> Pages {
+    fn host_range(&self, page: u64) -> Pages {
         let (region, offset, _) = self.ram.place(page);
         Pages {
             start: region.address(offset),

@@ -104,7 +104,7 @@ impl Sectors for Medium {
 
     fn read(&mut self, lba: u64, data: &mut [u8; SECTOR]) -> bool {
         let read = self.image.read(lba, data);
-        self.succeeds(read)
+        self.record_result(read)
     }
 
     fn write(&mut self, lba: u64, data: &[u8; SECTOR]) -> bool {
@@ -112,17 +112,17 @@ impl Sectors for Medium {
         if let (Some(sectors), Ok(())) = (&mut self.written, &written) {
             sectors.insert(lba);
         }
-        self.succeeds(written)
+        self.record_result(written)
     }
 
     fn flush(&mut self) -> bool {
         let flushed = self.image.flush();
-        self.succeeds(flushed)
+        self.record_result(flushed)
     }
 }
 
 impl Medium {
-    fn succeeds(&mut self, result: io::Result<()>) -> bool {
+    fn record_result(&mut self, result: io::Result<()>) -> bool {
         result.map_err(|error| self.error = Some(error)).is_ok()
     }
 }

@@ -69,7 +69,7 @@ const RESERVE: usize = 256 << 10;
 /// Capacity in bytes that a connection's reply buffer may retain.
 const OUTPUT_KEPT: usize = 16 << 10;
 /// Milliseconds that a request waits for memory before it is refused.
-const PATIENCE: u32 = 5_000;
+const MEMORY_WAIT_MS: u32 = 5_000;
 
 fn serve(mut stream: TcpStream, store: &Mutex<Store>) -> Result<(), net::Error> {
     let mut session = Session::new();
@@ -110,7 +110,7 @@ fn answer(
             Err(over) => return Ok(Err(over)),
             Ok(Next::Read) => return Ok(Ok(())),
             Ok(Next::Continue) => waited = 0,
-            Ok(Next::Wait) if waited < PATIENCE => {
+            Ok(Next::Wait) if waited < MEMORY_WAIT_MS => {
                 waited += 1;
                 thread::sleep(Duration::from_millis(1));
             }

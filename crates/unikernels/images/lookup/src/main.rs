@@ -1,5 +1,4 @@
-//! Looks up files in the shfs volume on the first disk. The command line gives the number of
-//! lookups and the names.
+//! Looks up the files named on the command line in the shfs volume on the first disk.
 #![no_std]
 #![no_main]
 

@@ -152,7 +152,7 @@ fn send_file(
     let mut stream = &client.stream;
     if let Some(contents) = &file.contents {
         request.answer(output, Status::Ok, file.length, &file.tag);
-        if output.len() + contents.len() <= TOGETHER {
+        if output.len() + contents.len() <= BATCH_BYTES {
             output.extend(contents);
             return Ok(());
         }
@@ -200,4 +200,4 @@ const RESERVE: usize = 768 << 10;
 /// The size of the request buffer in bytes.
 const READ: usize = 2048;
 /// Size in bytes of a batch of responses.
-const TOGETHER: usize = 8 << 10;
+const BATCH_BYTES: usize = 8 << 10;
