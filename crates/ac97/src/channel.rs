@@ -19,9 +19,9 @@ pub(crate) struct Channel {
     left: u16,
     address: u32,
     interrupts: bool,
-    /// Whether it must still read the descriptor of its next buffer.
+    /// Whether the engine must still fetch the descriptor of its next buffer.
     is_between: bool,
-    /// When it started, and the number of frames since then. `None` if it has not started yet.
+    /// When the engine started, or `None` if it has not. `frames` counts the frames since then.
     since: Option<u64>,
     frames: u64,
 }
@@ -30,7 +30,7 @@ pub(crate) struct Channel {
 pub(crate) struct Piece {
     pub(crate) address: GuestAddress,
     pub(crate) samples: u16,
-    /// When the first of them is due.
+    /// When the first sample is due.
     pub(crate) at: u64,
     /// Whether the engine continued without a pause.
     pub(crate) continues: bool,
@@ -72,7 +72,7 @@ impl Channel {
         wants(BUFFER_DONE, ON_BUFFER) || wants(LAST_DONE, ON_LAST) || wants(FAILED, ON_FAILURE)
     }
 
-    /// Returns its registers in order.
+    /// Returns the engine's registers in address order.
     pub(crate) fn registers(&self) -> [u8; 16] {
         let [a, b, c, d] = self.list.to_le_bytes();
         let [status, _] = self.status.to_le_bytes();
@@ -98,7 +98,7 @@ impl Channel {
         ]
     }
 
-    /// Writes one byte of its registers.
+    /// Writes one byte of the engine's registers.
     pub(crate) fn write(&mut self, offset: u64, byte: u8) {
         match offset {
             0..=3 => {

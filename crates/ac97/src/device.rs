@@ -18,7 +18,7 @@ pub struct Ac97 {
     played: Option<Vec<Played>>,
 }
 
-/// The part that belongs to a saved state.
+/// The part of the controller that is included in a saved state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Core {
@@ -39,7 +39,7 @@ impl Default for Ac97 {
 }
 
 impl Ac97 {
-    /// Vendor and device of its PCI function.
+    /// The PCI vendor and device IDs.
     pub const PCI_ID: (u16, u16) = (0x8086, 0x2415);
     /// Number of ports of the codec, base address register 0.
     pub const MIXER_PORTS: u64 = 256;
@@ -242,7 +242,7 @@ const CODEC: u64 = 0x80;
 // The controller's global registers: 13.2.8 to 13.2.10.
 const CONTROL: u64 = 0x2c;
 const STATUS: u64 = 0x30;
-/// The status byte with that bit.
+/// The offset of the global status byte that contains the timeout bit.
 const TIMED_OUT: u64 = 0x31;
 const SEMAPHORE: u64 = 0x34;
 const INTERRUPTS: u32 = 1 << 0 | 1 << 4 | 1 << 5;

@@ -14,7 +14,7 @@ impl Mixer {
         Self { values }
     }
 
-    /// Returns whether the number of registers and their values are valid.
+    /// Returns whether a restored mixer has the right number of registers, with valid values.
     pub(crate) fn is_sound(&self) -> bool {
         let mut all = self.values.iter().zip(REGISTERS);
         self.values.len() == REGISTERS.len()

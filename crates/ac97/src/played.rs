@@ -8,7 +8,8 @@ pub struct Played {
     pub at: u64,
     /// Number of frames per second.
     pub rate: u32,
-    /// Whether it directly continues the previous part. Otherwise there may be silence in between.
+    /// Whether this part directly continues the previous part. Otherwise there may be silence in
+    /// between.
     pub continues: bool,
     /// Samples for left and right, as in the guest's memory: before the [mixer's
     /// volume](crate::Ac97::volume) is applied.

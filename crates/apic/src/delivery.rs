@@ -78,7 +78,7 @@ pub enum ApicEvent {
 
 impl ApicEvent {
     /// Represents the vector that an 8259A pair delivers, through `ExtINT` or without a local APIC:
-    /// it is not in a virtual-APIC page, and the VMM injects it in every design.
+    /// this vector is not in a virtual-APIC page, and the VMM injects it in every design.
     pub const EXTERNAL: u8 = 0;
 }
 

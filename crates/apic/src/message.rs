@@ -92,7 +92,7 @@ pub enum Shorthand {
     OnlySelf,
     /// All processors.
     AllIncludingSelf,
-    /// All except the sender.
+    /// All processors except the sender.
     AllExcludingSelf,
 }
 

@@ -33,7 +33,7 @@ pub struct BlockingStore {
 enum Executor {
     /// Polls on the calling thread, without sockets or timers.
     Inline,
-    /// Driven by the threads that wait for it, which a `Handle` cannot do.
+    /// Runs on a shared runtime, which the waiting threads drive. A `Handle` could not drive it.
     Shared(&'static Runtime),
     User(Handle),
 }

@@ -9,7 +9,8 @@ use object_store::path::Path;
 
 use crate::BlockingStore;
 
-/// Requests grow from the first size to the second, since many readers need only a header.
+/// The first and the maximum size of a range request. Requests start small, since many readers need
+/// only a header.
 const REQUEST_BYTES: Range<u64> = 64 << 10..4 << 20;
 
 /// A range of an object. See [`BlockingStore::reader`].

@@ -16,9 +16,9 @@ pub struct Upload {
     store: BlockingStore,
     path: Path,
     buffer: Vec<u8>,
-    /// Started when the object exceeds one request.
+    /// The multipart upload, which is started when the object exceeds one request.
     multipart: Option<Box<dyn MultipartUpload>>,
-    /// A part is lost, so the object must not be created.
+    /// Whether a part was lost, in which case the object must not be created.
     has_failed: bool,
 }
 
@@ -80,7 +80,7 @@ impl Write for Upload {
         Ok(count)
     }
 
-    /// Requests have a fixed size, so only [`Self::finish`] sends the rest.
+    /// Does nothing. Requests have a fixed size, so only [`Self::finish`] sends the rest.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

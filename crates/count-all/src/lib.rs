@@ -22,16 +22,16 @@ pub fn is_counted() -> bool {
     *IS_COUNTED.get_or_init(|| marker::execute(marker::PROBE, "").is_some())
 }
 
-/// Runs `code` as a section called `name`, and returns its result. Outside a guest that counts, it
-/// only runs the code.
+/// Runs `code` as a section called `name`, and returns its result. Outside a guest that counts
+/// instructions, it only runs the code.
 ///
 /// Sections of one name are added up, and sections may be nested.
 pub fn section<T>(name: &str, code: impl FnOnce() -> T) -> T {
     measure(name, code).0
 }
 
-/// Like [`section`], and also returns the instructions of program and kernel in it, if they are
-/// counted.
+/// Like [`section`], and also returns the number of user and kernel instructions that it executed,
+/// if they are counted.
 pub fn measure<T>(name: &str, code: impl FnOnce() -> T) -> (T, Option<u64>) {
     if !is_counted() {
         return (code(), None);

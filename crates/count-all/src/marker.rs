@@ -8,7 +8,7 @@ use std::hint::black_box;
 
 /// The CPUID leaf, in the range that is reserved for hypervisors.
 pub const LEAF: u32 = 0x4000_c071;
-/// EBX after a marker that a host has seen: "cnt1".
+/// The value of EBX after the host has handled a marker: "cnt1".
 pub const ANSWER: u32 = u32::from_le_bytes(*b"cnt1");
 /// The request that only asks whether a host counts.
 pub const PROBE: u32 = 0;
@@ -16,7 +16,7 @@ pub const PROBE: u32 = 0;
 pub const BEGIN: u32 = 1;
 /// The request that ends the latest section of this name. The count is its instructions.
 pub const END: u32 = 2;
-/// Bytes of a name that are used.
+/// The maximum number of bytes of a name that are used.
 pub const NAME_MAX: usize = 256;
 
 #[inline(always)]

@@ -23,8 +23,8 @@ pub fn criterion() -> Criterion<Instructions> {
         .measurement_time(Duration::from_millis(90))
 }
 
-/// Measures the instructions of program and kernel in a guest that counts them, and nanoseconds of
-/// wall time elsewhere.
+/// Measures user and kernel instructions in a guest that counts them, and nanoseconds of wall time
+/// elsewhere.
 #[derive(Debug)]
 pub struct Instructions {
     is_counted: bool,
@@ -84,7 +84,7 @@ impl Measurement for Instructions {
 
     fn to_f64(&self, value: &u64) -> f64 {
         // Criterion divides by the samples' deviation, and panics in its plots if all are equal.
-        // They differ here by less than any digit that it prints.
+        // Perturb them by less than any digit that it prints.
         let sample = self.samples.replace((self.samples.get() + 1) % 1000);
         *value as f64 * (1.0 + f64::from(sample) * 1e-12)
     }

@@ -1,4 +1,4 @@
-//! Outside a guest that counts. The tests of `softmetal` cover the inside.
+//! Tests outside a guest that counts instructions. The tests of `softmetal` cover the inside.
 
 #[test]
 fn markers_are_inert_outside_counting_guest() {

@@ -22,13 +22,13 @@ impl Left {
             usize::try_from(random() % end).unwrap_or(0)
         };
         let kind = below(8);
-        // All writes up to a point: a cache that preserves the order.
+        // Keep all writes up to a point, as a cache that preserves the order would.
         let until = match kind {
             0 => 0,
             1..=3 => below(writes + 1),
             _ => writes,
         };
-        // Of the remaining blocks, this many in 16 keep an older version.
+        // The probability, in sixteenths, that a remaining block keeps an older version.
         let old = match kind {
             4 | 5 => 1,
             6 => 8,
@@ -73,7 +73,7 @@ impl Iterator for States {
             Some((block, writes[version.checked_sub(1)?]))
         });
         let left = Left(left.collect());
-        // Counts up, with one digit per block.
+        // Increment a mixed-radix counter that has one digit per block.
         let digits = versions.iter_mut().zip(self.blocks.values());
         for (digit, writes) in digits {
             if *digit < writes.len() {

@@ -13,7 +13,7 @@ use crate::crash_state::{Left, States};
 /// - [`sync`](Self::sync) (`fsync` of a file) makes its bytes and its length durable, but not its
 ///   name.
 /// - [`sync_names`](Self::sync_names) (`fsync` of the parent) makes creations, renames and removals
-///   durable. Without it, those up to any point have happened.
+///   durable. Without it, any prefix of them may have reached the disk.
 /// - Other writes reach the disk in any order, sector by sector, with or without the new length.
 ///   What was never written reads as zeros.
 ///
@@ -56,7 +56,8 @@ struct Files {
     contents: BTreeMap<u64, Vec<u8>>,
 }
 
-/// A unit that reaches the disk independently of the others.
+/// A unit that reaches the disk independently of the others: the directory, a file's length, or a
+/// sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     Names,

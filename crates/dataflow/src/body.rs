@@ -41,8 +41,8 @@ pub trait Body: Send {
         Vec::new()
     }
 
-    /// Buffers available records for [`poll_again`](Self::poll_again). Returns whether there are
-    /// `count`, so that it will not wait.
+    /// Buffers available records for [`poll_again`](Self::poll_again). Returns whether `count`
+    /// records are buffered, in which case that call will not block.
     ///
     /// # Errors
     ///

@@ -77,7 +77,7 @@ pub struct Ports {
     outputs: Vec<Outgoing>,
     /// Whether a job without a snapshot may overwrite existing outputs.
     pub(crate) overwrites_outputs: bool,
-    /// See [`Job::allow_new_outputs`].
+    /// Whether a sink may resume into a new, empty output. See [`Job::allow_new_outputs`].
     pub(crate) allows_new_outputs: bool,
     /// Whether windows and timers stay open when the sources end.
     pub(crate) pauses_at_end: bool,

@@ -53,7 +53,7 @@ pub(crate) struct OpenVertex<T> {
     pub(crate) name: String,
     pub(crate) tasks: u32,
     pub(crate) inputs: Vec<Input>,
-    /// See [`Vertex::state`].
+    /// The parameters of the vertex's keyed state, if any. See [`Vertex::state`].
     pub(crate) state: Option<String>,
     pub(crate) head: ChainBuilder<T>,
 }

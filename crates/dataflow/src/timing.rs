@@ -186,7 +186,7 @@ impl Clock {
         (self.now)()
     }
 
-    /// Returns the latest time that a record may have.
+    /// Returns the latest timestamp that the clock permits for a record.
     pub(crate) fn latest(&self) -> Time {
         self.now().saturating_add(self.ahead)
     }

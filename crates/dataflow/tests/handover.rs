@@ -75,7 +75,7 @@ fn task_handover_is_exactly_once() {
                 || 0u64,
                 move |key, count, _, out| {
                     let own = thread::current().id();
-                    // Slow down the first worker that gets here.
+                    // Slow down the first worker that processes a record.
                     if *slow.lock().unwrap().get_or_insert(own) == own {
                         let began = Instant::now();
                         while began.elapsed() < Duration::from_micros(50) {}

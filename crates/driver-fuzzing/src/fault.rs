@@ -107,5 +107,5 @@ fn code(fault: Fault, at: u64, allocate: u64, free: u64) -> Result<Vec<u8>> {
 
 /// Name of the new code in reports.
 pub(crate) const NAME: &str = "planted_fault";
-/// Its maximum length.
+/// The maximum length of the new code.
 pub(crate) const PATCH_SIZE: usize = 96;

@@ -143,8 +143,8 @@ impl Target {
         }
     }
 
-    /// How often the guest has gone from one basic block to another since the latest frame: a
-    /// counter for each pair of blocks, as in AFL.
+    /// Returns the edge coverage of the latest frame: a hit count for each pair of basic blocks, as
+    /// in AFL.
     pub fn edges(&mut self) -> &[u8; 1 << 16] {
         self.machine.processor().profile().edges()
     }

@@ -10,7 +10,7 @@ pub(crate) struct Payment {
     pub(crate) card: u32,
     pub(crate) cents: u32,
     pub(crate) country: u8,
-    /// Only the generator knows this: the payment is made by a thief.
+    /// Whether a thief made the payment. This is ground truth, which the rule does not see.
     pub(crate) stolen: bool,
 }
 

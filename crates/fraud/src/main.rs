@@ -218,7 +218,7 @@ fn start(args: &Args, program: &Path, folder: &Path, run: u32) -> Result<Vec<Chi
     (0..args.processes).map(child).collect()
 }
 
-/// The result of a simple loop.
+/// The expected result, computed by a sequential loop.
 #[derive(Default)]
 struct Expected {
     files: [String; 2],

@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use example_support::cli;
 use tempfile::TempDir;
 
-/// A program that follows a log. It is killed at the end.
+/// A program that follows a log. It is killed on drop.
 struct Follow {
     live: Child,
     _folder: TempDir,

@@ -26,7 +26,8 @@ impl Export {
         let mapped = replace_ids((status.stx_uid, status.stx_gid), host, guest);
         (status.stx_uid, status.stx_gid) = overrides.owner.unwrap_or(mapped);
         if let Some((mode, device)) = overrides.mode.filter(|_| host::kind(&status).is_file()) {
-            // The host cancels a device by writing to it, and set-ID bits by changing the mode.
+            // The stored mode is stale if the host has written to a device's placeholder, or
+            // changed a file's mode.
             let is_current = match is_device(FileType::from_raw_mode(mode)) {
                 true => status.stx_size == 0,
                 false => mode & !SET_ID == u32::from(status.stx_mode),
@@ -39,8 +40,8 @@ impl Export {
         Ok(status)
     }
 
-    /// Changes the user, the group, or both. With mapped owners, one that the host refuses is
-    /// stored for guests.
+    /// Changes the user, the group, or both. With mapped owners, an owner that the host refuses is
+    /// stored as an override that only guests see.
     ///
     /// # Errors
     ///

@@ -25,11 +25,11 @@ const WIDENING_RETRIES: usize = 16;
 #[derive(Debug)]
 pub struct Export {
     root: Arc<File>,
-    /// Unlike other directories, `/` cannot move.
+    /// Whether the export is the host's `/`, which unlike other directories cannot move.
     is_host_root: bool,
     read_only: bool,
     view: Option<View>,
-    /// Absolute paths of the host: see [`protect`](Self::protect).
+    /// The absolute host paths that are read-only for the guest. See [`protect`](Self::protect).
     pub(crate) protected: Vec<PathBuf>,
     /// This process's effective user.
     pub(crate) user: u32,
@@ -184,7 +184,8 @@ impl Export {
         self.with_access(files, false, call)
     }
 
-    /// Like [`as_root`](Self::as_root). `sets_attributes` if `call` changes those of the files.
+    /// Like [`as_root`](Self::as_root). Set `sets_attributes` if `call` changes the files'
+    /// attributes.
     pub(crate) fn with_access<T>(
         &self,
         files: &[&File],
@@ -195,7 +196,7 @@ impl Export {
             Err(Errno::ACCESS) if !self.read_only && self.mapping.is_some() => {}
             result => return result,
         }
-        // Another server can take back the permissions that this one found or added.
+        // Retry, because another server may revoke the permissions that this one found or added.
         for _ in 0..WIDENING_RETRIES {
             match self.widening.run(files, sets_attributes, &call) {
                 Err(Errno::ACCESS) => {}

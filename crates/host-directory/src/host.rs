@@ -60,7 +60,7 @@ pub fn checked(name: &[u8]) -> Result<&[u8]> {
     }
 }
 
-/// Opens `file` again with `O_PATH`, which neither keeps it busy nor shares its locks.
+/// Opens `file` again with `O_PATH`, which neither keeps the file busy nor shares its locks.
 ///
 /// # Errors
 ///
@@ -78,7 +78,7 @@ pub(crate) fn path(file: &File) -> String {
     format!("{DESCRIPTORS}/{}", file.as_raw_fd())
 }
 
-/// Where `file` is now. The host appends ` (deleted)` if it has lost that name.
+/// Returns the current path of `file`. The host appends ` (deleted)` if it has lost that name.
 ///
 /// # Errors
 ///
@@ -92,8 +92,8 @@ pub(crate) fn set_mode(file: &File, mode: u32) -> Result<()> {
     or_by_path(fchmod(file, mode), || chmod(path(file), mode))
 }
 
-/// Repeats a call that has refused a descriptor with `O_PATH`. Resolving its [`path`] takes several
-/// times as long as most calls themselves.
+/// Retries a call by [`path`] if it has refused an `O_PATH` descriptor. This is only a fallback,
+/// because resolving the path takes several times as long as most calls themselves.
 pub(crate) fn or_by_path<T>(result: Result<T>, by_path: impl FnOnce() -> Result<T>) -> Result<T> {
     match result {
         Err(Errno::BADF) => by_path(),

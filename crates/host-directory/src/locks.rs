@@ -23,7 +23,7 @@ pub enum LockClass {
     Record,
 }
 
-/// The type of a lock, from the weakest.
+/// The type of a lock, ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -95,7 +95,8 @@ impl Lock {
 #[derive(Debug)]
 pub struct FileLocks {
     file: File,
-    /// Holds the record locks once one is exclusive. Until then the host can execute the file.
+    /// A writable descriptor, which holds the record locks once one is exclusive. It is opened
+    /// lazily, because it keeps the host from executing the file.
     writable: Option<File>,
     held: Vec<Lock>,
     is_reserved: bool,
@@ -131,8 +132,8 @@ impl FileLocks {
         self.is_reserved
     }
 
-    /// Excludes all record locks but this guest's, for the life of the value. If the file cannot be
-    /// written, others can take shared locks later.
+    /// Excludes all record locks except this guest's, until this value is dropped. If the file
+    /// cannot be written, others can take shared locks later.
     ///
     /// # Errors
     ///
@@ -220,7 +221,8 @@ impl FileLocks {
         };
         match taken {
             Ok(()) => self.insert(lock),
-            // As in Linux, a failed conversion loses the old lock. Two would deadlock otherwise.
+            // As in Linux, a failed conversion loses the old lock. Otherwise two concurrent
+            // conversions would deadlock.
             Err(_) if lock.class == LockClass::Flock => self.unlock(&lock)?,
             Err(_) => {}
         }
@@ -241,7 +243,8 @@ impl FileLocks {
         self.writable.as_ref().unwrap_or(&self.file)
     }
 
-    /// Moves the record locks, which are all shared, to a writable description without a gap.
+    /// Moves the record locks, which are all shared, to a writable open file description, without
+    /// releasing them in between.
     fn make_writable(&mut self, export: &Export) -> Result<()> {
         if self.writable.is_none() {
             export.check_writable(&self.file)?;
@@ -292,7 +295,7 @@ impl FileLocks {
         }
     }
 
-    /// The host keeps the parts that other owners hold.
+    /// Unlocks a range on the host, except for the parts that other owners still hold.
     fn unlock(&mut self, lock: &Lock) -> Result<()> {
         self.remove(lock);
         let others = self.held.iter().filter(|held| held.overlaps(lock));

@@ -278,8 +278,8 @@ impl Export {
     }
 }
 
-/// Files can be created also where owners are not mapped, or the file system has no owners or
-/// modes.
+/// Ignores a failure to set an owner or mode, so that files can still be created where owners are
+/// not mapped, or the file system has no owners or modes.
 fn unless_unsupported(result: Result<()>) -> Result<()> {
     match result {
         Err(Errno::PERM | Errno::ACCESS | Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),

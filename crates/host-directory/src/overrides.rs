@@ -13,9 +13,10 @@ use crate::xattr::host_names;
 
 const OWNER: &[u8] = b"user.virtio-9p.owner";
 const MODE: &[u8] = b"user.virtio-9p.mode";
-/// With `UID:GID`, a directory's attribute that lists the entries of that owner.
+/// The prefix of a directory's attribute that lists the entries of one owner. `UID:GID` follows it.
 const ENTRIES_OF: &[u8] = b"user.virtio-9p.entries.";
-/// Leaves room for the directory's own attributes in the one block that ext4 has for all.
+/// The maximum number of entries in such a list. It leaves room for the directory's other
+/// attributes in ext4's single attribute block.
 const ENTRIES_MAX: usize = 800;
 const CACHED_MAX: usize = 1 << 16;
 const UNSTORED_MAX: usize = 1 << 20;
@@ -24,7 +25,7 @@ pub(crate) const SET_ID: u32 = 0o6000;
 
 /// A UID and a GID.
 pub(crate) type Owner = (u32, u32);
-/// Device, inode, and the time of creation, because inode numbers are reused.
+/// Identifies a file by device, inode and the time of creation, because inode numbers are reused.
 type FileKey = (u64, u64, Time);
 
 /// The attributes of a file that differ between guest and host.
@@ -37,14 +38,14 @@ pub(crate) struct Overrides {
 
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
-    /// What was read from a file, and its ctime then.
+    /// The overrides that were read from each file, with its ctime at that moment.
     cached: HashMap<FileKey, (Time, Overrides)>,
-    /// What the host's file system could not store.
+    /// The overrides that the host's file system could not store.
     unstored: HashMap<FileKey, Overrides>,
 }
 
 impl Export {
-    /// A message for the user, if some owners or modes may not last.
+    /// Returns a message for the user if some owners or modes may not persist.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         if let Some(path) = self.widening.contended.get() {
@@ -63,7 +64,8 @@ impl Export {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Another user's attribute must not make that user's files look like root's.
+    /// Whether the file belongs to the mapped host user. Another user's attribute must not make
+    /// that user's files look like root's.
     pub(crate) fn is_mapped(&self, status: &Statx) -> bool {
         self.mapping
             .is_some_and(|(host, _)| host.0 == status.stx_uid)
@@ -145,7 +147,7 @@ impl Export {
         self.store(file, MODE, mode.unwrap_or_default().as_bytes())
     }
 
-    /// An empty `value` removes the attribute.
+    /// Stores an attribute. An empty `value` removes it.
     fn store(&self, file: &File, name: &[u8], value: &[u8]) -> Result<()> {
         match value {
             [] => match self.remove_host_xattr(file, name) {
@@ -156,7 +158,8 @@ impl Export {
         }
     }
 
-    /// Follows a file that has got a name in `directory`, where it should have `owner`.
+    /// Updates the stored owner after a file was linked into `directory`, where it should have
+    /// `owner`.
     pub(crate) fn after_link(
         &self,
         directory: &File,
@@ -169,7 +172,8 @@ impl Export {
         }
     }
 
-    /// Drops what is kept for a file that has left `directory`. `status` is from before that.
+    /// Drops the overrides of a file that was unlinked from `directory`. `status` predates the
+    /// unlink.
     pub(crate) fn after_unlink(&self, directory: &File, status: &Statx) {
         if status.stx_nlink > 1 && !host::kind(status).is_dir() {
             return;
@@ -222,7 +226,8 @@ impl Export {
     }
 
     fn set_entry_owner(&self, directory: &File, status: &Statx, new: Option<Owner>) -> Result<()> {
-        // Excludes other servers. A longer holder is some other program, and must not stop a guest.
+        // Lock out other servers. A lock that is held for long belongs to another program, and must
+        // not stall the guest.
         let lock = self.reopen(directory, OFlags::RDONLY)?;
         for _ in 0..LOCK_ATTEMPTS {
             match flock(&lock, FlockOperation::NonBlockingLockExclusive) {

@@ -24,12 +24,12 @@ struct Entry {
     directory: Option<Inode>,
     path: PathBuf,
     file: Option<Inode>,
-    /// The directory cannot be searched, so the rest of the path is unknown.
+    /// Whether the directory cannot be searched, so that the rest of the path is unknown.
     is_denied: bool,
 }
 
 impl Export {
-    /// Makes the host's directory `path` read-only for the guest, also if it does not exist yet.
+    /// Makes the host's directory `path` read-only for the guest, even if it does not exist yet.
     /// The guest can neither remove nor replace the directories and links that lead to it. While
     /// one of this user's directories among them cannot be searched, it can change nothing else.
     ///
@@ -63,8 +63,9 @@ impl Export {
         })
     }
 
-    /// A directory on a protected path whose search permission the guest could have removed. With
-    /// root's rights it still gets past that, to files that can no longer be recognized.
+    /// Returns a directory on a protected path whose search permission the guest could have
+    /// removed. With root's rights, the guest could still reach the files below it, which can no
+    /// longer be recognized as protected.
     fn unsearchable(&self, entries: &[Entry]) -> Option<Inode> {
         let denied = entries.iter().find(|entry| entry.is_denied)?;
         let parent = denied.path.parent()?.symlink_metadata();
@@ -110,7 +111,7 @@ impl Export {
         for path in &self.protected {
             let entries = resolve(path);
             let is_protected = match host::location(file) {
-                // No path leads a host program to this file either.
+                // A host program cannot reach this file by path either.
                 Err(Errno::NAMETOOLONG) => false,
                 location => is_inside(&location?, &entries),
             };

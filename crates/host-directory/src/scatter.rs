@@ -14,7 +14,7 @@ use std::os::unix::fs::FileExt;
 use nix::libc;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-/// Fewer ranges are faster with a `pwrite` each.
+/// The minimum number of ranges for which a mapping is faster than one `pwrite` per range.
 const MAPPED_RANGES_MIN: usize = 16;
 const IOV_MAX: usize = 1024;
 

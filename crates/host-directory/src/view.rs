@@ -18,13 +18,13 @@ pub struct View {
 }
 
 impl View {
-    /// Shows everything.
+    /// Creates a view that shows everything.
     #[must_use]
     pub fn all() -> Self {
         Self::none().show("")
     }
 
-    /// Shows an empty directory.
+    /// Creates a view that shows an empty directory.
     #[must_use]
     pub fn none() -> Self {
         Self {

@@ -18,7 +18,8 @@ use crate::overrides::SET_ID;
 
 #[derive(Debug, Default)]
 pub(crate) struct Widening {
-    /// One for each file that is widened at a time. Closing one takes milliseconds.
+    /// A pool of inotify instances, one for each file that is widened concurrently. They are
+    /// reused, because closing one takes milliseconds.
     idle: Mutex<Vec<OwnedFd>>,
     /// The first file that may have lost another process's `chmod`.
     pub(crate) contended: OnceLock<PathBuf>,
@@ -27,7 +28,8 @@ pub(crate) struct Widening {
 /// Counts the changes of one file's attributes.
 struct Watch {
     inotify: OwnedFd,
-    /// inotify merges equal events, unless those for the parent lie between them.
+    /// A watch on the parent directory. Its events separate the file's, which inotify would
+    /// otherwise merge.
     parent: Option<i32>,
     file: Option<i32>,
 }
@@ -53,7 +55,7 @@ impl Watch {
 }
 
 impl Widening {
-    /// Runs `call` with widened modes. `sets_attributes` if its success causes `IN_ATTRIB`.
+    /// Runs `call` with widened modes. Set `sets_attributes` if its success causes `IN_ATTRIB`.
     pub(crate) fn run<T>(
         &self,
         files: &[&File],
@@ -91,7 +93,7 @@ impl Widening {
         if let Some(old) = &old {
             let now = host::status(file).unwrap_or(*old);
             own_changes += usize::from(now.stx_nlink < old.stx_nlink);
-            // A mode that another process has set stays. The kernel itself may clear set-ID bits.
+            // Keep a mode that another process has set. The kernel itself may clear set-ID bits.
             if (host::mode(&now) ^ wider(old)) & !SET_ID == 0 {
                 result = host::set_mode(file, host::mode(old)).and(result);
             }

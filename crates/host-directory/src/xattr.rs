@@ -10,11 +10,11 @@ use crate::attributes::is_device;
 use crate::overrides::SET_ID;
 use crate::{Export, host};
 
-/// The guest can neither see nor set names with this prefix.
+/// The prefix of reserved attribute names, which the guest can neither see nor set.
 const RESERVED: &[u8] = b"user.virtio-9p.";
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 pub(crate) const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
-/// The longest value, and the longest list of names.
+/// The maximum size of a value, and of a list of names.
 const XATTR_MAX: usize = 1 << 16;
 
 impl Export {
@@ -133,7 +133,8 @@ pub(crate) fn host_names(file: &File) -> Result<Vec<Vec<u8>>> {
     Ok(names.map(Vec::from).collect())
 }
 
-/// Tries a small buffer first, because the kernel allocates one of the same size.
+/// Reads a value or a list of names. Tries a small buffer first, because the kernel allocates one
+/// of the same size.
 fn read(call: impl Fn(&mut Vec<u8>) -> Result<usize>) -> Result<Vec<u8>> {
     let attempt = |capacity| {
         let mut value = Vec::with_capacity(capacity);

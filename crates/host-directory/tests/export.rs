@@ -224,7 +224,8 @@ fn protecting(root: &Path, path: &Path) -> Export {
     export
 }
 
-/// Each way but `mkdir` to put a file at `name`. The root must have the file `free`.
+/// Asserts that every way to create `name` fails, except `mkdir`, which is not tried. The root must
+/// contain the file `free`.
 fn assert_cannot_add(export: &Export, directory: &File, name: &[u8]) {
     let (creator, free) = (Creator::new(None, 0, 0), find(export, "free").unwrap());
     let rename = |flags| export.rename((export.root(), b"free"), (directory, name), flags);

@@ -61,8 +61,9 @@ fn invalid_setting() -> Option<String> {
     })
 }
 
-/// With a userspace APIC, QEMU 7.2 spins after the first start-up IPI and makes no further request,
-/// also on Linux's KVM. The library cannot refuse that setup: it is valid for other VMMs.
+/// Detects a QEMU command line that would livelock. With a userspace APIC, QEMU 7.2 spins after the
+/// first start-up IPI and makes no further request, also on Linux's KVM. The library cannot refuse
+/// that setup: it is valid for other VMMs.
 fn qemu_livelock(program: &OsStr, arguments: &[OsString]) -> Option<String> {
     let properties = |options: &[&str]| -> Vec<&str> {
         let pairs = arguments

@@ -49,7 +49,8 @@ fn installed() -> Option<PathBuf> {
     candidates.into_iter().find(|path| path.is_file())
 }
 
-/// The dynamic loader splits `LD_PRELOAD` at spaces and colons, and has no way to escape them.
+/// Whether a path contains a space or colon. The dynamic loader splits `LD_PRELOAD` at these, and
+/// has no way to escape them.
 fn has_separator(path: &Path) -> bool {
     path.to_string_lossy().contains([' ', ':'])
 }
@@ -92,7 +93,8 @@ fn create_private_dir(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The hash keeps versions apart. Renaming keeps concurrent launchers from loading a partial file.
+/// Writes the library unless it already exists. A hash in the name keeps versions apart. Renaming
+/// keeps concurrent launchers from loading a partial file.
 fn write_once(dir: &Path, library: &[u8]) -> io::Result<PathBuf> {
     let mut hasher = DefaultHasher::new();
     hasher.write(library);

@@ -9,7 +9,7 @@ use crate::elf::Elf;
 
 pub(crate) const VARIABLE: &str = "SOFT_KVM_TRANSPORT";
 
-/// The variable's value when the library was loaded.
+/// The value of `SOFT_KVM_TRANSPORT` when the library was loaded.
 static INITIAL: OnceLock<Option<OsString>> = OnceLock::new();
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +79,8 @@ pub fn remember_transport() {
 
 /// Whether the program runs better under the server, also behind a command such as `nice`.
 fn prefers_server(path: &Path, arguments: &[OsString]) -> bool {
-    // Not debuggers or `sudo`, which do not work under the server.
+    // Commands that run another program. Debuggers and `sudo` are omitted, because they do not work
+    // under the server.
     const WRAPPERS: [&str; 12] = [
         "chrt", "env", "ionice", "nice", "nohup", "numactl", "prlimit", "setsid", "stdbuf",
         "taskset", "time", "timeout",
@@ -125,7 +126,8 @@ fn uses_seccomp(path: &Path, arguments: &[OsString]) -> bool {
     }
 }
 
-/// In doubt this is true: the server is the safer choice.
+/// Whether this value of QEMU's `-sandbox` option enables it. When in doubt, returns `true`,
+/// because the server is the safer choice.
 fn enables_sandbox(value: &str) -> bool {
     let mut settings = value
         .rsplit(',')

@@ -17,7 +17,8 @@ pub enum Because {
     Read,
     /// The first read a value that the second replaced.
     Replaced,
-    /// The second's value was still read after the first.
+    /// The second operation's value was still read after the first, so the first did not overwrite
+    /// it.
     Overwritten,
 }
 

@@ -179,7 +179,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Values up to `end`, after the bracket under the cursor.
+    /// Parses the values from the opening bracket at the cursor up to `end`.
     fn sequence(&mut self, end: char, depth: usize) -> Result<Vec<Edn<'t>>, ReadError> {
         self.bump();
         let mut values = Vec::new();
@@ -256,7 +256,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Four hexadecimal digits.
+    /// Parses the four hexadecimal digits of a UTF-16 code unit.
     fn unit(&mut self) -> Option<u16> {
         let digits = self.text.get(self.at..self.at + 4)?;
         let unit = u16::from_str_radix(digits, 16).ok()?;
@@ -266,7 +266,7 @@ impl<'t> Reader<'t> {
         Some(unit)
     }
 
-    /// `\a`, `\newline`, and also `\{`.
+    /// Parses a character literal, such as `\a`, `\newline` or `\{`.
     fn character(&mut self) -> Value<'t> {
         self.bump();
         self.bump();

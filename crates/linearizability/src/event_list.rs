@@ -10,8 +10,8 @@ pub(crate) enum Node {
     Return(usize),
 }
 
-/// The events of all entries not yet lifted, in order of time; an invocation comes before a return
-/// at the same time.
+/// The events of all entries not yet removed (lifted), in order of time; an invocation comes before
+/// a return at the same time.
 #[derive(Clone, Debug)]
 pub(crate) struct EventList {
     nodes: Vec<Node>,

@@ -14,7 +14,7 @@ use crate::state_space::{SearchResult, SliceBudget, StateId, StateSpace};
 #[derive(Debug)]
 pub(crate) struct Jit {
     events: Vec<Node>,
-    /// Events before this one are done.
+    /// The index of the next event to process.
     position: usize,
     /// Open entries by slot.
     slots: Vec<Option<usize>>,

@@ -41,9 +41,10 @@ pub fn key_value_history(text: &str) -> Result<KeyValueHistory, ReadError> {
 /// Reads events of one register, such as `{:process 0, :type :invoke, :f :cas, :value [1 2]}`, with
 /// `:read`, `:write` and `:cas`.
 ///
-/// As [`key_value_history`] otherwise; Jepsen's `history.edn`, `history.txt` and `jepsen.log` are
-/// read alike. Values that are not integers, such as `"a"` and `:a`, become numbers that count up
-/// from the smallest of 64 bits; [`text_register_history`] keeps them as they are.
+/// The other rules are those of [`key_value_history`]. Jepsen's `history.edn`, `history.txt` and
+/// `jepsen.log` are all accepted. Values that are not integers, such as `"a"` and `:a`, become
+/// numbers that count up from the smallest of 64 bits; [`text_register_history`] keeps them as they
+/// are.
 ///
 /// # Errors
 ///
@@ -53,7 +54,7 @@ pub fn register_history(text: &str) -> Result<RegisterHistory, ReadError> {
     history(text, Registers::of(|value: &Edn<'_>| numbers.of(value)))
 }
 
-/// As [`register_history`], with each value as it was written, for people to read.
+/// Like [`register_history`], but keeps each value as its source text, for display.
 ///
 /// # Errors
 ///
@@ -65,7 +66,7 @@ pub fn text_register_history(text: &str) -> Result<TextRegisterHistory, ReadErro
 /// The representation of `nil` in [`nullable_register_history`].
 pub const NIL: &str = "nil";
 
-/// As [`text_register_history`], where `nil` is a value like any other: [`NIL`].
+/// Like [`text_register_history`], but treats `nil` as an ordinary value, [`NIL`].
 ///
 /// This allows a compare-and-set of `[nil 1]`, which creates the value. Model an initially empty
 /// register by setting its `initial` to `NIL`.
@@ -77,7 +78,7 @@ pub fn nullable_register_history(text: &str) -> Result<TextRegisterHistory, Read
     history(text, Registers::nullable(written_or_nil))
 }
 
-/// As [`independent_registers`], with values as [`nullable_register_history`] has them.
+/// Like [`independent_registers`], but represents values as [`nullable_register_history`] does.
 ///
 /// # Errors
 ///
@@ -93,7 +94,7 @@ pub(crate) fn written_or_nil(value: &Edn<'_>) -> Result<String, ReadError> {
     }
 }
 
-/// Reads a log of one register that Jepsen printed, of any version: the same as
+/// Reads the log of one register from any version of Jepsen. This is the same as
 /// [`register_history`].
 ///
 /// In 2014 logs, `:fail` on a `:cas` means that the comparison failed. In later logs and in
@@ -112,7 +113,7 @@ pub fn jepsen_log(text: &str) -> Result<RegisterHistory, ReadError> {
 /// `{:process 0, :type :invoke, :f :cas, :value [17 [1 2]]}` addresses register 17. Keys are
 /// integers, strings or keywords, and become text; where `1` and `"1"` are both there, the later
 /// one keeps its quotes. Each register's history is checked by itself; linearizability is local
-/// (Herlihy and Wing 1990, section 3.2). As [`register_history`] otherwise.
+/// (Herlihy and Wing 1990, section 3.2). The other rules are those of [`register_history`].
 ///
 /// # Errors
 ///

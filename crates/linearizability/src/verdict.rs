@@ -42,9 +42,9 @@ pub struct Witness {
 
 /// A part of a history that is not linearizable by itself.
 ///
-/// Of all operations here, those in `answered` keep their times and responses; those in
-/// `unanswered` may have happened at any time after they were invoked, or never. No order explains
-/// this weaker history, so none explains the whole.
+/// The operations in `answered` keep their times and responses. Those in `unanswered` may have
+/// happened at any time after they were invoked, or never. No order explains this weaker history,
+/// so none explains the whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counterexample {
     /// Indexes of the operations whose responses contradict each other, ascending.
@@ -78,7 +78,7 @@ impl Counterexample {
 /// Why a check is undecided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
-    /// [`Budget::steps`] are spent.
+    /// The check has used up [`Budget::steps`].
     #[error("the budget of steps was used up")]
     Steps,
     /// Every engine reached [`Budget::configurations`] on some partition.

@@ -11,11 +11,11 @@ use crate::{History, RegisterInput, RegisterOutput, Versioned};
 /// A history of a register with versions, with values as they were written.
 pub type VersionedHistory = History<RegisterInput<String>, Versioned<String>>;
 
-/// Reads events of one register whose `:value` is `[version value]`, such as
-/// `{:process 0, :type :ok, :f :cas, :value [2 [3 4]]}`. A version of `nil` is one that the client
-/// was not told.
+/// Reads events of one register whose `:value` is `[version value]`, such as `{:process 0, :type
+/// :ok, :f :cas, :value [2 [3 4]]}`. A version of `nil` means that the client did not learn the
+/// version.
 ///
-/// As [`nullable_register_history`](crate::nullable_register_history) otherwise.
+/// The other rules are those of [`nullable_register_history`](crate::nullable_register_history).
 ///
 /// # Errors
 ///

@@ -1,9 +1,9 @@
 //! Orders the runs of a register's values by their zones.
 //!
-//! If the first operation of a run to return does so before its last is invoked, the register must
-//! hold the run's values all the time in between: a forward zone. Otherwise all of them overlap,
-//! and a moment in between is enough: a backward zone. The runs can follow each other exactly if no
-//! two forward zones overlap, and no backward zone lies within a forward one.
+//! A run has a forward zone if its earliest return precedes its latest invocation: the register
+//! must hold the run's values for that whole interval. Otherwise all its operations overlap, and
+//! one instant in the overlap is enough: this is a backward zone. The runs can be ordered if and
+//! only if no two forward zones overlap, and no backward zone lies within a forward one.
 
 use crate::Operation;
 

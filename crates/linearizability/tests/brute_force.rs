@@ -1,4 +1,4 @@
-//! Both engines against a checker that tries every order: slow, obvious, and right.
+//! Compares both engines with a simple brute-force checker that tries every order.
 
 use linearizability::{
     Budget, Counterexample, Engines, History, Model, Operation, Outcome, Register, RegisterInput,

@@ -1,4 +1,4 @@
-//! The cycle behind a contradiction.
+//! Tests of the cycles that explain counterexamples.
 
 use linearizability::{
     Because, Budget, History, Operation, Outcome, Recorder, Register, RegisterInput as Ask,

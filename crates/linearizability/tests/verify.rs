@@ -5,7 +5,7 @@ use linearizability::{
     Witness, WitnessError, verify,
 };
 
-/// A write, a read of it, and a pending compare-and-set.
+/// A history with a write, a read of its value, and a pending compare-and-set.
 fn history() -> History<Input<u8>, Output<u8>> {
     let operation = |input, invoked, end: Option<(Output<u8>, u64)>| Operation {
         process: 0,

@@ -62,7 +62,7 @@ fn join(
     }
 }
 
-/// For tests that do not depend on the handling of faults.
+/// The fault handling mode for tests that do not depend on it.
 const SERVICE: [Faults; 2] = [Faults::Service; 2];
 
 /// Waits until all nodes have arrived, using the word `counter` of the region as a barrier.

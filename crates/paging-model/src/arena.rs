@@ -32,7 +32,7 @@ impl Random {
         self.next() % bound
     }
 
-    /// Returns true in `of_100` of 100 cases.
+    /// Returns `true` with a probability of `of_100` percent.
     pub fn chance(&mut self, of_100: u64) -> bool {
         self.below(100) < of_100
     }

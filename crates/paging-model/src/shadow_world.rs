@@ -1,4 +1,5 @@
-//! A model of a guest, a machine and a processor around a shadow engine, driven by numbers.
+//! A model of a guest, a host and a processor around a shadow paging engine, driven by a sequence
+//! of numbers.
 //!
 //! The processor has a TLB that drops only what it is told to drop. Every access that it permits
 //! must match the result of a walk at some time since the guest's last flush. The guest is in
@@ -24,7 +25,7 @@ const TABLE_FRAMES: u64 = 12;
 /// Number of frames with actual memory: the content of the others does not matter.
 const KEPT_FRAMES: u64 = 24;
 
-/// Numbers that determine the actions; `None` ends the run.
+/// A source of the numbers that select the model's actions. `None` ends the run.
 pub type Numbers<'n> = dyn FnMut() -> Option<u64> + 'n;
 
 /// The first frames of guest memory.
@@ -85,7 +86,8 @@ impl TableMemory for Memory {
     }
 }
 
-/// Frame n is at `moved[n]`; the upper half is contiguous until one of its frames is moved.
+/// The mapping of guest frames to host frames. Frame n is at `moved[n]`. The upper half is
+/// contiguous until one of its frames is moved.
 #[derive(Debug)]
 pub struct Machine {
     moved: Vec<Option<u64>>,
@@ -272,7 +274,7 @@ const PROCESSOR: Processor = Processor {
     pse36: true,
 };
 
-/// The whole model.
+/// The complete model: guest memory, host mapping, processor and shadow paging engine.
 #[derive(Debug)]
 pub struct World {
     mode: Mode,
@@ -284,7 +286,7 @@ pub struct World {
     pub context: Context,
     /// The engine under test.
     pub shadow: Shadow<Tlb>,
-    /// By page, the results of walks since the guest's last flush of it.
+    /// The results of all walks of each page since the guest last flushed it.
     history: FxHashMap<u64, Vec<Translation>>,
     /// The events so far.
     pub events: EventCounts,
@@ -568,7 +570,7 @@ impl World {
         Pdptes::Latched(loaded.expect("no reserved bits"))
     }
 
-    /// After a complete flush, no translation may be stale.
+    /// Checks that no translation is stale after a complete flush.
     fn check_kept_pages(&self) -> Result<(), Violation> {
         let mut pages = self.mode.kept_pages().map(Gva);
         pages.try_for_each(|page| self.shadow.check_address(self.guest(), page))

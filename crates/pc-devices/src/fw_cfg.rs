@@ -163,7 +163,7 @@ const TRADITIONAL: u32 = 1;
 const DIRECTORY: u16 = 0x19;
 const FIRST_FILE: u16 = 0x20;
 const MAX_FILES: u16 = 0x3fe0;
-/// Bit 14 of a selector used to request write access.
+/// Bit 14 of a selector, which formerly requested write access.
 const WRITE_CHANNEL: u16 = 1 << 14;
 const NAME_LENGTH: usize = 56;
 

@@ -496,7 +496,7 @@ const HALF_SECOND: i64 = SECOND / 2;
 const UPDATE_NS: i64 = (244 + 1984) * 1000;
 /// 9999-12-31 23:59:59: the clock stops there.
 const LAST_SECOND: i64 = 253_402_300_799;
-/// 292 years: later times are replaced by this.
+/// The maximum time in nanoseconds, about 146 years. Later times are clamped to it.
 const LAST_NS: u64 = i64::MAX as u64 / 2;
 
 #[cfg(test)]

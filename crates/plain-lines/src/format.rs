@@ -8,7 +8,7 @@ use crate::{HEAD_BYTES, TextError, UTF8_MARK, ends_in_carriage_returns, refuse_b
 /// A file's encoding and line endings, detected from its first bytes, for line-by-line readers that
 /// track byte offsets.
 ///
-/// Unless told otherwise, text is UTF-8 in lines that end in LF or CRLF.
+/// The default is UTF-8 in lines that end in LF or CRLF.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Format {
     mark: usize,
@@ -80,8 +80,8 @@ impl Format {
         self.mark
     }
 
-    /// The last byte of each line's end. It may also be a part of other characters: only
-    /// [`has_ended`](Self::has_ended) tells the end of a line.
+    /// The last byte of the line terminator. This byte may also occur inside other characters, so
+    /// confirm the end of a line with [`has_ended`](Self::has_ended).
     #[must_use]
     pub fn last_byte(self) -> u8 {
         match self.kind {
@@ -103,7 +103,7 @@ impl Format {
         }
     }
 
-    /// The text of one line that begins at `offset`, without its end.
+    /// Decodes the line that begins at `offset`, and strips its terminator.
     ///
     /// # Errors
     ///

@@ -18,11 +18,11 @@ pub use format::Format;
 #[cfg(feature = "unpack")]
 pub use unpack::Unpacked;
 
-/// How much of a file's beginning [`opening`] should see: enough for nearly every first line, also
-/// one with a bar of progress.
+/// The number of leading bytes that [`opening`] should be given. It is enough for nearly every
+/// first line, even one with a progress bar.
 pub const HEAD_BYTES: usize = 64 << 10;
 
-/// Why bytes are not read as text, and what to do.
+/// Why the input cannot be read as text. The message suggests a remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TextError {
@@ -40,24 +40,24 @@ pub enum TextError {
         /// The command that unpacks it.
         unpack: &'static str,
     },
-    /// A file that holds other files.
+    /// An archive of other files.
     #[error("the file is an archive: unpack it first, as by `{unpack}`, and read a file from it")]
     Archive {
         /// The command that unpacks it.
         unpack: &'static str,
     },
-    /// A file that another program writes and exports as text.
+    /// A binary file that its application can export as text.
     #[error("the file is {kind}, not text: {export}")]
     Binary {
         /// The kind of file.
         kind: &'static str,
-        /// How to make text of it.
+        /// Instructions for exporting the file as text.
         export: &'static str,
     },
     /// CR line endings (Mac OS 9).
     #[error("lines end in a carriage return alone: convert them first, as by `tr '\\r' '\\n'`")]
     CarriageReturns,
-    /// Bytes that are no UTF-8, probably an encoding of one byte for each character.
+    /// Invalid UTF-8, which is probably text in a single-byte encoding.
     #[error(
         "byte {offset} is not UTF-8: convert the text first, as by `iconv -f ISO-8859-1 -t UTF-8`"
     )]
@@ -67,11 +67,11 @@ pub enum TextError {
     },
 }
 
-/// Where the text of a file begins whose first bytes are `head`: after its byte-order mark, if it
-/// has one.
+/// Returns the offset at which the text begins in a file whose first bytes are `head`. This is
+/// after the byte-order mark, if there is one.
 ///
-/// `head` is the whole file or at least its first [`HEAD_BYTES`]; of a shorter head of a file that
-/// still grows, ask again when there is more.
+/// `head` is the whole file or at least its first [`HEAD_BYTES`]. If a growing file is still
+/// shorter, call this again when it has more data.
 ///
 /// # Errors
 ///
@@ -92,7 +92,7 @@ pub fn opening(head: &[u8]) -> Result<usize, TextError> {
     })
 }
 
-/// The text of one line, whose bytes may still have their end (LF or CRLF).
+/// Decodes one line, and strips its terminator (LF or CRLF) if it has one.
 ///
 /// # Errors
 ///
@@ -104,7 +104,7 @@ pub fn line(bytes: &[u8], offset: u64) -> Result<&str, TextError> {
     utf8(bytes, offset)
 }
 
-/// A whole text, without its byte-order mark and, where lines ended in CR alone, with LF.
+/// Decodes a whole text. Removes the byte-order mark, and converts CR-only line endings to LF.
 ///
 /// # Errors
 ///
@@ -132,8 +132,8 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     })
 }
 
-/// As [`decode`], where each byte that is not UTF-8 is replaced: a single letter of another
-/// encoding does not hide all others.
+/// Like [`decode`], but replaces invalid UTF-8, so that one character in another encoding does not
+/// make the whole text unreadable.
 ///
 /// # Errors
 ///
@@ -202,7 +202,7 @@ fn refuse_binary(head: &[u8]) -> Result<(), TextError> {
     Err(TextError::Compressed { unpack })
 }
 
-/// Files that are neither text nor one compressed text.
+/// Detects files that are neither text nor compressed text, such as archives and spreadsheets.
 fn other_files(head: &[u8]) -> Option<TextError> {
     const SPREADSHEET: TextError = TextError::Binary {
         kind: "a spreadsheet",

@@ -1,4 +1,4 @@
-//! Compressed text, unpacked as it is read.
+//! Streaming decompression of text.
 
 use std::boxed::Box;
 use std::fmt;
@@ -18,12 +18,12 @@ type Reader = Box<dyn Read + Send>;
 type Frame = Option<Box<StreamingDecoder<Reader, FrameDecoder>>>;
 
 enum State<R> {
-    /// Nothing was read yet: a pipe may have nothing for a while.
+    /// Nothing has been read yet. Reading is deferred, because a pipe may block.
     Unread(Option<R>),
     Plain(Reader),
     Gzip(MultiGzDecoder<Reader>),
     Xz(XzDecoder<Reader>),
-    /// Frames that follow each other.
+    /// A sequence of zstd frames.
     Zstd(Frame),
 }
 
@@ -89,7 +89,7 @@ fn open<R: Read + Send + 'static>(mut from: R) -> io::Result<State<R>> {
     })
 }
 
-/// The first bytes, as many as it takes to know a format.
+/// Reads enough leading bytes to detect the format.
 fn head(from: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     from.take(XZ.len() as u64).read_to_end(&mut head)?;
@@ -113,6 +113,6 @@ fn frame(from: Reader) -> io::Result<Frame> {
     frame.map(|frame| Some(Box::new(frame))).map_err(invalid)
 }
 
-/// The longest of these signatures.
+/// The magic number of xz, which is the longest of these signatures.
 const XZ: [u8; 6] = *b"\xfd7zXZ\0";
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];

@@ -1,4 +1,4 @@
-//! Text as it is unpacked while it is read.
+//! Tests of streaming decompression.
 
 use std::io::{self, Cursor, Read, Write};
 

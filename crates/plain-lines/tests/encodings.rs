@@ -1,4 +1,4 @@
-//! One text, saved in every way.
+//! Tests that decode the same text in each supported encoding.
 
 use plain_lines::{Format, HEAD_BYTES, TextError, decode, line, opening};
 use proptest::prelude::*;
@@ -114,7 +114,7 @@ fn line_reader_rejects_whole_file_encodings() {
     let encoding = TextError::Encoding { encoding: "UTF-16" };
     assert_eq!(opening(&utf16(TEXT, u16::to_le_bytes)), Err(encoding));
     assert_eq!(opening(b"one\rtwo\r"), Err(TextError::CarriageReturns));
-    // A bar of progress, and a first line that may still get its LF.
+    // A progress bar, and a first line that may still get its LF.
     assert_eq!(opening(b"10 %\r20 %\r\nnext"), Ok(0));
     assert_eq!(opening(b"one\r"), Ok(0));
 }

@@ -6,24 +6,24 @@ use crate::table::{Entry, Guard};
 /// What happens to an instruction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It behaves as in ring 0.
+    /// The instruction behaves as in ring 0.
     Executes,
-    /// It completes without a trap, but behaves differently than in ring 0.
+    /// The instruction completes without a trap, but behaves differently than in ring 0.
     Differs(Difference),
-    /// #GP(0): a monitor gets its chance.
+    /// The instruction raises #GP(0), which lets a VMM emulate it.
     GeneralProtection,
-    /// #UD: it does not exist in this mode.
+    /// The instruction raises #UD, because it does not exist in this mode.
     InvalidOpcode,
 }
 
 /// How an instruction silently differs from its behaviour in ring 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Difference {
-    /// It acts on VIF instead of IF (CR4.VME or CR4.PVI).
+    /// The instruction acts on VIF instead of IF (CR4.VME or CR4.PVI).
     VirtualInterruptFlag,
-    /// It leaves IF or IOPL unchanged.
+    /// The instruction leaves IF or IOPL unchanged.
     FlagsKept,
-    /// It reveals state of the real machine: the real CPL, descriptors, or flags.
+    /// The instruction reveals state of the real machine: the real CPL, descriptors, or flags.
     StateShown,
     /// Its privilege checks use the real CPL.
     CheckedWithRealCpl,

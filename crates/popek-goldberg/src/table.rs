@@ -31,7 +31,7 @@ pub enum Kind {
     /// Its behaviour depends on the machine's configuration: the address it runs at, or the
     /// privilege level.
     Behaviour,
-    /// Both.
+    /// The instruction is both control-sensitive and behaviour-sensitive.
     Both,
 }
 
@@ -103,7 +103,7 @@ const fn ring0(mnemonic: Mnemonic) -> Entry {
     entry(mnemonic, "", Group::Privileged, Kind::Control, Guard::Ring0)
 }
 
-/// The table.
+/// The table of all sensitive instructions.
 #[rustfmt::skip]
 pub const TABLE: &[Entry] = &[
     // Access to the interrupt flag.

@@ -325,7 +325,7 @@ fn unanswered(error: &anyhow::Error) -> ExitCode {
     ExitCode::from(3)
 }
 
-/// The value that an argument gives, or the standard input.
+/// Returns the value of an argument, or reads standard input if it is `-`.
 fn value_of(argument: OsString) -> Result<Vec<u8>> {
     if argument != "-" {
         return Ok(argument.into_vec());

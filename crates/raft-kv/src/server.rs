@@ -33,7 +33,7 @@ impl Server {
     }
 }
 
-/// Unwraps `Misplaced`, so that callers can downcast to it.
+/// Converts a server error to `anyhow`. Unwraps `Misplaced`, so that callers can downcast to it.
 fn unwrap(error: Error) -> anyhow::Error {
     match error {
         Error::Misplaced(misplaced) => misplaced.into(),

@@ -14,7 +14,7 @@ use raft_kv::protocol::Request;
 
 use crate::{Cluster, program, put};
 
-/// Only ends a test that hangs.
+/// A generous timeout, which only ends a test that hangs.
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 type History = Mutex<Recorder<RegisterInput<u64>, RegisterOutput<u64>>>;

@@ -90,7 +90,7 @@ fn deleting_frees_a_full_disk() {
     namespaces::run("-m", SMALL_DISK, delete_on_a_full_disk);
 }
 
-/// Takes all but 20 MiB of the file system.
+/// Fills all but 20 MiB of the file system.
 fn fill_disk(dir: &Path) {
     let mut others = File::create(dir.join("others")).unwrap();
     others

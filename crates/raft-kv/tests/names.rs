@@ -7,7 +7,8 @@ use test_support::require;
 
 use crate::{Cluster, namespaces, put};
 
-/// The DNS server never answers. `here` has two addresses, and nothing listens at the first.
+/// The network setup for these tests. The DNS server never answers. `here` has two addresses, and
+/// nothing listens at the first.
 const NETWORK: &str = r#"
     ip link set lo up && cd "$1" && echo "nameserver 127.0.0.1" > resolv &&
     printf '::1 here\n127.0.0.1 here\n' > hosts &&

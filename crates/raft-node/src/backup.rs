@@ -1,8 +1,7 @@
 //! Self-contained copies of a group's state (`RAFTBAK` 1).
 //!
 //! A backup is a magic number and [frames](crate::frame): the snapshot's position and size, then
-//! its numbered blocks. `Group::backup` and `Node::restore_group` are the usual way to these
-//! functions.
+//! its numbered blocks. `Group::backup` and `Node::restore_group` are the usual entry points.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -23,10 +22,10 @@ use crate::replica::{Batch, Execute, Replica, Save, SnapshotStore, file_of};
 use crate::{GroupId, NodeError, StateMachine, frame, shared_log};
 
 const MAGIC: [u8; 8] = *b"RAFTBAK\x01";
-/// A restored group's log starts this far after the end of its backup.
+/// The number of log indexes between the end of a backup and the start of the restored group's log.
 pub(crate) const INDEX_GAP: u64 = 1 << 44;
 
-/// A snapshot whose file is kept while this value exists.
+/// A handle that keeps a snapshot's file from being deleted until the handle is dropped.
 pub struct PinnedSnapshot {
     pub(crate) store: SnapshotStore,
     pub(crate) file: SnapshotFile,
@@ -93,7 +92,8 @@ pub fn import(
     if term.max(index) >= 1 << 61 {
         return Err(damaged());
     }
-    // The original group has continued after the backup, and fencing tokens must exceed its own.
+    // The original group may have advanced past the backup. Skip ahead, so that new fencing tokens
+    // exceed all that it has issued.
     let (last, mut checksum) = (
         Position {
             term: term + (1 << 24),

@@ -12,12 +12,13 @@ use smallvec::{Array, SmallVec};
 use crate::VALUE_MAX;
 
 thread_local! {
-    /// A `MessageCodec` for each type. A panic drops them, because they are taken while in use.
+    /// This thread's `MessageCodec` for each type. The list is moved out while it is in use, so a
+    /// panic drops the codecs.
     static CODECS: Cell<Vec<Box<dyn Any>>> = const { Cell::new(Vec::new()) };
 }
 
-/// Runs `run` with this thread's codec. The schemas that it writes depend on earlier values, so
-/// code that must repeat from a seed encodes with a codec of its own.
+/// Calls `run` with this thread's cached codec for `T`. A codec's output depends on the values that
+/// it has encoded before, so deterministic code must use a codec of its own.
 pub(crate) fn with_cached<T: 'static, R>(run: impl FnOnce(&mut MessageCodec<T>) -> R) -> R {
     let mut codecs = CODECS.take();
     let result = match codecs.iter_mut().find_map(|codec| codec.downcast_mut()) {
@@ -90,13 +91,14 @@ impl<'de, A: Array<Item = u8>> Deserialize<'de> for Encoded<A> {
     }
 }
 
-/// Appends one of the node's own values.
+/// Appends the postcard encoding of one of the node's internal values.
 pub(crate) fn append<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
     postcard::serialize_with_flavor(value, Append(out))
         .expect("the node's types have known lengths");
 }
 
-/// Faster than postcard's own outputs, which copy each short number with `memcpy`.
+/// A postcard output that appends to a buffer. It is faster than postcard's own outputs, which call
+/// `memcpy` for each short number.
 struct Append<'a>(&'a mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for Append<'_> {

@@ -20,26 +20,28 @@ pub struct Config {
     pub address: String,
     /// Addresses to try besides the stored ones. Only needed if all nodes have moved at once.
     pub peers: BTreeMap<NodeId, String>,
-    /// The silence after which a peer counts as down, and its groups elect new leaders. Default:
-    /// 1 s. Heartbeats are five times as frequent.
+    /// The time without messages after which a peer counts as down, and the groups that it leads
+    /// elect new leaders. Default: 1 s. Five heartbeats are sent in this time.
     pub election_timeout: Duration,
-    /// How long a request may make no progress. Default: 10 s.
+    /// The time without progress after which a request fails. Default: 10 s.
     pub request_timeout: Duration,
     /// The interval at which a group that has changed compares its replicas. Default: 10 s. It
     /// grows if digests would take more than a twentieth of the time.
     pub digest_interval: Duration,
-    /// A group takes a snapshot once its log exceeds both this size and its last snapshot's.
+    /// A group takes a snapshot once its log is larger than both this size and its last snapshot.
     /// Default: 16 MiB.
     pub snapshot_bytes: u64,
-    /// The size of all groups' logs, which are also in memory. Above it, the longest logs are
-    /// compacted early; at twice the size, their writes wait. Default: 256 MiB.
+    /// The size limit for the logs of all groups together, which are also kept in memory. Above it,
+    /// the longest logs are compacted early; at twice the size, their writes wait. Default: 256
+    /// MiB.
     pub log_bytes: u64,
-    /// The size of a file of the log. Default: 4 MiB.
+    /// The size of one segment file of the write-ahead log. Default: 4 MiB.
     pub segment_bytes: u64,
-    /// With less free disk space, only commands that delete are accepted. Default: 128 MiB.
+    /// The free disk space below which only commands that delete data are accepted. Default: 128
+    /// MiB.
     pub reserve_bytes: u64,
-    /// With eight or more concurrent commands, how long one may wait for others to share its sync.
-    /// Default: 5 ms.
+    /// How long a command may be delayed so that it shares a sync with others. This applies only
+    /// with eight or more concurrent commands. Default: 5 ms.
     pub commit_delay: Duration,
     /// Whether Raft and the transport run on the runtime that calls `Node::start`, instead of a
     /// thread of their own. That saves two thread switches for each request, but a task that blocks
@@ -103,7 +105,8 @@ impl Config {
     }
 }
 
-/// Converts to the time of Raft. The limit of a thousand years leaves room for sums and multiples.
+/// Converts a duration to microseconds, Raft's unit of time. The result is capped at a thousand
+/// years, so that sums and multiples do not overflow.
 pub(crate) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros())
         .unwrap_or(u64::MAX)

@@ -15,7 +15,8 @@ use crate::error::concerning;
 /// The lock file in the subdirectory `log`, where the application has no files.
 const LOCK_FILE: &str = "raft-node.lock";
 
-/// Two sets of named files. Several threads open each set at once, but write different files.
+/// The storage of a node: one set of named files for the log, and one for snapshots. Several
+/// threads may open a set at once, but they write different files.
 pub trait Disk: Send + Sync + 'static {
     /// Opens the files of the log.
     fn log(&self) -> Box<dyn Storage + Send>;
@@ -23,7 +24,7 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens the files of the snapshots.
     fn snapshots(&self) -> Box<dyn Storage + Send>;
 
-    /// The space that is left. This is called before each write, so it must be quick.
+    /// Returns the free space in bytes. This is called before each write, so it must be quick.
     fn free_bytes(&self) -> u64;
 }
 
@@ -31,7 +32,7 @@ pub trait Disk: Send + Sync + 'static {
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    /// The subdirectory `log`, for asking about free space.
+    /// The open subdirectory `log`, which is used to query free space.
     log: File,
     _lock: DirLock,
 }
@@ -81,7 +82,7 @@ impl Disk for DataDir {
     }
 }
 
-/// The files of a storage whose names have a prefix.
+/// A view of a storage that contains only the files whose names start with a prefix.
 pub(crate) struct Prefixed {
     storage: Box<dyn Storage + Send>,
     prefix: String,

@@ -35,16 +35,17 @@ const CATCH_UP_ENTRIES: usize = 1_000;
 /// A learner may be promoted once it is at most this many entries behind the commit index.
 const PROMOTION_LAG_MAX: u64 = 100;
 
-/// One replica. `P` identifies the owner's proposals, and `R` its reads.
+/// The driver of one replica. `P` identifies the owner's proposals, and `R` its reads.
 #[derive(Debug)]
 pub struct Driver<P, R> {
     raft: Raft,
     election_timeout: Time,
     follower_reads: FollowerReads,
-    /// In log order, and all of the term in `role`.
+    /// The pending proposals, in log order. All were made in the term that `role` holds.
     proposals: VecDeque<(Position, P)>,
     reads: Reads<R>,
-    /// The work for the state machine, and the index that it has applied once that is done.
+    /// The snapshot and entries that wait for the state machine. `scheduled` is the applied index
+    /// that it will then have reached.
     snapshot: Option<Snapshot>,
     entries: Entries,
     scheduled: Index,
@@ -54,8 +55,8 @@ pub struct Driver<P, R> {
     events: VecDeque<Event<P, R>>,
 }
 
-/// What the owner must do. Raft holds back votes and acknowledgements until the writes that they
-/// depend on are stored, so each message can be sent at once.
+/// An action that the driver's owner must perform. Raft holds back votes and acknowledgements until
+/// the writes that they depend on are stored, so each message can be sent at once.
 #[derive(Debug)]
 pub enum Event<P, R> {
     /// Send this to the peer's [`Raft::receive`].
@@ -72,9 +73,10 @@ pub enum Event<P, R> {
     ReadFailed(R),
     /// The role or the term has changed. Holds the old and the new role.
     RoleChanged(StateRole, StateRole),
-    /// A quorum has the state of this digest.
+    /// A quorum of replicas has reported the same state digest.
     Verified(Digest),
-    /// [`Driver::has_diverged`] has changed at this index. Store it for the next start.
+    /// [`Driver::has_diverged`] has changed at this index. Persist its value, and restore it after
+    /// a restart.
     DivergenceChanged(Index),
 }
 
@@ -99,7 +101,7 @@ pub enum ChangeError {
     /// No voter would remain.
     #[error("the last server cannot be removed: stop it instead")]
     LastVoter,
-    /// A new voter lags. Try again.
+    /// A new voter has not caught up with the log yet. Try again.
     #[error("server {0} has not caught up, so it cannot become a voter yet")]
     Lagging(NodeId),
     /// These voters are unreachable. Try again.
@@ -114,8 +116,8 @@ pub enum ChangeError {
 }
 
 impl<P, R> Driver<P, R> {
-    /// Starts a replica. `options.seed` must be random at each start, because it also tells the
-    /// responses to this start's reads from late ones.
+    /// Starts a replica. `options.seed` must be random at each start, because it also distinguishes
+    /// this run's read responses from delayed ones of an earlier run.
     ///
     /// # Errors
     ///
@@ -138,8 +140,8 @@ impl<P, R> Driver<P, R> {
         })
     }
 
-    /// Starts again from `boot`, after the owner has replaced the log. Abandons the proposals, and
-    /// fails the reads whose index came from the old log. All work must have ended.
+    /// Restarts the replica from `boot`, after the owner has replaced the log. Abandons the
+    /// proposals, and fails the reads whose index came from the old log. All work must have ended.
     ///
     /// # Errors
     ///
@@ -160,17 +162,18 @@ impl<P, R> Driver<P, R> {
         Ok(())
     }
 
-    /// The consensus state.
+    /// Returns the Raft instance.
     pub fn raft(&self) -> &Raft {
         &self.raft
     }
 
-    /// For messages, ticks and finished writes. Leave the actions to [`poll`](Self::poll).
+    /// Returns the Raft instance, to pass it messages, ticks and finished writes. Do not take its
+    /// actions: [`poll`](Self::poll) does that.
     pub fn raft_mut(&mut self) -> &mut Raft {
         &mut self.raft
     }
 
-    /// Whether this replica leads.
+    /// Whether this replica is the leader.
     pub fn is_leader(&self) -> bool {
         self.raft.role() == StateRole::Leader
     }
@@ -181,8 +184,8 @@ impl<P, R> Driver<P, R> {
         members.is_voter(node) || members.learners.contains(&node)
     }
 
-    /// Empties `batch` into the log, one entry each. Each `P` returns in [`Work::proposals`] or
-    /// [`Event::ProposalAbandoned`].
+    /// Drains `batch`, and proposes each item as one log entry. Each `P` is later returned in
+    /// [`Work::proposals`] or [`Event::ProposalAbandoned`].
     ///
     /// # Errors
     ///
@@ -292,7 +295,8 @@ impl<P, R> Driver<P, R> {
         }
     }
 
-    /// A leader never overwrites its log, so a proposal's index identifies it until the role ends.
+    /// Reports a change of term or role, and abandons the pending proposals. Until such a change,
+    /// an index identifies a proposal, because a leader never overwrites its log.
     fn observe_role(&mut self) {
         let role = (self.raft.term(), self.raft.role());
         let before = mem::replace(&mut self.role, role);
@@ -308,12 +312,12 @@ impl<P, R> Driver<P, R> {
             .extend(abandoned.map(|(_, proposal)| Event::ProposalAbandoned(proposal)));
     }
 
-    /// Whether the next work starts with a snapshot.
+    /// Whether the state machine must restore a snapshot before it applies further entries.
     pub fn must_restore(&self) -> bool {
         self.snapshot.is_some()
     }
 
-    /// Whether [`take_work`](Self::take_work) would return any.
+    /// Whether [`take_work`](Self::take_work) would return any work.
     pub fn has_work(&self) -> bool {
         self.must_restore() || !self.entries.is_empty() || self.reads.has_ready(self.scheduled)
     }
@@ -384,8 +388,8 @@ impl<P, R> Driver<P, R> {
         Ok(true)
     }
 
-    /// When a read expires, or a report or a transfer of leadership is due. Raft's own timers are
-    /// in [`Raft::next_deadline`].
+    /// Returns the next time at which a read expires, or a health report or leadership transfer is
+    /// due. Raft's own timers are in [`Raft::next_deadline`].
     pub fn next_deadline(&self) -> Option<Time> {
         let read = self.reads.next_deadline().map(|(_, deadline)| deadline);
         read.into_iter().chain(self.health_deadline()).min()

@@ -44,7 +44,7 @@ impl Error {
         !matches!(self, Self::Unknown(_) | Self::Failed(_))
     }
 
-    /// The error to report, given that an earlier attempt may have had an effect.
+    /// Converts this error for the case that an earlier attempt may have had an effect.
     pub(crate) fn into_unknown(self) -> Self {
         match self.is_definite() {
             true => Self::Unknown(self.to_string()),
@@ -69,7 +69,7 @@ pub enum NodeError {
          restore a backup"
     )]
     LogDamaged,
-    /// This peer has seen a later state of this node.
+    /// This peer knows a different or newer data directory of this node.
     #[error(
         "node {0} knows another or a newer data directory of this node, so this one was wiped, \
          cloned or restored from a copy: {REPLACE}"

@@ -41,7 +41,7 @@ pub use request::{Request, Response};
 /// The interval at which the peers' progress is stored.
 const PROGRESS_INTERVAL: Time = 10_000_000;
 
-/// What the owner of a [`Host`] must do.
+/// An action that the owner of a [`Host`] must perform.
 #[derive(Debug)]
 pub enum Output {
     /// Deliver a packet of at most 33 KiB to the [`Host::receive`] at this address. Loss and
@@ -62,7 +62,7 @@ pub enum Output {
 
 type NewReplica = Box<dyn Fn(SnapshotStore, &GroupMeta) -> Box<dyn Execute> + Send>;
 
-/// What all groups of a node share.
+/// The state that all groups of a node share.
 struct Shared {
     config: Config,
     release: Release,
@@ -78,12 +78,12 @@ struct Shared {
     log: LogWriter,
     entries: EntryBuilder,
     request_pool: group::RequestPool,
-    /// The size of the groups' logs after their snapshots, and the number of groups.
+    /// The total size of all groups' log entries since their snapshots, and the number of groups.
     log_bytes: u64,
     group_count: u64,
     have_members_changed: bool,
     is_stopping: bool,
-    /// Why a state could not be saved while stopping.
+    /// The error from saving a group's state during shutdown, if any.
     stop_error: Option<String>,
     running_jobs: usize,
     outputs: Vec<Output>,
@@ -98,7 +98,7 @@ impl Shared {
         self.election_timeout / 5
     }
 
-    /// How long work may wait for more of its kind, if no request depends on it.
+    /// How long work that no request depends on may be delayed, so that it can be batched.
     fn batch_delay(&self) -> Time {
         (self.election_timeout / 20).min(50_000)
     }
@@ -128,7 +128,8 @@ pub struct Host {
     tombstones: BTreeMap<GroupId, (GroupMeta, HardState)>,
     /// The groups that have had input since the last poll.
     dirty: Vec<GroupId>,
-    /// An entry is void unless it matches the group's `timer`. Idle groups have none.
+    /// A heap of the groups' deadlines. An entry is stale unless it matches its group's `timer`.
+    /// Idle groups have no timer.
     timers: BinaryHeap<Reverse<(Time, GroupId)>>,
     /// The members of all groups.
     members: BTreeSet<NodeId>,
@@ -240,7 +241,8 @@ impl Host {
         Ok(host)
     }
 
-    /// Sets the time of the next inputs: that since the start, and the wall clock for commands.
+    /// Sets the current time. `now` is the time since the node started, and `wall_clock` timestamps
+    /// commands.
     pub fn set_time(&mut self, now: Duration, wall_clock: SystemTime) {
         self.shared.now = self.shared.now.max(micros(now));
         let unix_micros = wall_clock.duration_since(UNIX_EPOCH).map_or(0, micros);
@@ -253,7 +255,8 @@ impl Host {
         self.submit_from(token, id, request, false);
     }
 
-    /// A remote client's request waits for only one election, because it can try another node.
+    /// Submits a request. One from a remote client waits for only one election, because the client
+    /// can try another node.
     pub(crate) fn submit_from(
         &mut self,
         token: u64,
@@ -303,7 +306,8 @@ impl Host {
         }
     }
 
-    /// Handles expired timers, and appends what the inputs since the last call have caused.
+    /// Handles expired timers, and appends the outputs that the inputs since the last call have
+    /// produced.
     ///
     /// # Errors
     ///
@@ -333,7 +337,7 @@ impl Host {
         self.dirty = dirty;
 
         let shared = &mut self.shared;
-        // A peer's identity is durable no later than any vote for it or entry from it.
+        // Persist a peer's identity no later than any vote for that peer or entry from it.
         if shared.peers.has_changed || shared.peers.has_progressed && now >= self.store_progress_at
         {
             self.store_progress_at = now + PROGRESS_INTERVAL;
@@ -382,8 +386,8 @@ impl Host {
         Some(group.status(&self.shared))
     }
 
-    /// Ends all requests, and saves each state, so that the next release runs no command again.
-    /// Continue to poll until [`is_stopped`](Self::is_stopped).
+    /// Ends all requests, and saves each group's state, so that an upgraded release does not have
+    /// to replay commands. Continue to poll until [`is_stopped`](Self::is_stopped).
     pub fn stop(&mut self) {
         (self.shared.is_stopping, self.store_progress_at) = (true, 0);
         self.shared.peers.disconnect();
@@ -435,7 +439,7 @@ impl Host {
         }
     }
 
-    /// Returns a group, and has the next poll step it.
+    /// Returns a group, and marks it dirty so that the next poll processes it.
     fn touch(&mut self, id: GroupId) -> Option<(&mut Group, &mut Shared)> {
         let group = self.groups.get_mut(&id)?;
         if !mem::replace(&mut group.is_dirty, true) {

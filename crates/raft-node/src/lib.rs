@@ -39,7 +39,7 @@ pub use status::{Leadership, Status};
 #[cfg(feature = "tokio")]
 pub use tcp::{Client, Tcp};
 
-/// The ID of a Raft group; any number. That of a deleted group cannot be used again.
+/// The ID of a Raft group. Any number is valid, but the ID of a deleted group cannot be reused.
 pub type GroupId = u64;
 
 /// Maximum length of an encoded command, query or result: 8 MiB less 4 KiB.

@@ -85,7 +85,7 @@ impl<M: StateMachine> Node<M> {
             }
         };
         let thread = thread::Builder::new().name("raft".to_owned()).spawn(run)?;
-        // Joining on a shared runtime could block the very task that it waits for.
+        // Joining the thread on a shared runtime could block the very task that it waits for.
         let thread = has_own_runtime.then_some(thread);
         let node = Self {
             handle,

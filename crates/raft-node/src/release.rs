@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, forward_to_deserialize_any};
 pub struct Release {
     /// The version of the replicated behaviour.
     pub version: u32,
-    /// The number of variants of the command type, or 0 if it is no enum.
+    /// The number of variants of the command type, or 0 if it is not an enum.
     pub variants: u16,
 }
 
@@ -21,19 +21,19 @@ pub struct Release {
 pub enum Support {
     /// All members can apply it.
     Agreed,
-    /// No member is known to lack it, but the log does not record it yet.
+    /// No member is known to lack support, but the log does not record the release yet.
     Pending,
     /// This member must be upgraded first.
     LackingAt(NodeId),
 }
 
 impl Release {
-    /// Whether `self` has all that `other` has.
+    /// Whether `self` supports everything that `other` supports.
     pub fn covers(self, other: Self) -> bool {
         self.intersection(other) == other
     }
 
-    /// What both have.
+    /// Returns the part that both releases support.
     pub fn intersection(self, other: Self) -> Self {
         Self {
             version: self.version.min(other.version),
@@ -41,7 +41,7 @@ impl Release {
         }
     }
 
-    /// What either has.
+    /// Returns the part that at least one of the releases supports.
     pub fn union(self, other: Self) -> Self {
         Self {
             version: self.version.max(other.version),
@@ -49,7 +49,8 @@ impl Release {
         }
     }
 
-    /// Checks the requirement `self` against the log's record and the members that were heard.
+    /// Checks the requirement `self` against the log's record and the releases that members have
+    /// announced.
     pub fn support(
         self,
         agreed: Option<Self>,
@@ -80,7 +81,7 @@ impl Release {
     }
 }
 
-/// The number of variants of `T`, or 0 if it is no enum.
+/// The number of variants of `T`, or 0 if it is not an enum.
 pub fn count_variants<'de, T: Deserialize<'de>>() -> u16 {
     // serde's list of names includes aliases, so each index is tried.
     let is_missing = |index: &u16| {

@@ -28,16 +28,17 @@ pub(crate) type Open<M> = Arc<dyn Fn(GroupId) -> io::Result<M> + Send + Sync>;
 /// A snapshot's last entry, and its data for Raft.
 pub(crate) type Saved = io::Result<(Position, Arc<[u8]>)>;
 
-/// The requests that an entry holds, in their order.
+/// The keys of the requests in one entry, in order.
 pub(crate) type Keys = smallvec::SmallVec<[u64; 2]>;
 
-/// A [`Replica`] of any state machine.
+/// A type-erased [`Replica`].
 pub(crate) trait Execute: Send {
     fn execute(&mut self, batch: Batch) -> Results;
     fn destroy(&mut self) -> io::Result<()>;
 }
 
-/// The steps of one job, in their order. Requests have the keys that their group gave them.
+/// The work of one state machine job, which runs in the order of the fields. Requests are
+/// identified by their keys in the group.
 #[derive(Default)]
 pub(crate) struct Batch {
     pub(crate) snapshot: Option<Snapshot>,
@@ -45,7 +46,7 @@ pub(crate) struct Batch {
     pub(crate) proposals: Vec<(Index, Keys)>,
     /// Whether to check that an idle state still has its digest.
     pub(crate) recheck: bool,
-    /// A read without a query only waits for its index.
+    /// The key and query of each read. A read without a query only waits for its index.
     pub(crate) reads: Vec<(u64, Option<Vec<u8>>)>,
     pub(crate) save: Option<Save>,
 }
@@ -55,7 +56,7 @@ pub(crate) struct Save {
     /// The last entry of the batch. An engine that has resumed beyond it cannot save yet.
     pub(crate) index: Index,
     pub(crate) file_id: u64,
-    /// Whether a checkpoint in the engine is not enough.
+    /// Whether a snapshot file must be written, because a checkpoint in the engine is not enough.
     pub(crate) needs_file: bool,
 }
 
@@ -107,9 +108,9 @@ pub(crate) struct Replica<M: StateMachine> {
     open: Open<M>,
     store: SnapshotStore,
     replica_id: u64,
-    /// A digest from before this start.
+    /// A digest that was recorded before the restart, and that the replayed state must match.
     expected: Option<Digest>,
-    /// `None` before the first batch and after a failure.
+    /// The state machine, or `None` before the first batch and after a failure.
     machine: Option<M>,
     state: Replicated,
     sessions: Sessions<M::Reply>,
@@ -140,7 +141,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// A failure drops the state machine, whose state is then unknown.
+    /// Runs a batch. A failure drops the state machine, because its state is then unknown.
     fn run(&mut self, batch: Batch, results: &mut Results) -> Result<(), Failure> {
         let is_open = self.machine.is_some();
         let mut machine = self

@@ -24,22 +24,25 @@ use records::{Commit, MAGIC, Record};
 pub(crate) use records::{GroupLog, GroupMeta, NodeMeta, PeerMeta, Removal};
 pub(crate) use recovery::read;
 
-/// Exists beside the snapshots once there is a log, so that a lost log is not taken for a new one.
+/// The name of a marker file among the snapshots. It is created with the log, so that a lost log is
+/// not mistaken for a new one.
 const MARKER: &str = "has-log";
-/// The space that a small commit takes in a segment, whose file of header copies fills first.
+/// The minimum space that a commit counts for in a segment. With small commits, the segment's file
+/// of redundant headers fills up first.
 const COMMIT_BYTES_MIN: u64 = 1280;
 
 pub(crate) enum Change {
     Node(NodeMeta),
-    /// For a new group, a `Write` with a snapshot must follow in the same commit.
+    /// Sets a group's metadata. For a new group, a `Write` with a snapshot must follow in the same
+    /// commit.
     Meta(GroupId, GroupMeta),
     Write(GroupId, Write),
 }
 
-/// A commit's number, and the bytes written before it.
+/// A position in the log: a commit's number, and the bytes written before it.
 type Place = (u64, u64);
 
-/// What replaying the log yields.
+/// The state that results from replaying the log.
 #[derive(Default)]
 pub(crate) struct Contents {
     pub(crate) node: NodeMeta,
@@ -47,7 +50,7 @@ pub(crate) struct Contents {
     /// The number of commits with votes or entries, by which peers recognize a stale copy.
     pub(crate) progress: u64,
     pub(crate) is_damaged: bool,
-    /// The latest image of each group, and under `None` of the node.
+    /// The position of each group's latest image. The key `None` stands for the node's own record.
     images: BTreeMap<Option<GroupId>, Place>,
     next: Place,
 }
@@ -59,7 +62,7 @@ pub(crate) struct SharedLog {
     first_needed: u64,
     live_bytes: u64,
     segment_bytes: u64,
-    /// The next commit.
+    /// The records of the next commit.
     records: Vec<Record>,
     entries: Vec<u8>,
     has_votes: bool,
@@ -117,7 +120,8 @@ impl SharedLog {
             has_votes: true,
         };
         if log.contents.is_damaged {
-            // This stores the floors, and gives each record two copies again.
+            // Rewrite each group's image. This stores the floors, and gives each record two copies
+            // again.
             for group in log.contents.groups.keys().copied().collect::<Vec<_>>() {
                 log.add_image(Some(group));
             }
@@ -163,7 +167,8 @@ impl SharedLog {
         !self.wal.are_headers_synced() || self.next_rewrite(free_bytes).is_some()
     }
 
-    /// A commit may start a segment, whose header copies take a quarter of its size.
+    /// Whether a commit fits on the disk. The commit may start a new segment, whose header copies
+    /// take a quarter of the segment's size.
     fn fits(&self, more_bytes: u64, free_bytes: u64) -> bool {
         let bytes = (self.entries.len() + 256 * self.records.len()) as u64 + more_bytes;
         (bytes + self.segment_bytes) / 2 * 3 <= free_bytes
@@ -288,7 +293,7 @@ impl SharedLog {
             ..Write::default()
         })?;
         self.wal.sync()?;
-        // No peer has a copy of a vote, so damage to it must not be taken for a torn write.
+        // No peer has a copy of a vote, so damage to it must not be mistaken for a torn write.
         if std::mem::take(&mut self.has_votes) {
             self.wal.sync_headers()?;
         }

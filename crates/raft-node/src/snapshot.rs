@@ -21,7 +21,7 @@ const END_OF_DIRECTORY: u8 = 5;
 
 /// Receives the state in [`StateMachine::save`](crate::StateMachine::save).
 pub struct SnapshotWriter<'a> {
-    /// `None` if only the digest is needed.
+    /// The destination, or `None` if only the digest is needed.
     output: Option<&'a mut dyn Write>,
     pub(crate) digest: u64,
     pub(crate) bytes: u64,

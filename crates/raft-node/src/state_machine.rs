@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{SnapshotReader, SnapshotWriter};
 
-/// Writes a frozen view of the state; see [`StateMachine::save_in_background`].
+/// A function that writes a frozen view of the state; see [`StateMachine::save_in_background`].
 pub type SaveFn = Box<dyn FnOnce(&mut SnapshotWriter<'_>) -> io::Result<()> + Send>;
 
 /// The state of one group, in memory or in a storage engine of your choice.
@@ -49,7 +49,7 @@ pub trait StateMachine: Send + 'static {
     /// version. [`clear`](Self::clear) was called before.
     fn load(&mut self, input: &mut SnapshotReader<'_>) -> io::Result<()>;
 
-    /// Returns to the state of a new group.
+    /// Resets the state to that of a new group.
     fn clear(&mut self) -> io::Result<()>;
 
     /// Frees the storage, because the replica was removed. A crash can repeat this call.
@@ -94,13 +94,14 @@ pub trait StateMachine: Send + 'static {
         Ok(false)
     }
 
-    /// The argument of the last [`persist`](Self::persist), if there was one.
+    /// Returns the checkpoint that was passed to the last [`persist`](Self::persist), if there was
+    /// one.
     fn checkpoint(&self) -> io::Result<Option<Vec<u8>>> {
         Ok(None)
     }
 }
 
-/// What all replicas agree on when they apply a command.
+/// The replicated context of a command, which is the same on all replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Context {

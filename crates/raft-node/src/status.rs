@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::NodeId;
 
-/// A group's leader, as one node sees it. A deposed leader learns that late, so pass `term` to
-/// other systems as a fencing token.
+/// A group's leader, as one node sees it. A deposed leader may not know of its successor yet, so
+/// pass `term` to other systems as a fencing token.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leadership {
@@ -33,7 +33,7 @@ pub struct Status {
     pub applied: u64,
     /// The index up to which the log is compacted.
     pub snapshot: u64,
-    /// The last index at which a quorum had this replica's state, or 0.
+    /// The last index at which a quorum's digest matched this replica's, or 0.
     pub verified: u64,
     /// The agreed [version](crate::StateMachine::VERSION).
     pub version: u32,

@@ -23,7 +23,7 @@ use stream::{Connection, Role, write_frames};
 /// Maximum number of unsent bytes for one peer.
 const QUEUE_BYTES: usize = 256 << 20;
 
-/// A packet, with its share of the queue.
+/// A queued packet, with the share of the queue's capacity that it holds.
 type Queued = (Vec<u8>, OwnedSemaphorePermit);
 
 /// TCP, with or without mutual TLS. Addresses have the form `HOST:PORT`.
@@ -106,12 +106,13 @@ impl Transport for Tcp {
 
 impl Drop for Tcp {
     fn drop(&mut self) {
-        // This frees the port now; the task that accepts may end later.
+        // Release the port now, because the accepting task may end later.
         let _closed_anyway = rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both);
     }
 }
 
-/// Connects whenever a packet waits. Ends once the address is no longer used.
+/// Sends the queued packets to a peer, connecting on demand. Returns once the address is no longer
+/// used.
 async fn send_packets(
     address: String,
     tls: Option<Tls>,
@@ -125,7 +126,8 @@ async fn send_packets(
         match Connection::open(&address, tls.as_ref(), &cluster, Role::Peer).await {
             Ok(Connection { mut reader, writer }) => {
                 reported = None;
-                // The peer sends nothing here, so reading notices at once when it closes.
+                // The peer sends nothing on this connection, so a read completes only when it
+                // closes.
                 tokio::select! {
                     _ = write_frames(writer, first, &mut packets) => {}
                     _ = reader.next() => {}

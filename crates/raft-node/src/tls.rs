@@ -25,14 +25,15 @@ impl Tls {
         mutual_tls::Tls::load([authority, certificate, key]).map(Self)
     }
 
-    /// The configuration for one outgoing connection. Ask again for the next, to follow renewals.
+    /// The configuration for one outgoing connection. Call this for each connection, to pick up
+    /// renewed certificates.
     #[must_use]
     pub fn client_config(&self) -> Arc<ClientConfig> {
         self.0.client_config()
     }
 
-    /// The configuration for one incoming connection. It requires a client certificate. Ask again
-    /// for the next, to follow renewals.
+    /// The configuration for one incoming connection. It requires a client certificate. Call this
+    /// for each connection, to pick up renewed certificates.
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
         self.0.server_config()

@@ -6,8 +6,8 @@ use raft_node::host::Request;
 use crate::sim::disk::{LOG, SNAPSHOTS};
 use crate::sim::{MS, SECOND, Sim, assert_error, put};
 
-/// Node 3 has missed the last writes, so only the damaged node's memory of them keeps the two from
-/// electing a leader without them.
+/// Node 3 has missed the last writes. The damaged node must remember that it had them, or the two
+/// would elect a leader that lacks them.
 #[test]
 fn damage_to_any_file_is_repaired_or_refused() {
     let mut refused = 0;
@@ -145,7 +145,7 @@ fn only_replica_reports_a_lost_state() {
     assert_error(sim.read(1, 1), "restore a backup");
 }
 
-/// Node `id` applies the second command wrongly, but only once. The right account is (2, 2).
+/// Makes node `id` apply the second command wrongly, but only once. The correct account is (2, 2).
 fn with_transient_fault(id: u64, prepare: impl Fn(&mut Sim)) -> Sim {
     let mut sim = Sim::with_group(0, 4, |node| node.config.snapshot_bytes = 4_096);
     sim.swap(1, 1);

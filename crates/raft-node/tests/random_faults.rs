@@ -1,5 +1,5 @@
-//! Clients, administrators and faults from one seed. The linearizability checker judges the
-//! history, and afterwards all replicas must converge and fall silent.
+//! Simulates clients, administrators and faults, all derived from one seed. The linearizability
+//! checker judges the history, and afterwards all replicas must converge and fall silent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -115,7 +115,7 @@ impl Run {
                 );
                 disk.capacity = Some(disk.used() + free);
             }
-            // A start has synced all, so this damage cannot be taken for a torn write.
+            // A start syncs everything, so this damage cannot be mistaken for a torn write.
             11 | 12 if sim.nodes[&self.victim].host.is_some() => {
                 sim.kill(self.victim);
                 sim.start(self.victim);

@@ -62,8 +62,8 @@ pub struct Client<P> {
     addresses: Vec<String>,
     /// Index in `addresses` of the server to try next.
     target: usize,
-    /// The last server that was tried in turn. Redirects leave it, so that outdated ones cannot
-    /// keep the client from reaching every server.
+    /// The last server tried in round-robin order. Redirects do not change it, so that outdated
+    /// redirects cannot keep the client from reaching every server.
     cursor: usize,
     timeout: Duration,
     tls: Option<Tls>,
@@ -256,7 +256,8 @@ impl<P: Program> Client<P> {
         self.call_as(self.request_id, request)
     }
 
-    /// Attempts can share `id`, because one that ends without a reply closes its connection.
+    /// Sends a request with the given ID, and retries it. Attempts can share `id`, because one that
+    /// ends without a reply closes its connection.
     fn call_as(
         &mut self,
         id: u64,

@@ -16,14 +16,15 @@ pub struct Envelope(pub Message);
 pub(crate) enum Extension {
     Read(ReadMessage),
     File(FileMessage),
-    /// Only for peers that have also announced their release.
+    /// A health report. It is sent only to peers that have also announced their release.
     Health(HealthMessage),
 }
 
 impl Extension {
-    /// Precedes each extension. No `Envelope` starts with these bytes.
+    /// The bytes that precede each extension. No `Envelope` starts with them.
     pub(crate) const PREFIX: [u8; 2] = [0, 127];
-    /// To earlier releases, this is a heartbeat acknowledgement of term 0, which they ignore.
+    /// The message that announces support for extensions. To earlier releases, this is a heartbeat
+    /// acknowledgement of term 0, which they ignore.
     pub(crate) const ANNOUNCEMENT: [u8; 3] = [0, 8, 1];
 }
 

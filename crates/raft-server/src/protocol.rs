@@ -62,9 +62,9 @@ pub(crate) fn is_conditional(request_id: u64) -> bool {
     request_id >> 40 == CONDITIONAL_PREFIX
 }
 
-/// A `Request::Snapshot` whose ID has this prefix asks for the chunk of a backup that the rest of
-/// the ID numbers. Each is a `Reply::Value`: first a `BackupHeader`, then the pieces of a snapshot,
-/// then `None`. Earlier releases reply `Accepted`.
+/// A `Request::Snapshot` whose ID has this prefix asks for a chunk of a backup. The rest of the ID
+/// is the chunk's number. Each chunk is a `Reply::Value`: first a `BackupHeader`, then the pieces
+/// of a snapshot, then `None`. Earlier releases reply `Accepted`.
 const BACKUP_PREFIX: u64 = 0xba_c0b5;
 
 pub(crate) fn backup_id(chunk: u64) -> u64 {
@@ -229,7 +229,8 @@ pub struct Status {
     pub addresses: Vec<(NodeId, String)>,
 }
 
-/// A new session's latest sequence number is 0, so such a write would be taken for a retry.
+/// The error for a write with sequence number 0. A new session's latest sequence number is 0, so
+/// such a write would be taken for a retry.
 pub(crate) const SEQUENCE_ZERO: &str = "the sequence number is 0: number writes from 1";
 
 /// Maximum length of a key in bytes.

@@ -3,11 +3,11 @@
 use raft_log::{Body, Message, NodeId};
 use raft_node::release::Release;
 
-/// The agreed release is logged as the address of this node. Servers that predate the record can
-/// therefore decode it, and keep it in their snapshots.
+/// The pseudo node ID under which the agreed release is logged, in place of an address. Servers
+/// that predate the record can therefore decode it, and keep it in their snapshots.
 pub(crate) const RECORD_NODE: NodeId = NodeId::MAX;
 
-/// Assumed for a server that announces no release.
+/// The release that is assumed for a server that announces none.
 pub(crate) const UNANNOUNCED: Release = Release {
     version: 0,
     variants: u16::MAX,
@@ -28,7 +28,8 @@ pub(crate) fn from_record(node: NodeId, address: &str) -> Option<Release> {
     })
 }
 
-/// A heartbeat acknowledgement of term 0, which earlier releases ignore.
+/// Encodes a release for peers, as a heartbeat acknowledgement of term 0, which earlier releases
+/// ignore.
 pub(crate) fn to_announcement(release: Release) -> Message {
     let round = 1 << 48 | u64::from(release.version) << 16 | u64::from(release.variants);
     Message {

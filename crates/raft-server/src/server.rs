@@ -153,7 +153,8 @@ pub struct Server<P> {
     clients: Clients,
     peers: Peers,
     digest_timer: DigestTimer,
-    /// These two are dropped before `state`, which holds the lock on the data directory.
+    /// The backups in progress. They and `snapshots` are dropped before `state`, which holds the
+    /// lock on the data directory.
     backups: Vec<Backup>,
     snapshots: Snapshots,
     state: State<P>,

@@ -12,7 +12,7 @@ use raft_server::protocol::{Request, Status};
 use raft_server::server::{Server, Settings, Stopper};
 use raft_server::{Error, Program};
 
-/// Only ends a test that hangs.
+/// A generous timeout, which only ends a test that hangs.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Cluster<P> {
@@ -27,7 +27,8 @@ pub(crate) struct Cluster<P> {
 }
 
 impl<P: Program> Cluster<P> {
-    /// Each test has its own loopback `host`, so that no other takes a stopped server's port.
+    /// Creates a cluster. Each test has its own loopback `host`, so that no other test takes a
+    /// stopped server's port.
     pub(crate) fn new(host: &'static str, servers: u64, snapshot_bytes: u64) -> Self {
         let mut cluster = Self {
             dir: tempfile::tempdir().unwrap(),
@@ -101,7 +102,7 @@ impl<P: Program> Cluster<P> {
         self.only(id).status().unwrap()
     }
 
-    /// Waits until all running servers have applied what any has.
+    /// Waits until all running servers have reached the highest applied index among them.
     pub(crate) fn converge(&self) {
         let applied = || self.running.keys().map(|id| self.status(*id).applied);
         let highest = applied().max();

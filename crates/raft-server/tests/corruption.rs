@@ -18,7 +18,7 @@ fn value(key: u8) -> Vec<u8> {
     format!("balance={key:04}").repeat(100).into_bytes()
 }
 
-/// One server with a base, deltas and later entries.
+/// Creates one server whose data consists of a base snapshot, deltas and later entries.
 fn filled(host: &'static str) -> Cluster {
     let cluster = Cluster::new(host, 1, 8_000);
     let mut client = cluster.client(1);
@@ -162,7 +162,8 @@ fn recovery_uses_the_intact_copy() {
     }
 }
 
-/// The server has no peer, so nothing can hide a wrong answer.
+/// Damages a file of the data directory. The server has no peer, so nothing can hide a wrong
+/// answer.
 fn damage_any_file(host: &'static str, seeds: Range<u64>) {
     let mut cluster = filled(host);
     cluster.stop(1);

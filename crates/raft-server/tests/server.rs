@@ -14,7 +14,7 @@ use raft_server::{Error, Outcome, Program, Values};
 
 use crate::cluster::assert_refused;
 
-/// Registers that only grow.
+/// A program of registers that keep the maximum value written.
 #[derive(Debug)]
 struct MaxRegisters;
 

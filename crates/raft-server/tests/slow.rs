@@ -21,7 +21,7 @@ use crate::cluster::{Cluster, TIMEOUT, until};
 static LOCK: Mutex<()> = Mutex::new(());
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
 
-/// Commands and queries wait for `LOCK`.
+/// A state machine whose commands and queries block on `LOCK`.
 #[derive(Default)]
 struct Blocking;
 
@@ -84,7 +84,8 @@ fn send(stream: &mut TcpStream, value: &impl serde::Serialize) -> io::Result<()>
     stream.write_all(&bytes)
 }
 
-/// Answers a request only after six probes, which take longer than a silent server is given.
+/// Answers a request only after six probes, which together take longer than the client's timeout
+/// for a silent server.
 fn answer_slowly(mut stream: TcpStream) -> io::Result<()> {
     receive(&mut stream)?;
     let request = postcard::from_bytes(&receive(&mut stream)?).unwrap();

@@ -147,7 +147,7 @@ fn identifier<'de, S: DeserializeSeed<'de>>(name: &'de str, seed: S) -> Result<S
 /// A stored variant, which the program's enum finds by name.
 pub(crate) struct Variant<'a, 'de> {
     pub(crate) name: &'de str,
-    /// Replaces the name in that search.
+    /// If set, the variant is looked up by this index instead of by name.
     pub(crate) index: Option<usize>,
     pub(crate) contents: Stored<'a, 'de>,
 }

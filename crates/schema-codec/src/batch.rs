@@ -18,7 +18,7 @@ pub fn to_bytes<T: Serialize + DeserializeOwned>(values: &[T]) -> Result<Vec<u8>
     write(Encoder::verified::<T>(), values)
 }
 
-/// Like [`to_bytes`], but values and bytes determine each other: hash tables are sorted.
+/// Like [`to_bytes`], but sorts hash tables, so that equal values give equal bytes.
 ///
 /// # Errors
 ///
@@ -83,7 +83,7 @@ fn read<T: DeserializeOwned>(
         if decoder.is_positional() {
             let (before, mut bytes) = (values.len(), rest);
             for _ in 0..(count - before).min(unflagged as usize) {
-                // The decoder repeats a failed read, and names the field.
+                // On failure, fall back to the decoder, whose error names the field.
                 let Ok(value) = take_positional(&mut bytes) else {
                     break;
                 };

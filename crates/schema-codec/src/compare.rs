@@ -9,14 +9,14 @@ use crate::error::Error;
 use crate::reader::{Reader, Result};
 use crate::value::{Field, Number, Record, Value};
 
-/// The accepted differences. The order of a collection always may differ, because the schema does
-/// not distinguish hash sets from sequences.
+/// The differences that a comparison accepts. The order of a collection always may differ, because
+/// the schema does not distinguish hash sets from sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tolerance {
     Exact,
     /// Fields with `skip_deserializing` may be reset.
     SameType,
-    /// Also the changes that the crate's documentation lists.
+    /// The schema changes that the crate's documentation lists are accepted too.
     Migration,
 }
 
@@ -57,7 +57,8 @@ pub(crate) struct Comparison<'a> {
     tolerance: Tolerance,
     /// Whether the current type declares this stored string as the name or alias of a variant.
     is_variant: &'a dyn Fn(&str) -> bool,
-    /// Results of `is_variant`, which reads the whole value, by the address of a member's name.
+    /// A cache of the results of `is_variant`, which is slow because it reads the whole value. The
+    /// key is the address of a member's name.
     probed: BTreeMap<*const u8, bool>,
 }
 

@@ -140,7 +140,7 @@ fn note_ignored<'de>(reader: &mut Reader<'de>, node: &'de Node, fields: &[&str])
             });
         }
     }
-    // The default of a skipped field may be another value than the one that was skipped.
+    // The default of a skipped field may differ from the value that was skipped.
     reader.may_lose = true;
     Ok(())
 }

@@ -32,15 +32,15 @@ impl<'de> Decoder<'de> {
     }
 
     /// Whether the type has matched the schema, so that [`take_positional`] can read the remaining
-    /// values without a flag.
+    /// unflagged values.
     #[inline]
     #[must_use]
     pub fn is_positional(&self) -> bool {
         self.is_positional
     }
 
-    /// Reads the next value of a [`Run`](crate::Run), in which `unflagged` values without a flag
-    /// are left.
+    /// Reads the next value of a [`Run`](crate::Run), where `unflagged` is the number of remaining
+    /// values that have no form flag.
     ///
     /// # Errors
     ///

@@ -14,8 +14,8 @@ use crate::round_trip::RoundTrip;
 use crate::ser::{write, write_known};
 use crate::{Decoder, Schema, SchemaError, take_positional};
 
-/// A series of encoded values. From the first one in the tagged form on, each begins with a flag
-/// for its form, so most types need no flags.
+/// A series of encoded values. Once one value needs the tagged form, it and all later values begin
+/// with a flag that gives their form. Most types therefore need no flags.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Run {
     unflagged: u32,
@@ -66,11 +66,12 @@ type ReadBack = fn(&mut RoundTrip, &mut Reader<'_>, Tolerance) -> Result<(), Err
 pub struct Encoder {
     schema: Schema,
     read_back: Option<ReadBack>,
-    /// Dropped when the schema grows.
+    /// The state for reading values back. It is dropped when the schema grows.
     round_trip: Option<Box<RoundTrip>>,
-    /// Whether a value reads back depends on its data, not only on its schema.
+    /// Whether every value must be verified, because its data, and not only its schema, decides if
+    /// it reads back.
     verifies_all: bool,
-    /// Some value could only be read by position.
+    /// Whether some value could be read back only by position, not by name.
     is_asymmetric: bool,
     /// The schema contains parts of a refused value, so all later values must be verified.
     has_failed: bool,

@@ -136,12 +136,13 @@ impl Schema {
     }
 
     /// Whether the type consists only of numbers, strings, tuples and arrays, or is a vector of
-    /// those whose element has been seen. All its values then have the same schema.
+    /// such a type of which an element has already been written. All its values then have the same
+    /// schema.
     pub(crate) fn describes_builtin(&self, rust_type: &str) -> bool {
         let element = rust_type
             .strip_prefix("alloc::vec::Vec<")
             .filter(|_| self.nodes.len() > 1);
-        // The name of every other type has a path.
+        // Only primitive types have names without a module path.
         !element
             .unwrap_or(rust_type)
             .replace("alloc::string::String", "")

@@ -9,12 +9,12 @@ use serde::de::DeserializeOwned;
 use crate::batch::VERSION;
 use crate::{Decoder, Encoder, FormatError, Run, Schema, SchemaError, take_positional};
 
-/// The number of schemas that are kept for reading, and the length of each.
+/// The maximum number of cached schemas for reading, and the maximum length of each.
 const SCHEMAS_MAX: usize = 64;
 const SCHEMA_BYTES_MAX: usize = 4 << 10;
 
-/// Writes and reads what [`to_bytes`](crate::to_bytes) makes of one value, but builds and checks
-/// each schema only once.
+/// Encodes and decodes single values in the format of [`to_bytes`](crate::to_bytes), but builds and
+/// checks each schema only once.
 ///
 /// ```
 /// use schema_codec::{MessageCodec, from_bytes};
@@ -30,9 +30,11 @@ const SCHEMA_BYTES_MAX: usize = 4 << 10;
 /// ```
 #[derive(Debug)]
 pub struct MessageCodec<T> {
-    /// With the start of their messages. Each variant has its own, which keeps the schemas short.
+    /// An encoder for each enum variant, with the header of its messages. Separate encoders keep
+    /// the schemas short.
     encoders: Vec<(Discriminant<T>, Encoder, Vec<u8>)>,
-    /// The start of a message, its schema, and whether `T` has matched that.
+    /// The cached schemas: a message header, its parsed schema, and whether `T` has matched that
+    /// schema.
     schemas: Vec<(Vec<u8>, Schema, bool)>,
 }
 
@@ -73,7 +75,7 @@ impl<T: Serialize + DeserializeOwned> MessageCodec<T> {
             let outdated = ..header.len();
             *header = Vec::from([VERSION]);
             encoder.write_schema(header);
-            // The number of values, and a place for the number of those without a flag.
+            // The number of values, and a placeholder for the number of unflagged ones.
             header.extend([1, 0]);
             bytes.splice(outdated, header.iter().copied());
         }

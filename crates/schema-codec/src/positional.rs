@@ -12,14 +12,15 @@ use crate::writer::{exact_length, slice, varint, zigzag};
 type Result<T = ()> = core::result::Result<T, NeedsSchema>;
 
 /// The optional parts of a type, by a hash of their path from the root. Derived implementations
-/// treat all values of a branch alike, so one value that reads back verifies it.
+/// treat all values of a branch alike, so a branch is verified once one of its values has been read
+/// back.
 pub(crate) struct Branches {
     /// The type consists only of types of the standard library, all of which read back.
     is_standard: bool,
     is_root_verified: bool,
-    /// Sorted.
+    /// The hashes of the verified branches, sorted.
     verified: Vec<u64>,
-    /// The other branches of the current value.
+    /// The branches of the current value that are not verified yet.
     pending: Vec<u64>,
 }
 
@@ -369,5 +370,6 @@ impl ser::SerializeMap for Container<'_> {
     }
 }
 
-/// A recursive type has unlimited paths. Values beyond these are all read back.
+/// The maximum number of remembered branches, since a recursive type has unlimited paths. Values
+/// with further branches are always read back.
 const BRANCHES_MAX: usize = 1 << 10;

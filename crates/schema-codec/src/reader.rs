@@ -13,9 +13,9 @@ pub(crate) type Result<T> = core::result::Result<T, Error>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Matching {
     ByName,
-    /// By name, and no comparison follows, so every possible rename is refused.
+    /// Match by name. No comparison follows, so anything that could be a rename is refused.
     Unchecked,
-    /// By position where names differ, and with any kind that the visitor accepts.
+    /// Match by position where names differ, and accept any kind that the visitor accepts.
     ByPosition,
 }
 
@@ -31,9 +31,9 @@ pub(crate) struct IgnoredField<'de> {
 pub(crate) struct Reader<'de> {
     pub(crate) schema: &'de Schema,
     pub(crate) matching: Matching,
-    /// The last value may have been read without error but with loss.
+    /// Whether reading the last value may have silently lost data.
     pub(crate) may_lose: bool,
-    /// The type contains a set, which each value must be checked against.
+    /// Whether the type contains a set, so that each value must be checked for merged elements.
     pub(crate) has_set: bool,
     pub(crate) ignored: Vec<IgnoredField<'de>>,
     /// The stored string at this address is replaced by one that names no variant.
@@ -47,8 +47,8 @@ pub(crate) struct Reader<'de> {
     pub(crate) may_differ: bool,
     /// A type has called `deserialize_any`, and so has chosen its variant by the data.
     pub(crate) is_buffered: bool,
-    /// The last value does not show the whole type, as `None` does not, or postcard encodes it
-    /// differently.
+    /// Whether the last value does not reveal its whole type (as with `None`), or postcard encodes
+    /// it differently.
     pub(crate) is_partial: bool,
     /// The nesting depth within a removed field.
     pub(crate) skip_depth: usize,
@@ -228,7 +228,8 @@ impl<'de> Reader<'de> {
     }
 }
 
-/// Limits loops over values without bytes, which the length of the input does not limit.
+/// The maximum number of zero-length values in a loop. The input's length does not bound such a
+/// loop.
 pub(crate) const EMPTY_VALUES_MAX: usize = 1 << 24;
 /// The number of elements for which memory is reserved before they are read.
 pub(crate) const PREALLOCATED_MAX: usize = 1 << 12;

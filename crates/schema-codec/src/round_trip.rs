@@ -13,7 +13,8 @@ use crate::reader::{Matching, Reader, Result};
 use crate::ser::write;
 use crate::value::Value;
 
-/// The second encoding of a value. It serves one stored schema.
+/// Encodes decoded values again, to compare them with the stored bytes. Each instance serves one
+/// stored schema.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RoundTrip {
     /// The stored schema plus the additions of the current type. A schema only grows, so equal

@@ -7,10 +7,11 @@ use crate::graph::{Kind, Schema};
 
 pub(crate) type Result<T = ()> = core::result::Result<T, Error>;
 
-/// Stands for every node in [`write_known`](crate::ser::write_known).
+/// A placeholder node ID for [`write_known`](crate::ser::write_known), which does not consult the
+/// schema.
 pub(crate) const KNOWN: usize = usize::MAX;
 
-/// Stands for every node while a sort key is written, which must not depend on the schema.
+/// A placeholder node ID for writing a sort key, which must not depend on the schema.
 pub(crate) const SORT_KEY: usize = usize::MAX - 1;
 
 #[inline]

@@ -1,6 +1,7 @@
 //! Each generated type reads the values of each other one: losslessly, or not at all.
 //!
-//! The judge is `Debug`, which serde does not influence: the same numbers must appear in it.
+//! The oracle is the `Debug` output, which serde does not influence: the same numbers must appear
+//! in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -22,7 +23,7 @@ types! {
 }
 
 struct Type {
-    /// Of the wrapper, the struct and the field.
+    /// The names of the wrapper, the struct and the field.
     names: [&'static str; 3],
     write: fn(u64) -> (Vec<u8>, Vec<String>),
     read: fn(&[u8]) -> Option<Vec<String>>,

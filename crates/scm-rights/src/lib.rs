@@ -16,7 +16,7 @@ use rustix::net::{
 /// The maximum number of descriptors in a message: Linux's `SCM_MAX_FD`.
 pub const MAX: usize = 253;
 
-/// Sends all bytes, with the descriptors on the first of them.
+/// Sends all bytes, and attaches the descriptors to the first byte.
 ///
 /// # Errors
 ///
@@ -67,8 +67,8 @@ pub fn receive(socket: &UnixStream, bytes: &mut [u8]) -> io::Result<(usize, Vec<
     Ok((received.bytes, descriptors))
 }
 
-/// Fills `bytes`, and returns the descriptors that were sent with the first of them, or `None` if
-/// the other side has disconnected before it.
+/// Fills `bytes`, and returns the descriptors that were sent with the first byte. Returns `None` if
+/// the peer disconnected before sending any byte.
 ///
 /// # Errors
 ///

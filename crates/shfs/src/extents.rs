@@ -7,7 +7,7 @@ use core::ops::Range;
 #[derive(Clone, Debug)]
 pub(crate) struct Extents {
     within: Range<u64>,
-    /// By first block: the number of blocks, and of entries that refer to them.
+    /// The length in blocks and the reference count of each extent, by its first block.
     used: BTreeMap<u64, (u64, u32)>,
     /// The end of the last allocated file, where the next search starts, so that it does not have
     /// to pass all files.

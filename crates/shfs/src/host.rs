@@ -32,8 +32,8 @@ impl HostFile {
         })
     }
 
-    /// For creating a new volume: data becomes durable only with [`sync`](Self::sync). After a
-    /// power failure the volume must be created again.
+    /// Disables flushes, for creating a new volume. Data becomes durable only with
+    /// [`sync`](Self::sync). After a power failure the volume must be created again.
     #[must_use]
     pub fn without_flushes(self) -> Self {
         let flushes = false;

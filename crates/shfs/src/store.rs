@@ -41,7 +41,8 @@ pub trait Device {
 pub struct Store<D> {
     device: D,
     volume: Volume,
-    /// Created at the first change, since this requires reading the table.
+    /// The allocation state. It is created at the first change, since that requires reading the
+    /// table.
     writer: Option<Writer>,
 }
 

@@ -255,5 +255,5 @@ impl core::error::Error for VolumeError {}
 impl core::error::Error for Corrupt {}
 
 const MAGIC: &[u8; 16] = b"softmetal shfs 1";
-/// Ensures that every offset in bytes fits into 63 bits.
+/// The maximum number of blocks, which ensures that every byte offset fits into 63 bits.
 const BLOCKS_MAX: u64 = (1 << 63) / BLOCK as u64;

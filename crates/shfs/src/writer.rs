@@ -222,8 +222,7 @@ impl Writer {
         }))
     }
 
-    /// Must be called when all steps of a change are on the device: frees the blocks of replaced
-    /// files.
+    /// Frees the blocks of replaced files. Call this once all steps of a change are on the device.
     pub fn done(&mut self, change: Change) {
         for file in change.replaced {
             self.extents.remove(file.start, file.blocks());
@@ -244,7 +243,8 @@ impl Writer {
         }
         let entry = entry::write(self.volume.seed(), number, sequence, key, file);
         let mut table = Table::new(number, bucket);
-        // The content first, then the entry; only then the old entry may be cleared.
+        // Make the content durable first, then the new entry. Only then may the old entry be
+        // cleared.
         let mut steps = Vec::from([Step::Flush, table.set(slot, entry), Step::Flush]);
         let old = versions.iter().filter(|(old, _)| *old != slot);
         for &(old, _) in old.clone() {

@@ -25,13 +25,13 @@ pub use vm::{Vm, native, translations};
 
 const VCPUS_MAX: u32 = 32;
 /// The exclusive limit of vCPU IDs, which index bitmaps. APIC IDs have gaps where a level of the
-/// topology is no power of two, so KVM also allows four for each vCPU.
+/// topology is not a power of two, so KVM also allows four IDs per vCPU.
 const VCPU_IDS_MAX: u32 = u128::BITS;
 
 /// The return value of an ioctl, or an errno.
 pub type IoctlResult = Result<c_int, c_int>;
 
-/// `EINVAL` unless `is_valid`.
+/// Returns `EINVAL` unless `is_valid` is true.
 fn require(is_valid: bool) -> IoctlResult {
     if is_valid { Ok(0) } else { Err(libc::EINVAL) }
 }

@@ -14,7 +14,7 @@ pub fn log_rejection(kind: &str, request: u32, errno: i32) {
         return;
     }
     let name = codes::name(request).unwrap_or("unknown");
-    // Not `strerror`, which may open a message catalogue under the VMM's seccomp filter.
+    // Avoid `strerror`, which may open a message catalogue under the VMM's seccomp filter.
     env_log::log(
         log::Level::Debug,
         "soft_kvm::requests",

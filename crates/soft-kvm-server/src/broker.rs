@@ -40,7 +40,8 @@ use vcpu::Vcpu;
 
 use crate::error::{Error, Result, checked};
 
-/// Threads in `KVM_RUN` are parked after `it_value`. The repetitions free closed VMs.
+/// The broker's timer. Its first expiry parks the threads that are in `KVM_RUN`, and later ones
+/// free closed VMs.
 const TIMER: Itimerspec = Itimerspec {
     it_value: Timespec {
         tv_sec: 0,
@@ -83,7 +84,7 @@ struct State {
 struct Tracee {
     /// The main thread of its process.
     process: Thread,
-    /// Its `fd` directory in `/proc`, which stays open after the first ioctl.
+    /// The thread's `fd` directory in `/proc`, which stays open after the first ioctl.
     descriptors: Option<File>,
 }
 
@@ -277,7 +278,7 @@ impl Broker {
 
     fn on_call(&mut self, thread: Thread, process: Thread) -> Result<()> {
         let Some(mut call) = Call::intercepted(&mut self.tracer, thread, process)? else {
-            // The program's own filter has asked for a tracer, and expects that there is none.
+            // The program's own seccomp filter returned `SECCOMP_RET_TRACE`, and expects no tracer.
             return thread.return_from_call(&Err(libc::ENOSYS.into()));
         };
         match self.state.dispatch(&mut call) {

@@ -19,7 +19,7 @@ use crate::error::{Error, Result, from_register, to_register};
 pub(crate) const RUN_STATE: usize = offset_of!(kvm_run, s) + size_of::<kvm_sync_regs>();
 /// The offset of the PIO data in a vCPU's mapping, and its maximum length.
 pub(crate) const PIO: usize = 4096;
-/// The target of an ioctl that is not a vCPU's ID.
+/// The target ID that addresses the VM itself instead of a vCPU.
 pub(crate) const THE_VM: u64 = u64::MAX;
 
 /// A request of the broker. Addresses are the VMM's.
@@ -64,7 +64,7 @@ pub(crate) enum Request {
 
 /// A value and the length of the payload. A reply's value is its result; a request's is unused.
 type Header = [u64; 2];
-/// Most messages arrive with one system call of this size.
+/// The size of the first read of a message, which is enough for most messages.
 const FIRST_READ: usize = 1024;
 
 pub(crate) fn send_request(

@@ -41,7 +41,7 @@ fn serve() -> Result<()> {
     };
     let [replies, signals] = sockets(files)?;
     confine::drop_privileges(uid, gid)?;
-    // A VM that has taken over this process must not supply the code of other VMs.
+    // A guest that has compromised this process must not be able to supply code to other VMs.
     soft_kvm_core::translations::open(false);
     confine::restrict(vmm_sandbox::Landlock::of_host(), signals.into())?;
     send_reply(&replies, &Ok(0), &[]);

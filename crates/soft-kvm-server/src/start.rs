@@ -1,4 +1,4 @@
-//! Starts the broker beside the calling process, which keeps its ID, parent and terminal.
+//! Starts the broker as a separate process. The calling process keeps its ID, parent and terminal.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -50,7 +50,8 @@ fn start(library: &Path) -> Result<()> {
     let (socket, other) = UnixStream::pair()?;
     // Fork twice, so that the program never finds an unknown child.
     wait(fork(|| {
-        // Leave the terminal's signals behind, but not the session, which has the CPU share.
+        // Leave the terminal's process group to avoid its signals. Stay in the session, which
+        // determines the CPU share.
         process::setpgid(None, None)?;
         fork(|| supervise(own, other, library)).map(drop)
     })?);

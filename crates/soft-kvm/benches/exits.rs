@@ -1,4 +1,5 @@
-//! Exits to the VMM per second, beside the limit for the host's KVM: an `ioctl` that does nothing.
+//! Measures exits to the VMM per second. For comparison, also measures an `ioctl` that does
+//! nothing, which bounds the rate of the host's KVM.
 #![expect(clippy::print_stdout, reason = "the table is the result")]
 
 use std::fs::File;
@@ -16,7 +17,7 @@ const PAGE_DIRECTORY: usize = 0x1000;
 #[repr(align(4096))]
 struct Ram([u8; 0x4000]);
 
-/// Loops around one access to a device.
+/// Guest loops that each repeat one device access.
 const LOOPS: [(&str, &[u8]); 4] = [
     ("port write", &[0xee, 0xeb, 0xfd]),
     ("port read", &[0xec, 0xeb, 0xfd]),
@@ -47,7 +48,7 @@ fn main() {
 fn exit_rate(code: &[u8], has_paging: bool, calls: u32) -> f64 {
     let mut ram = Box::new(Ram([0; 0x4000]));
     ram.0[..code.len()].copy_from_slice(code);
-    // One large page maps the first 4 MiB to themselves.
+    // One large page identity-maps the first 4 MiB.
     ram.0[PAGE_DIRECTORY] = 0x83;
     let vm = Kvm::new().and_then(|kvm| kvm.create_vm()).expect("a VM");
     let region = kvm_userspace_memory_region {
@@ -73,7 +74,7 @@ fn exit_rate(code: &[u8], has_paging: bool, calls: u32) -> f64 {
     })
 }
 
-/// Millions of calls per second: the median of nine rounds.
+/// Returns millions of calls per second, as the median of nine rounds.
 fn rate(calls: u32, mut call: impl FnMut()) -> f64 {
     let mut rounds = [(); 9].map(|()| {
         let began = Instant::now();

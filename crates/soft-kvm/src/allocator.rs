@@ -4,7 +4,7 @@ use std::hint::black_box;
 use std::sync::Once;
 use std::thread;
 
-/// Below glibc's mmap threshold, so that blocks come from the thread's heap.
+/// The block size. It is below glibc's mmap threshold, so that blocks come from the thread's heap.
 const SIZE: usize = 100 << 10;
 
 /// Makes glibc read `/proc/sys/vm/overcommit_memory` now.

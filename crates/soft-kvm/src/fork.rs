@@ -21,7 +21,8 @@ thread_local! {
         const { RefCell::new(None) };
 }
 
-/// Runs when the library is loaded: the C library's functions take our locks from then on.
+/// An ELF constructor that installs the fork handlers. From the moment the library is loaded, the
+/// interposed libc functions take our locks.
 #[used]
 #[unsafe(link_section = ".init_array")]
 static CONSTRUCTOR: extern "C" fn() = on_load;
@@ -35,14 +36,16 @@ fn install_handlers() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         OWNER.store(process::id(), Ordering::Relaxed);
-        // Allocators register their handlers on first use. Ours allocate, so they must come later.
+        // Allocators register their handlers on first use. Our handlers allocate, so they must be
+        // registered after those.
         drop(std::hint::black_box(Box::new(0)));
         // SAFETY: the handlers live as long as the process.
         unsafe { libc::pthread_atfork(Some(prepare), Some(in_parent), Some(in_child)) };
     });
 }
 
-/// `false` in a child of `vfork`, which shares its parent's memory but not its descriptors.
+/// Whether the descriptor table belongs to this process. It does not in a child of `vfork`, which
+/// shares its parent's memory but not its descriptors.
 pub(crate) fn owns_state() -> bool {
     install_handlers();
     // A seccomp filter may forbid `getpid`.

@@ -21,7 +21,8 @@ pub(crate) fn has_kvm() -> bool {
     *HAS_KVM
 }
 
-/// Some hosts have a `/dev/kvm` without VMX or SVM, which is slower than translated code.
+/// Whether the CPU has VMX or SVM. Some hosts have a `/dev/kvm` without either, which is slower
+/// than translated code.
 fn has_virtualization() -> bool {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let flags = text.lines().find(|line| line.starts_with("flags"));
@@ -31,7 +32,8 @@ fn has_virtualization() -> bool {
     })
 }
 
-/// The server hands out a memfd, which unlike a placeholder in `/dev` has no links.
+/// Whether the opened `/dev/kvm` comes from the server. The server hands out a memfd, which unlike
+/// a placeholder in `/dev` has no links.
 fn is_from_server(status: &libc::stat) -> bool {
     status.st_mode & libc::S_IFMT == libc::S_IFREG && status.st_nlink == 0
 }

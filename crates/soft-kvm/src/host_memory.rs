@@ -1,5 +1,5 @@
-//! The VMM's mappings behind slots. This module does the job of KVM's MMU notifier: guests follow
-//! `mmap`, `munmap`, `mremap` and `mprotect` at once.
+//! Tracks the VMM's mappings that back memory slots. This module does the job of KVM's MMU
+//! notifier: guests follow `mmap`, `munmap`, `mremap` and `mprotect` at once.
 //!
 //! Native execution runs in other processes, which can map only files. So private anonymous memory
 //! moves to a memfd when it first becomes a slot, and must still behave like private memory. A
@@ -27,7 +27,7 @@ const MOVED_MIN: u64 = 512 << 10;
 
 #[derive(Debug)]
 pub(crate) struct HostMemory {
-    /// Moved and protected memory.
+    /// The ranges that were moved to a memfd, or that are protected.
     layout: Layout,
     /// The VMM's own shared memory, where native execution can use it.
     shared: rangemap::RangeMap<u64, MappedFile>,
@@ -35,15 +35,15 @@ pub(crate) struct HostMemory {
     vms: Vec<(Weak<Vm>, Weak<File>)>,
 }
 
-/// The standard library's lock, as a child may unlock it after `fork`.
+/// The global state. It uses the standard library's mutex, which a child may unlock after `fork`.
 static MEMORY: Mutex<HostMemory> = Mutex::new(HostMemory::EMPTY);
 
 thread_local! {
     static IS_INTERNAL: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Marks this thread's calls as the library's own until it is dropped. They never change guest
-/// memory, and must not wait for locks that the thread may hold.
+/// A guard that marks this thread's libc calls as internal to the library. Such calls never change
+/// guest memory, and must not wait for locks that the thread may hold.
 #[derive(Debug)]
 pub(crate) struct InternalCallGuard(bool);
 
@@ -63,7 +63,8 @@ fn lock() -> MutexGuard<'static, HostMemory> {
     MEMORY.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Consults the filter for a call of the VMM; the default for the library's own calls.
+/// Runs `test` on the filter if the VMM made the current call. Returns the default for the
+/// library's own calls.
 fn check<T: Default>(test: impl FnOnce(&mut Filter) -> T) -> T {
     // This also protects the lock from a signal handler that maps memory.
     let internal = InternalCallGuard::enter();
@@ -120,8 +121,8 @@ fn has_files(range: &Range<u64>) -> bool {
     is_moved(range) || locked(|memory| memory.shared.overlaps(range))
 }
 
-/// Runs `act` while no other thread can move memory back. A concurrent move would restore the
-/// content and the `madvise` flags that it read before `act`.
+/// Runs `act` under the lock, so that no other thread can make moved memory private again. A
+/// concurrent move would restore the content and the `madvise` flags that it read before `act`.
 pub(crate) fn locked<T>(act: impl FnOnce(&mut HostMemory) -> T) -> T {
     let _internal = InternalCallGuard::enter();
     act(&mut lock())
@@ -139,7 +140,7 @@ pub(crate) fn set_slot(vm: &Arc<Vm>, region: &kvm_userspace_memory_region) -> Io
         memory.vms.len() - 1
     });
     let prepare = |range| {
-        // Do not move memory that was in a slot before: a device may be writing to it.
+        // Do not move memory to a memfd if it was in a slot before: a device may be writing to it.
         let mut fresh = Vec::with_capacity(filter::CAPACITY);
         filter::lock().take_movable(&range, |part| fresh.push(part));
         if region.flags == 0
@@ -218,7 +219,7 @@ impl HostMemory {
         filter::publish(slots.into_iter().collect(), moved.collect());
     }
 
-    /// The parts of `range` that are in files.
+    /// Returns the parts of `range` that were moved to a memfd.
     fn moved(&self, range: &Range<u64>) -> Vec<(Range<u64>, MemoryFile)> {
         let parts = self
             .layout
@@ -329,7 +330,7 @@ impl HostMemory {
         Ok(())
     }
 
-    /// Gives a child of `fork` private memory to copy.
+    /// Makes moved memory private again before `fork`, so that the child gets its own copy.
     fn prepare_fork(&mut self) {
         let moved = self.moved(&(0..u64::MAX));
         let mappings = moved.iter().flat_map(|(range, _)| read_or_assume(range));
@@ -354,7 +355,7 @@ impl HostMemory {
 /// This module's locks during `fork`.
 #[derive(Debug)]
 pub(crate) struct ForkGuard {
-    /// `None` if the library itself forks, to execute a stub.
+    /// The lock on the global state, or `None` if the library itself forks, to execute a stub.
     memory: Option<MutexGuard<'static, HostMemory>>,
     _internal: InternalCallGuard,
 }

@@ -64,7 +64,8 @@ unsafe fn open_at(dirfd: c_int, path: *const c_char, flags: c_int, mode: c_int) 
     to_int(unsafe { libc::syscall(libc::SYS_openat, dirfd, path, flags, mode) })
 }
 
-// With `_FORTIFY_SOURCE`, calls without a mode become the names that end in `_2`.
+// With `_FORTIFY_SOURCE`, calls without a mode are compiled to the functions whose names end in
+// `_2`.
 replace! {
     [open, open64, __open_2, __open64_2](path: *const c_char, flags: c_int, mode: c_int)
         => open_at(libc::AT_FDCWD, path, flags, mode);
@@ -79,7 +80,7 @@ replace! {
 #[unsafe(no_mangle)]
 unsafe extern "C-unwind" fn ioctl(file: c_int, request: c_ulong, argument: *mut c_void) -> c_int {
     const UFFDIO_REGISTER: u32 = 0xc020_aa00;
-    // The kernel ignores the upper half, into which callers often extend the sign.
+    // The kernel ignores the upper 32 bits, which callers often fill by sign extension.
     let code = request as u32;
     if code >> 8 & 0xff == KVMIO
         && let Some(object) = objects::get(file)
@@ -118,7 +119,7 @@ unsafe extern "C" fn prctl(
         && crate::fork::owns_state()
     {
         seccomp::set_enabled();
-        // Keeping memory in a file takes system calls that the filter may forbid.
+        // Keeping memory in a memfd needs system calls that the filter may forbid.
         if let Err(errno) = host_memory::make_private(&(0..u64::MAX)) {
             return set_errno(errno);
         }

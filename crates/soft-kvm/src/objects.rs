@@ -1,8 +1,8 @@
 //! The descriptors of `/dev/kvm`, of VMs and of vCPUs.
 //!
 //! Each is a memfd, so the kernel serves `mmap` of `kvm_run`. A table maps descriptor numbers to
-//! objects, and an object lives until its last number is closed. The file's length tells its kind
-//! in a process that inherited or received the descriptor.
+//! objects, and an object lives until its last number is closed. A process that inherited or
+//! received a descriptor recognizes its kind by the file's length.
 
 use std::ffi::c_int;
 use std::ops::RangeInclusive;
@@ -29,13 +29,15 @@ pub(crate) struct Entry {
     inode: libc::ino_t,
 }
 
-/// Indexed by descriptor number.
+/// The objects, indexed by descriptor number.
 pub(crate) type Table = Vec<Option<Entry>>;
 
-/// The standard library's lock, as a child may unlock it after `fork`.
+/// The global descriptor table. It uses the standard library's lock, which a child may unlock after
+/// `fork`.
 static TABLE: RwLock<Table> = RwLock::new(Vec::new());
 
-/// Arbitrary lengths that mark our files: `/dev/kvm`, and all others, with room for `kvm_run`.
+/// Arbitrary file lengths that identify our descriptors: one for `/dev/kvm`, and one for VMs and
+/// vCPUs, which has room for `kvm_run`.
 const SYSTEM_LENGTH: libc::off_t = 0x1ae;
 const OBJECT_LENGTH: libc::off_t = 0x31ae;
 

@@ -57,7 +57,7 @@ fn create_vcpu(vm: &Arc<Vm>, id: u64) -> IoctlResult {
     objects::register(file, Object::Vcpu(Arc::new(vcpu)))
 }
 
-/// Trusts all addresses but null. Only [`ioctl`] may use it.
+/// A caller in this process, whose non-null pointers are trusted. Only [`ioctl`] may use it.
 #[derive(Debug)]
 struct ThisProcess;
 

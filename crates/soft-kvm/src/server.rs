@@ -1,5 +1,5 @@
-//! The shared library as a program: `ld.so libsoft_kvm.so ROLE ...`. So every launcher that has the
-//! library also has the server.
+//! Runs the shared library as a program: `ld.so libsoft_kvm.so ROLE ...`. The server therefore
+//! needs no separate executable.
 //!
 //! | arguments | action |
 //! |---|---|
@@ -66,7 +66,8 @@ unsafe extern "C" fn main(count: c_int, words: *const *const c_char) -> c_int {
     }
 }
 
-/// Returns only with an error message.
+/// Starts the server if the host lacks KVM, and executes `command`. Returns only on failure, with
+/// an error message.
 fn launch(command: &mut Command, library: &Path, is_required: bool) -> String {
     if !host_kvm::has_kvm() {
         // SAFETY: this process has started no thread.

@@ -1,4 +1,5 @@
-//! Expectations of VMMs. [`crate::differential`] runs each test on Linux's own KVM, too.
+//! Tests of the KVM behaviour that VMMs rely on. [`crate::differential`] runs each test on Linux's
+//! own KVM, too.
 
 /// Assembles guest code, which the host never executes.
 macro_rules! code {

@@ -1,6 +1,6 @@
 //! Unchanged QEMUs with `-accel kvm`, and tools built on KVM, over the preloaded library.
 
-/// Makes two tests of each function, which takes a QEMU: the installed one, and Debian 13's.
+/// Generates two tests for each function: one with the installed QEMU, and one with Debian 13's.
 macro_rules! on_each_qemu {
     (system: $($test:ident),+) => {
         $(on_each_qemu!($test, "system test", installed, debian13);)+

@@ -11,7 +11,7 @@ use std::{env, fs, io, thread};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, TargetArch};
 
 const TRANSPORT: &str = "SOFT_KVM_TRANSPORT";
-/// Set for a test that another process of this program has started.
+/// The environment variable that marks a child process running a test.
 const IS_CHILD: &str = "SOFT_KVM_TEST_CHILD";
 
 pub(crate) fn launcher() -> Command {

@@ -3,7 +3,7 @@
 use std::env;
 use std::ops::Div;
 
-/// `full` if `SOFTMETAL_TEST_SIZE` is `full`; `small` if it is `small` or not set.
+/// Returns `full` if `SOFTMETAL_TEST_SIZE` is `full`, and `small` if it is `small` or not set.
 ///
 /// # Panics
 ///

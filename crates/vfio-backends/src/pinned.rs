@@ -1,5 +1,5 @@
-//! How much guest memory a device has mapped: the host can neither move these pages nor swap them
-//! out.
+//! Counts the guest memory that is pinned for a device: the host can neither move these pages nor
+//! swap them out.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

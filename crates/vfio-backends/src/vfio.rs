@@ -193,5 +193,5 @@ fn function_path(address: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// After `VFIO_BASE`, `linux/vfio.h`.
+/// The ioctl's number, relative to `VFIO_BASE` in `linux/vfio.h`.
 const VFIO_IOMMU_MAP_DMA: u32 = 13;

@@ -26,8 +26,8 @@ struct Vector<F> {
 /// The result of a request to change interrupts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InterruptAction {
-    /// The signalling of this kind of interrupt has changed, or was unmasked: a device whose level
-    /// is high must signal it now, as must everything returned by [`Interrupts::take_pending`].
+    /// This kind of interrupt was reconfigured or unmasked. The caller must now signal a line that
+    /// is still high, and each interrupt returned by [`Interrupts::take_pending`].
     Changed {
         /// The interrupt type (VFIO IRQ index).
         index: u32,

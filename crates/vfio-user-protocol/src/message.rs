@@ -229,7 +229,8 @@ impl Request {
         }
     }
 
-    /// Requests that begin with their own size may be longer in later versions of the protocol.
+    /// Whether the payload may have extra bytes. Requests that begin with their own size may be
+    /// longer in later versions of the protocol.
     fn may_be_longer(&self) -> bool {
         matches!(
             self,

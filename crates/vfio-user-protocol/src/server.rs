@@ -108,7 +108,7 @@ pub struct Outcome<F> {
     pub answer: Answer,
 }
 
-/// A reply that waits for its effect.
+/// A pending reply, to be sent once the message's effect has been carried out.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Answer {
     header: Header,
@@ -167,7 +167,7 @@ pub enum SessionError {
     /// The device cannot be reset.
     #[error("the device cannot be reset")]
     NoReset,
-    /// Clients do not send this command: it is for the server.
+    /// Only the server may send this command.
     #[error("a client cannot ask the server for the client's own memory")]
     Direction,
 }

@@ -42,7 +42,7 @@ pub struct Backend<F> {
     status: u8,
     regions: Regions,
     vrings: Vec<Vring>,
-    // Descriptors are only passed through.
+    // The backend stores no descriptors, but only passes them through.
     descriptors: std::marker::PhantomData<fn(F) -> F>,
 }
 
@@ -131,7 +131,7 @@ pub struct Outcome<F> {
     pub answer: Answer,
 }
 
-/// A reply that waits for its effect.
+/// A pending reply, to be sent once the request's effect has been carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Answer {
     code: Code,
@@ -374,7 +374,8 @@ impl<F> Backend<F> {
         Ok(Effect::None)
     }
 
-    /// The table may change while rings are running, if they are still inside the memory.
+    /// Replaces the memory table. It may change while rings are running, if they are still inside
+    /// the memory.
     fn set_memory(&mut self, regions: Vec<Region>, fds: Vec<F>) -> Result<Effect<F>, SessionError> {
         let regions = Regions::new(regions)?;
         let before = std::mem::replace(&mut self.regions, regions);
@@ -431,7 +432,8 @@ impl<F> Backend<F> {
         Ok(Effect::Start { ring, setup, kick })
     }
 
-    /// Stopping a ring that never ran is allowed: front ends do this for all rings.
+    /// Stops a ring. One that never ran may be stopped too, because front ends do this for all
+    /// rings.
     fn stop(&mut self, ring: u32) -> Result<Effect<F>, SessionError> {
         let (ring, vring) = self.vring(ring)?;
         vring.runs = false;

@@ -449,7 +449,7 @@ struct Fields<'a> {
 }
 
 impl Fields<'_> {
-    /// Front ends may send an unused word.
+    /// Checks that there is no payload. Front ends may send one unused word.
     fn none(&self, request: Request) -> Result<Request, MessageError> {
         match self.payload.len() {
             0 | 8 => Ok(request),
@@ -505,7 +505,7 @@ impl Fields<'_> {
         })
     }
 
-    /// The count is checked against the length of the payload.
+    /// Decodes a memory table. The count is checked against the length of the payload.
     fn regions(&self) -> Result<Vec<Region>, MessageError> {
         let (head, rest) = self
             .payload

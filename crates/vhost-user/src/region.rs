@@ -107,7 +107,7 @@ impl Regions {
 }
 
 impl Region {
-    /// Both regions must be valid.
+    /// Whether two valid regions overlap.
     fn overlaps(&self, other: &Self) -> bool {
         let meet = |a: u64, b: u64| a < b + other.size && b < a + self.size;
         meet(self.guest_address, other.guest_address) || meet(self.user_address, other.user_address)

@@ -9,8 +9,8 @@ use crate::features::P9Features;
 /// Processes 9P requests.
 pub trait Server {
     /// Processes `request`, a whole message with its size, type and tag, and writes the reply to
-    /// `reply`, which is empty at first and stays so if there is none. The request may contain any
-    /// bytes.
+    /// `reply`, which starts empty and stays empty if there is no reply. The request may contain
+    /// any bytes.
     fn handle(&mut self, request: &[u8], reply: &mut Vec<u8>);
 
     /// Drops all state kept for the guest: the device was reset.

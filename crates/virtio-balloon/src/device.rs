@@ -29,7 +29,7 @@ pub struct VirtioBalloon {
     chain: Option<Chain>,
 }
 
-/// The guest's statistics, and the state of the buffer for them.
+/// The guest's latest statistics, and the state of the buffer that carries them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Figures {
@@ -123,8 +123,8 @@ impl VirtioBalloon {
         };
     }
 
-    /// Asks the guest to give up this many bytes of its memory, in whole [pages](PAGE). It does so
-    /// as it can, and takes memory back if the target is lowered.
+    /// Asks the guest to give up this many bytes of its memory, in whole [pages](PAGE). The guest
+    /// complies as far as it can, and takes memory back if the target is lowered.
     pub fn set_target(&mut self, bytes: u64) {
         let pages = u32::try_from(bytes / PAGE).unwrap_or(u32::MAX);
         self.changed |= pages != self.target;

@@ -39,8 +39,8 @@ enum QueueKind {
 }
 
 impl VirtioBalloon {
-    /// 5.5.2 gives each queue a fixed number. Linux, like QEMU, counts only the queues that it
-    /// uses; no number has two meanings.
+    /// Returns the purpose of a queue. 5.5.2 gives each queue a fixed number. Linux, like QEMU,
+    /// counts only the queues that it uses; no number has two meanings.
     fn queue_kind(&self, index: u16) -> Option<QueueKind> {
         let reporting = self.features().contains(BalloonFeatures::REPORTING);
         let statistics = self.features().contains(BalloonFeatures::STATS_VQ);

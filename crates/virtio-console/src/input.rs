@@ -101,7 +101,7 @@ impl Receiver {
         memory: &M,
         counts: &mut ConsoleCounters,
     ) -> Result<(), QueueError> {
-        // Each chain but the skipped ones takes at least one byte, so the loop ends even if the
+        // Each chain that is not skipped takes at least one byte, so the loop ends even if the
         // driver keeps adding chains.
         let mut empty = EmptyChains::new(queue);
         while !self.input.is_empty() {
@@ -145,9 +145,11 @@ impl Receiver {
     }
 }
 
-/// Lets a device return chains without buffers unused, and keep its data for the next chain.
+/// Tracks chains without buffer space, which the device returns unused while it keeps its data for
+/// the next chain.
 pub(crate) struct EmptyChains {
-    /// A driver cannot add more chains before the flush than the queue has descriptors.
+    /// The number of chains that may still be skipped. Before the flush, a driver cannot add more
+    /// than the queue has descriptors.
     left: u16,
 }
 

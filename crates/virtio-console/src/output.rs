@@ -70,7 +70,7 @@ impl Transmitter {
         counts: &mut ConsoleCounters,
         now: u64,
     ) -> Result<Notify, QueueError> {
-        // Call before new output, which the driver has not seen yet.
+        // Check this before new output, which the driver has not seen yet.
         let notify = match self.interrupt_deadline() {
             Some(at) if at <= now => {
                 self.owed_since = None;
@@ -185,7 +185,8 @@ pub const CHAIN_MAX: usize = 1024 * 1024;
 pub const CALL_MAX: u64 = 1024 * 1024;
 /// Longer output is passed on in parts, unless it comes from a single buffer.
 const RUN_MAX: usize = 64 * 1024;
-/// Far more time than a driver needs to see that its buffer is free.
+/// The interrupt delay, which is far longer than a polling driver needs to see that its buffer is
+/// free.
 const INTERRUPT_DELAY_NS: u64 = 20_000;
 /// Number of buffers to process before checking the limits.
 const BATCH: u16 = 16;

@@ -134,7 +134,7 @@ impl VirtioSerial {
         &self.counts
     }
 
-    /// One more than the highest port number.
+    /// Returns the number of port IDs: one more than the highest in use.
     fn numbers(&self) -> u16 {
         let numbers = self.ends.iter().map(|end| end.port.number + 1);
         numbers.max().unwrap_or(1)

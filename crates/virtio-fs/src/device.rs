@@ -66,7 +66,7 @@ pub trait Server {
 pub struct VirtioFs {
     tag: [u8; TAG_MAX],
     features: Negotiated<Features>,
-    /// The queues in which a call has left requests, a bit each.
+    /// A bitmap of the queues in which a call has left requests.
     pending: u64,
     batches_forgets: bool,
     /// When each queue is processed next without a kick, in nanoseconds.
@@ -78,7 +78,7 @@ pub struct VirtioFs {
     reply: Vec<u8>,
 }
 
-/// The saved state of a [`VirtioFs`]. Its queues and its server have their own.
+/// The saved state of a [`VirtioFs`]. Its queues and its server are saved separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct VirtioFsState {
@@ -88,7 +88,7 @@ pub struct VirtioFsState {
 }
 
 virtqueue::feature_set! {
-    /// The device has no features of its own.
+    /// The feature set. The device has no device-specific features.
     pub(crate) struct Features {}
 }
 
@@ -260,7 +260,8 @@ impl VirtioDevice for VirtioFs {
         data.fill_with(|| config.next().unwrap_or(0));
     }
 
-    /// The server need not be told: a driver begins each session with INIT.
+    /// Resets the device. The server need not be told, because a driver begins each session with
+    /// INIT.
     fn reset(&mut self) {
         self.features.reset();
         self.pending = 0;
@@ -359,6 +360,6 @@ const TAG_MAX: usize = 36;
 const CONFIG_LENGTH: u16 = 40;
 const IN_HEADER: usize = 40;
 const OUT_HEADER: u64 = 16;
-/// Linux's longest write, and a page for its headers.
+/// The maximum request size: Linux's longest write, plus a page for its headers.
 const REQUEST_MAX: usize = (1 << 20) + 4096;
 const EIO: u16 = 5;

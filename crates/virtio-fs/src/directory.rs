@@ -57,27 +57,27 @@ pub struct Directory {
     handles: Handles,
     locks: Locks,
     leases: Leases,
-    /// The driver keeps mappings coherent with I/O that bypasses its cache.
+    /// Whether the driver keeps mappings coherent with I/O that bypasses its cache.
     has_streams: bool,
     guest: Guest,
     /// Identifies this server in the guest's state.
     id: u64,
     /// The time of the latest request.
     now: u64,
-    /// By request ID, results that wait until the guest's caches are current.
+    /// The results that wait until the guest's caches are current, by request ID.
     held_replies: FxHashMap<u64, Result<Vec<u8>>>,
-    /// The count of the host's changes when the static directories were last closed.
+    /// The number of host changes at the time when the static directories were last closed.
     static_changes: u64,
-    /// The caches of a restored guest are not watched yet.
+    /// Whether the guest was restored, and its cached files are not watched yet.
     lacks_watches: bool,
     agent: Agent,
-    /// By thread ID.
+    /// The latest activity of each guest thread, by thread ID.
     activities: FxHashMap<u32, Activity>,
-    /// The static node whose open has last failed with `ESTALE`.
+    /// The static node whose open most recently failed with `ESTALE`.
     stale_open: Option<u64>,
     /// The file systems that were found in the directory, beginning with its own.
     devices: Vec<u64>,
-    /// A file on each of the others that the guest has changed, by device number.
+    /// One file on each nested file system that the guest has changed, by device number.
     changed_mounts: FxHashMap<u64, Arc<File>>,
     is_mounted: bool,
     has_ended: Arc<AtomicBool>,
@@ -85,18 +85,18 @@ pub struct Directory {
     failure: Option<io::Error>,
 }
 
-/// What a thread's latest request says about its next one.
+/// The operation that a guest thread is in, as inferred from its latest request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Activity {
-    /// It has checked its permissions on this directory. If it continues with an entry without a
-    /// LOOKUP, it has used a cached name.
+    /// The thread has checked its permissions on this directory. If it continues with an entry
+    /// without a LOOKUP, it has used a cached name.
     Searching(u64),
-    /// It has got a lease, whose timeout starts before its next request.
+    /// The thread was granted a lease, whose timeout starts before its next request.
     Leasing { parent: u64, node: u64 },
-    /// It is in `read` on this handle. Any other READ comes from a page fault.
+    /// The thread is in `read` on this handle. Any other READ comes from a page fault.
     Reading(u64),
-    /// It may be in an append that Linux has split. The rest would have this offset in the guest,
-    /// and belongs at `host_offset`.
+    /// The thread may be in an append that Linux has split. The rest would have this offset in the
+    /// guest, and belongs at `host_offset`.
     Appending {
         handle: u64,
         offset: u64,
@@ -301,7 +301,7 @@ impl Directory {
         }
     }
 
-    /// Prepares a change to the node `id`.
+    /// Checks that the node `id` may be changed, and prepares for the change.
     fn writable(&mut self, id: u64) -> Result<&mut Self> {
         if self.nodes.export.is_read_only() {
             return Err(Errno::ROFS);

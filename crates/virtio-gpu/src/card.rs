@@ -305,6 +305,6 @@ fn check_scanout(scanout: u32) -> Result<(), RequestError> {
     (scanout == 0).then_some(()).ok_or(RequestError::ScanoutId)
 }
 
-/// Valid width and height of a monitor. EDID cannot represent more.
+/// The valid range of a monitor's width and height. EDID cannot represent more.
 pub(crate) const SIDES: RangeInclusive<u16> = 64..=4095;
 const ENTRIES: usize = ENTRIES_MAX as usize;

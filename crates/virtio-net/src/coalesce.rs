@@ -7,7 +7,8 @@ use crate::features::NetFeatures;
 use crate::header::{DATA_VALID, GSO_TCPV4, GSO_TCPV6, Header, LENGTH, NEEDS_CSUM, TCP_CHECKSUM};
 use crate::offload::{folded, ones_complement_sum, segments};
 
-/// The pending work for a packet: computing its checksum, and splitting it into segments.
+/// The offloads still to be applied to a packet: computing its checksum, and splitting it into
+/// segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Offload(pub(crate) Header);
 
@@ -73,8 +74,8 @@ pub struct Joined<'a> {
 }
 
 impl Joiner {
-    /// Merges the first of `frames` as far as they belong together, if a driver with `features`
-    /// accepts the result. A single frame is left unchanged.
+    /// Merges the leading frames of `frames` that are consecutive segments of one flow, if a driver
+    /// with `features` accepts the result. A single frame is left unchanged.
     ///
     /// Only segments with valid checksums are merged, since the packet gets a new one.
     pub fn join<'a>(
@@ -212,7 +213,7 @@ struct Run<'a> {
     /// Payload length of each segment except the last.
     size: usize,
     length: usize,
-    /// TCP flags of the last segment, which only that one may have.
+    /// The last segment's TCP flags, which no earlier segment may have.
     flags: u8,
     is_over: bool,
 }

@@ -291,7 +291,7 @@ fn write_piece<M: GuestMemory + ?Sized>(
     chain.write(memory, 0, first).is_ok() && chain.write(memory, first.len() as u64, rest).is_ok()
 }
 
-/// Never writes more than fits.
+/// Returns a chain to the driver. The written length never exceeds the chain's capacity.
 fn complete<R: Ring>(
     queue: &mut DeviceQueue<R>,
     head: virtqueue::Head,

@@ -79,7 +79,7 @@ impl<C: Cable> Serve<C> for VirtioNet {
             self.transmit_to(pair, queue, memory, &mut sink)
         } else {
             let delivered = self.deliver_for(pair, queue, memory, cable);
-            // The driver gets the frames from before its error.
+            // Publish the frames that were delivered before the driver's error.
             let notify = self.flush_receive(queue)?;
             delivered.map(|()| notify)
         }
@@ -148,7 +148,8 @@ impl VirtioNet {
         let mut gone = joined.count;
         let mut received = self.receive_on(pair, queue, memory, joined.packet, joined.offload);
         if gone > 1 && received == Ok(RxOutcome::NoBuffers) {
-            // A short ring may never have room for the merged packet, but for a single frame.
+            // A short ring may never have room for the merged packet, although it has room for a
+            // single frame.
             gone = 1;
             received = self.receive_on(pair, queue, memory, &waiting[0], Offload::NONE);
         }

@@ -7,7 +7,8 @@ use crate::transport::{
 };
 
 impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
-    /// 4.1.4.3.1: the generation number changes whenever the configuration has changed.
+    /// Returns the configuration generation, which changes whenever the configuration has changed
+    /// (4.1.4.3.1).
     fn generation(&mut self, device: &(impl VirtioDevice + ?Sized)) -> u8 {
         let mut now = vec![0; self.identity.config_length.into()];
         device.read_config(0, &mut now);
@@ -171,7 +172,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         }
     }
 
-    /// 2.1: drivers set the bits one after the other; writing 0 resets the device.
+    /// Writes the device status. Drivers set its bits one after the other, and writing 0 resets the
+    /// device (2.1).
     fn write_status(&mut self, status: u8, device: &mut (impl VirtioDevice + ?Sized)) {
         if status == 0 {
             return self.reset(device);

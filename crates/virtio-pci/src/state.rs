@@ -22,7 +22,7 @@ pub struct VirtioPciState {
     pub isr: u8,
     /// The interrupt vector for configuration changes.
     pub config_vector: u16,
-    /// The generation number, and the configuration that it belongs to.
+    /// The generation number, and the device configuration that it stands for.
     pub configuration: (u8, Vec<u8>),
     /// Causes of interrupts that were not delivered, and kicks that were not processed.
     pub pending: (u64, u64),

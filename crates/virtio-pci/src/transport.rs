@@ -47,7 +47,7 @@ pub struct VirtioPci<R, F = MakeRing<R>> {
     pub(crate) config_vector: u16,
     /// Offset of the window to the registers in configuration space.
     pub(crate) window: u8,
-    /// The generation number, and the configuration that it belongs to.
+    /// The generation number, and the device configuration that it stands for.
     pub(crate) generation: u8,
     pub(crate) configuration: Vec<u8>,
     /// Causes of interrupts that were not delivered yet: one bit per queue, and one for the
@@ -235,7 +235,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         }
     }
 
-    /// 4.1.4.4: the address of the write identifies the queue, regardless of the value.
+    /// Records a kick. 4.1.4.4: the address of the write identifies the queue, regardless of the
+    /// value.
     fn kick(&mut self, offset: u64) {
         let index = u32::try_from(offset / u64::from(NOTIFY_MULTIPLIER)).unwrap_or(u32::MAX);
         let Some(queue) = self.queues.running(index) else {
@@ -265,8 +266,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         self.queues.running(index.into())
     }
 
-    /// Interrupts the driver for a queue if `served` says so. `None` means that the driver broke
-    /// the queue, and the device then requests a reset (2.1.1).
+    /// Handles the result of serving a queue, and interrupts the driver if `served` says so. `None`
+    /// means that the driver broke the queue, and the device then requests a reset (2.1.1).
     pub fn after(&mut self, queue: u16, served: Option<Notify>) {
         match served {
             Some(notify) if notify.is_due() => self.due |= 1 << queue,

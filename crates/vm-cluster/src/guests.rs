@@ -176,12 +176,14 @@ fn address(number: usize) -> String {
     format!("10.0.0.{}", number + 1)
 }
 
-/// Formats the disk on the first boot only; after a power failure, ext4 replays its journal.
+/// The guest script that mounts the disk. It formats the disk on the first boot only; after a power
+/// failure, ext4 replays its journal.
 const DISK: &str = "mkdir /data
 [ $RESTARTS != 0 ] || mkfs.ext4 -q /dev/vda
 mount -t ext4 /dev/vda /data || { echo 'the disk cannot be mounted'; exit; }
 ";
-/// Steps the clock by the number of seconds in each further line of console input.
+/// The guest script that steps the clock by the number of seconds in each further line of console
+/// input.
 const CLOCK: &str = "exec 3<&0
 while read -r STEP; do
     date -s \"@$(($(date +%s) + STEP))\"

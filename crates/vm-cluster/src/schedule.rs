@@ -205,7 +205,8 @@ impl fmt::Display for Schedule {
     }
 }
 
-/// Mixed into the seed. With this value, seed 7 partitions n0, the initial master of Redis.
+/// A constant that is mixed into the seed. With this value, seed 7 partitions n0, the initial
+/// master of Redis.
 const SEED_SALT: u64 = 12;
 /// Generated times are multiples of 0.1 s, which keeps schedules readable.
 const TENTH_SECOND: u64 = 100_000_000;

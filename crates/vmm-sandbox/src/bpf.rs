@@ -55,12 +55,14 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// `default` applies without a match, and to the system calls of other architectures.
+    /// Creates an empty filter. The action `default` applies if no rule matches, and to the system
+    /// calls of other architectures.
     pub fn new(default: u32) -> Self {
         Self::with_other_architectures(default, default)
     }
 
-    /// `default` applies without a match, and `others` to the system calls of other architectures.
+    /// Creates an empty filter. The action `default` applies if no rule matches, and `others`
+    /// applies to the system calls of other architectures.
     pub fn with_other_architectures(default: u32, others: u32) -> Self {
         const ARCHITECTURE: u32 = 4;
         const X86_64: u32 = 0xc000_003e;

@@ -63,11 +63,11 @@ pub struct Landlock(u64);
 impl Landlock {
     /// No Landlock.
     pub const NONE: Self = Self(0);
-    /// Lets files move between directories. Linux 5.19.
+    /// The first version that lets files move between directories. Linux 5.19.
     pub const RENAMES: Self = Self(2);
-    /// Confines truncation. Linux 6.2.
+    /// The first version that confines truncation. Linux 6.2.
     pub const TRUNCATION: Self = Self(3);
-    /// Confines signals. Linux 6.12.
+    /// The first version that confines signals. Linux 6.12.
     pub const SIGNALS: Self = Self(6);
     const THREADS: Self = Self(8);
 
@@ -150,7 +150,8 @@ fn add_rule(ruleset: &OwnedFd, path: &Path, rights: u64) -> io::Result<()> {
             0,
         )
     });
-    // A rule belongs to an inode, and these file systems make a new one for a name that is unused.
+    // File systems that create a new inode for a name once it is no longer in use. A rule belongs
+    // to an inode, and would be lost.
     const V9FS_MAGIC: i64 = 0x0102_1997;
     if rustix::fs::fstatfs(&file)
         .is_ok_and(|about| [rustix::fs::PROC_SUPER_MAGIC, V9FS_MAGIC].contains(&about.f_type))
@@ -164,7 +165,7 @@ fn add_rule(ruleset: &OwnedFd, path: &Path, rights: u64) -> io::Result<()> {
     }
 }
 
-/// Async-signal-safe.
+/// Applies the ruleset to the calling thread. This is async-signal-safe.
 pub(crate) fn restrict_self(ruleset: RawFd, flags: u32) -> io::Result<()> {
     // SAFETY: the call accesses no memory.
     checked(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset, flags) }).map(drop)

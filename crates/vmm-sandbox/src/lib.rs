@@ -58,21 +58,22 @@ impl Sandbox {
         self
     }
 
-    /// Allows access to a file, or to all below a directory. A path that is missing or out of
-    /// reach when the sandbox is entered stays denied.
+    /// Allows access to a file, or to everything below a directory. A path that is missing or out
+    /// of reach when the sandbox is entered stays denied.
     pub fn allow_path(&mut self, path: impl Into<PathBuf>, access: Access) -> &mut Self {
         self.paths.push((path.into(), access));
         self
     }
 
-    /// For a process whose stubs another process supervises. They stay in its process group. If
-    /// Landlock cannot confine signals, `kill` only writes its arguments to `socket`, as two `i32`.
+    /// Prepares a process whose stubs another process supervises. The stubs stay in its process
+    /// group. If Landlock cannot confine signals, `kill` only writes its arguments to `socket`, as
+    /// two `i32`.
     pub fn relay_signals(&mut self, socket: OwnedFd) -> &mut Self {
         self.relay = Some(socket);
         self
     }
 
-    /// Confines all threads of this process, and its future children, for good.
+    /// Confines all threads of this process, and its future children, permanently.
     ///
     /// Before Landlock 8, other threads get `SIGRTMAX` for this, and cannot signal stubs.
     ///

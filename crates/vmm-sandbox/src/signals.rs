@@ -14,7 +14,7 @@ use crate::{checked, landlock};
 
 type Handler = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
 
-/// A thread that blocks the signal never answers.
+/// The time to wait for a thread to restrict itself. One that blocks the signal never answers.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes each other thread restrict itself, one at a time, including those that start meanwhile.

@@ -25,7 +25,8 @@ pub enum Calls {
     NativeExecution,
 }
 
-/// These act only on the process's own memory, threads and descriptors.
+/// The system calls that are always allowed. They act only on the process's own memory, threads and
+/// descriptors.
 const EMULATOR: &[c_long] = &[
     SYS_rt_sigreturn,
     SYS_getppid,
@@ -164,7 +165,7 @@ const STREAMS: &[c_long] = &[
 const PR_GET_AUXV: c_int = 0x4155_5856;
 const F_SETSIG: c_int = 10;
 const SYS_MSEAL: c_long = 462;
-/// These start stubs, which then confine themselves further.
+/// The system calls that start stubs, which then confine themselves further.
 const NATIVE: &[c_long] = &[
     SYS_uname,
     SYS_execve,
@@ -250,7 +251,7 @@ impl Calls {
             Self::ChangeNames => CHANGE_NAMES,
             Self::ChangeMetadata => CHANGE_METADATA,
             Self::Streams => {
-                // Without `TIOCSTI`, which would type commands for the user's shell.
+                // Omit `TIOCSTI`, which could inject commands into the user's shell.
                 for request in [
                     TCGETS, TCSETS, TCGETS2, TCSETS2, TIOCGPGRP, TIOCGWINSZ, FIONBIO, FIONREAD,
                 ] {

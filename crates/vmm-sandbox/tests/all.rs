@@ -9,7 +9,8 @@ use std::{env, fs, thread};
 
 use vmm_sandbox::{Access, Calls, Landlock, Sandbox};
 
-/// Makes the test act as the child, with this version of Landlock.
+/// The environment variable that makes the test act as the child. Its value is the Landlock
+/// version.
 const VERSION: &str = "VMM_SANDBOX_TEST_LANDLOCK";
 const PASSED: i32 = 42;
 

@@ -1,4 +1,5 @@
-//! What an exit costs: the state in, one instruction, the state out.
+//! Measures the cost of emulating one exit: loading the state, executing one instruction, and
+//! storing the state.
 //!
 //! `cargo bench -p x86-emulate --bench exits`
 #![expect(clippy::print_stdout, reason = "it is a program")]
@@ -9,7 +10,7 @@ use std::time::Instant;
 
 use x86_emulate::{Emulator, Memory, MemoryError, Registers, State};
 
-/// A register of a device.
+/// A device with one register.
 struct Device(u64);
 
 impl Memory for Device {

@@ -5,7 +5,7 @@ use x86_dbt::{Clock, InterruptSource, Mmio, PortIo};
 
 use crate::memory::{Memory, MemoryError};
 
-/// Passes accesses on, until one fails.
+/// Forwards accesses to the VMM's memory, until one fails.
 pub(crate) struct Accesses<'a, M: Memory> {
     pub(crate) memory: &'a mut M,
     /// The failed access: its address, and the reason.

@@ -1,4 +1,4 @@
-//! The emulator: fetches what is missing of an instruction, and executes it.
+//! The emulator, which fetches any missing bytes of an instruction and executes it.
 
 use std::io;
 
@@ -11,19 +11,19 @@ use crate::memory::{Memory, MemoryError};
 use crate::pages::in_page;
 use crate::state::State;
 
-/// The longest instruction. Intel SDM volume 2, 2.3.11.
+/// The maximum instruction length in bytes. Intel SDM volume 2, 2.3.11.
 const LENGTH_MAX: usize = 15;
-/// The bit W/R of a page fault's error code. Intel SDM volume 3, 4.7.
+/// The W/R bit of a page fault's error code. Intel SDM volume 3, 4.7.
 const WRITE: u32 = 1 << 1;
 
-/// Executes single instructions. Make one for each virtual processor, and keep it: it remembers the
-/// latest instructions.
+/// Executes single instructions. Create one for each vCPU and reuse it, because it caches recently
+/// decoded instructions.
 #[derive(Debug)]
 pub struct Emulator(InstructionUnit);
 
 impl Emulator {
-    /// Makes an emulator. It has executable memory, in which it places the code of SSE and x87
-    /// instructions when it first meets them.
+    /// Creates an emulator. It allocates executable memory, where it generates code for SSE and x87
+    /// instructions on first use.
     ///
     /// # Errors
     ///
@@ -32,8 +32,8 @@ impl Emulator {
         InstructionUnit::new().map(Self)
     }
 
-    /// Executes the instruction at RIP. Its `bytes` may be followed by others. If some are missing,
-    /// or all, the instruction is [fetched](Memory::fetch).
+    /// Executes the instruction at RIP. `bytes` may extend past the instruction. If it is
+    /// incomplete or empty, the instruction is [fetched](Memory::fetch).
     ///
     /// After [`Progress::Repeats`], a repeated string instruction is not complete: call again, or
     /// let the guest continue with it.
@@ -55,7 +55,7 @@ impl Emulator {
         }
     }
 
-    /// `None` if the instruction has more bytes.
+    /// Executes the instruction in the given bytes. Returns `None` if they are incomplete.
     fn execute_bytes<M: Memory>(
         &mut self,
         state: &mut State,

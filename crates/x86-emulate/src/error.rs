@@ -4,26 +4,26 @@ use std::fmt;
 
 use x86_dbt::Vector;
 
-/// Why an instruction was not executed. RIP is still that of the instruction; of a repeated string
-/// instruction, complete iterations remain.
+/// Why an instruction was not executed. RIP still points to the instruction. The completed
+/// iterations of a repeated string instruction keep their effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error<E> {
-    /// The instruction raises an exception, which belongs to the guest.
+    /// The instruction raises an exception, which the VMM must inject into the guest.
     #[error("the instruction raises {0}: inject this exception into the guest")]
     Exception(Exception),
     /// The VMM's own error from [`Memory`](crate::Memory).
     #[error("guest memory at linear address {address:#x} cannot be accessed")]
     Memory {
-        /// Where the access began.
+        /// The start address of the access.
         address: u64,
-        /// What the VMM returned.
+        /// The error that the VMM returned.
         source: E,
     },
     /// The instruction uses x87, MMX or SSE registers.
     #[error("the instruction uses vector registers: set `State::vectors` and execute it again")]
     NeedsVectors,
-    /// The instruction depends on more than a [`State`](crate::State).
+    /// The instruction depends on processor state that [`State`](crate::State) does not contain.
     #[error(
         "the instruction is not supported: it uses ports, system registers, descriptor tables or \
          AVX"
@@ -34,11 +34,11 @@ pub enum Error<E> {
 /// An exception for the guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Exception {
-    /// `vector as u8` is its number.
+    /// The exception vector. `vector as u8` gives its number.
     pub vector: Vector,
-    /// The error code, of exceptions that have one.
+    /// The error code, if the exception has one.
     pub error_code: Option<u32>,
-    /// The value for CR2, of a page fault.
+    /// The value for CR2, if the exception is a page fault.
     pub address: Option<u64>,
 }
 

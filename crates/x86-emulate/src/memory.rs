@@ -1,9 +1,10 @@
-//! Guest memory, as the VMM offers it.
+//! The interface through which the VMM provides guest memory.
 
 /// Guest memory and devices by linear address.
 ///
-/// An operand is read or written by one call, also if it lies on two pages: check both pages before
-/// the first byte is written, or let [`Pages`](crate::Pages) do so. Operands have 1 to 512 bytes.
+/// An operand is read or written by one call, even if it crosses a page boundary: check both pages
+/// before the first byte is written, or let [`Pages`](crate::Pages) do so. Operands have 1 to 512
+/// bytes.
 pub trait Memory {
     /// The VMM's own error.
     type Error;
@@ -34,8 +35,7 @@ pub trait Memory {
         Ok(())
     }
 
-    /// Reads the bytes of an instruction that the exit did not include, or not whole. They lie on
-    /// one page.
+    /// Reads instruction bytes that the exit did not supply. The range lies within one page.
     ///
     /// # Errors
     ///
@@ -52,7 +52,7 @@ pub enum MemoryError<E> {
     PageFault {
         /// The linear address for CR2.
         address: u64,
-        /// Intel SDM volume 3, 4.7.
+        /// The page fault's error code. Intel SDM volume 3, 4.7.
         error_code: u32,
     },
     /// The VMM failed.

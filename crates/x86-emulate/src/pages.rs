@@ -15,7 +15,7 @@ pub enum Access {
     Fetch,
 }
 
-/// A translation of linear addresses, and memory by guest-physical address.
+/// Translates linear addresses, and accesses memory by guest-physical address.
 pub trait Translate {
     /// The VMM's own error.
     type Error;
@@ -108,7 +108,7 @@ impl<T: Translate> Memory for Pages<T> {
     }
 }
 
-/// Bytes from `linear` to the end of its page.
+/// Returns the number of bytes from `linear` to the end of its page.
 pub(crate) fn in_page(linear: u64) -> usize {
     // At most 4,096.
     usize::try_from(PAGE - linear % PAGE).unwrap_or(0)

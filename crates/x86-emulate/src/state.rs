@@ -2,24 +2,25 @@
 
 use x86_dbt::{Registers, Segment};
 
-/// A processor's state, as far as one instruction of a program depends on it.
+/// The processor state that a single application-level instruction depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct State {
-    /// The general registers, RIP and RFLAGS: the only ones that instructions change, but for
+    /// The general registers, RIP and RFLAGS. Instructions change only these and
     /// [`vectors`](Self::vectors).
     pub registers: Registers,
     /// ES, CS, SS, DS, FS, GS. The privilege level is that of SS.
     pub segments: [Segment; 6],
     /// CR0.
     pub cr0: u64,
-    /// CR4, of which only LA57 counts: it decides which addresses are canonical.
+    /// CR4. Only LA57 is used, which determines the canonical addresses.
     pub cr4: u64,
     /// `IA32_EFER`, with LMA.
     pub efer: u64,
-    /// The x87, MMX and SSE registers as FXSAVE64 stores them. Reading them costs many hypervisors
-    /// a call, and most exits do not need them: without them, an instruction that does is
-    /// [`NeedsVectors`](crate::Error::NeedsVectors), and can be executed again with them.
+    /// The x87, MMX and SSE registers as FXSAVE64 stores them. They are optional, because many
+    /// hypervisors need an extra call to read them and most exits do not use them. If they are
+    /// missing, an instruction that needs them fails with
+    /// [`NeedsVectors`](crate::Error::NeedsVectors), and can be retried with them.
     pub vectors: Option<[u8; 512]>,
 }
 

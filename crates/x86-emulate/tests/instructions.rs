@@ -85,7 +85,7 @@ fn code_and_data_have_segments_in_16_bit_code() {
     segments[1] = Segment::real(0x200);
     segments[3] = Segment::real(0x101);
     let mut state = State::new(registers, segments, 0, 0);
-    // mov ax, [0x20], of which nothing was given
+    // mov ax, [0x20], with no instruction bytes supplied
     let mut memory = TwoPages::with(0x2010, b"\xa1\x20\x00");
     memory.0[0x30..0x32].copy_from_slice(&[0xcd, 0xab]);
     assert_eq!(

@@ -108,7 +108,8 @@ impl Subject for EmulatorSubject {
             {
                 return None;
             }
-            // #GP or #PF: the manual leaves open what an access across the end of 4 GiB raises.
+            // #GP or #PF: the manual does not specify which fault an access across the 4 GiB
+            // boundary raises.
             Err(Error::Exception(exception))
                 if exception
                     .address

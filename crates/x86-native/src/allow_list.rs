@@ -8,7 +8,7 @@ use iced_x86::{Code, CpuidFeature, EncodingKind, FlowControl, Instruction, Mnemo
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RegisterFile {
-    /// No others.
+    /// General-purpose registers only.
     General,
     /// The XMM registers and MXCSR.
     Xmm,
@@ -18,7 +18,8 @@ pub enum RegisterFile {
     X87,
 }
 
-/// The registers of an instruction that only computes; `None` for all others.
+/// Returns the register file of a purely computational instruction, and `None` for any other
+/// instruction.
 ///
 /// Such an instruction does not branch, divide integers, use the stack, or change a control word, a
 /// segment or the direction flag. It has at most one memory operand, which is explicit and has at
@@ -88,7 +89,7 @@ fn is_vector_feature(feature: &CpuidFeature) -> bool {
         )
 }
 
-/// The members of those families that could unmask exceptions or reveal host addresses.
+/// Whether an instruction of an allowed family could unmask exceptions or reveal host addresses.
 fn is_control(mnemonic: Mnemonic) -> bool {
     use Mnemonic::*;
     matches!(mnemonic, Ldmxcsr | Vldmxcsr | Stmxcsr | Vstmxcsr)

@@ -193,8 +193,8 @@ macro_rules! shift {
     };
 }
 
-/// The flags that RCL and RCR leave undefined. They rotate through the carry flag, which is one
-/// more bit.
+/// Returns the flags that RCL and RCR leave undefined. They rotate through the carry flag, so their
+/// period is the operand width plus one.
 fn by_carry_rotation<T: Width>(count: u8) -> u64 {
     by_rotation(count % (T::BITS as u8 + 1))
 }
@@ -254,7 +254,8 @@ macro_rules! scan {
     };
 }
 
-/// The part that is the same for every width. The literals are the operand forms of one width.
+/// Implements the methods that are the same for every width. The literals are the operand forms of
+/// one width.
 macro_rules! common {
     ($t:ty, $signed:ty, $wide:ty, $iwide:ty, $class:ident, $a:literal, $b:literal, $mask:literal) => {
         const BYTES: usize = size_of::<$t>();

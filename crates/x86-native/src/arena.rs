@@ -121,8 +121,8 @@ impl Arena {
         unsafe { ptr::copy_nonoverlapping(code.as_ptr(), at, code.len()) };
     }
 
-    /// Moves stubs to huge pages when there are many: a kernel's code covers more pages than the
-    /// host's TLB has entries for.
+    /// Moves stubs to huge pages when there are many: a guest kernel's translated code spans more
+    /// small pages than the host's TLB can hold.
     fn use_huge_pages(&mut self) {
         let [front, back] = self.huge;
         let len = self.executable.len;

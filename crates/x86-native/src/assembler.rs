@@ -23,7 +23,7 @@ impl Assembler {
         Self(Encoder::new(64))
     }
 
-    /// Adds an instruction that is not a branch and has no RIP-relative operand.
+    /// Appends an instruction that is not a branch and has no RIP-relative operand.
     pub(super) fn add(&mut self, instruction: &Instruction) -> Result<(), IcedError> {
         self.0.encode(instruction, 0).map(drop)
     }

@@ -5,7 +5,8 @@ use super::io::NativeIo;
 use crate::arena::Arena;
 use crate::check::{FxArgs, Stub, VexArgs, XmmArgs};
 
-/// A stub that works on copies of the registers that the instruction names, and their numbers.
+/// A stub that operates on copies of the instruction's register operands, with those registers'
+/// numbers.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Call {
     Xmm(Stub<XmmArgs>, (u8, u8)),

@@ -84,7 +84,7 @@ impl NativeUnit {
     pub(super) fn place<C: Convention>(&mut self, code: &[u8]) -> Option<Stub<C>> {
         if let Err(violation) = check::<C>(code, &mut self.factory) {
             self.rejected += 1;
-            // A guest that has found such a bug must not fill the host's log.
+            // A guest that can trigger a rejection must not be able to flood the host's log.
             if self.rejected.is_power_of_two() {
                 log::error!(
                     "the stub {code:02x?} is rejected: {violation}; please report this bug"
@@ -150,14 +150,14 @@ const FIELDS: [(usize, usize, Operand); 9] = [
 enum ControlWord {
     #[default]
     Unsaved,
-    /// The register has the host's value, and so has its field.
+    /// Both the register and its save field hold the host's value.
     Saved,
     Changed,
 }
 
 #[derive(Default)]
 struct HostState {
-    /// The general registers that were written, a bit each.
+    /// A bitmap of the general registers that were written.
     written: u16,
     mxcsr: ControlWord,
     fcw: ControlWord,

@@ -119,9 +119,8 @@ pub(super) fn describe(
 }
 
 /// Returns whether the decoder has treated a preceding WAIT as part of the instruction. The decoder
-/// also provides this information, but in a table of all instructions and their names, and building
-/// that table takes a guest's first milliseconds. The same is true of the operands in the next
-/// function.
+/// also provides this information, but only through a table of all instructions, which takes
+/// milliseconds to build at guest startup. The next function avoids that table for the same reason.
 pub(super) fn begins_with_wait(mnemonic: Mnemonic) -> bool {
     use Mnemonic as M;
     let settings = matches!(
@@ -383,7 +382,7 @@ const ARITHMETIC_FLAGS: u32 = RflagsBits::OF
     | RflagsBits::PF
     | RflagsBits::CF;
 
-/// The key of a stub: everything that its code depends on.
+/// The cache key of a stub: everything that its code depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Shape {
     code: Code,

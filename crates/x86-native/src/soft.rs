@@ -16,7 +16,8 @@ use super::io::{NativeClass, NativeIo, NativeMemory, NativeOutcome};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Soft {
     /// WAIT, prefetches, FNENI and similar instructions, which do nothing apart from the checks for
-    /// every instruction. The host keeps loads in order, and stores: LFENCE and SFENCE are here.
+    /// every instruction. This includes LFENCE and SFENCE, because the host already orders loads
+    /// with loads and stores with stores.
     Nothing,
     /// MFENCE: on the host, too, a load can overtake an earlier store.
     Fence,
@@ -43,12 +44,12 @@ pub(super) enum Soft {
     ZeroAll(usize),
 }
 
-/// What the layout of an x87 environment depends on, in addition to the mode.
+/// The parameters, besides the mode, that determine the layout of an x87 environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Environment {
     /// 32-bit operand size; otherwise 16-bit.
     wide: bool,
-    /// Selectors are stored: not in 64-bit code.
+    /// Whether selectors are stored, which they are not in 64-bit code.
     selectors: bool,
 }
 

@@ -64,7 +64,7 @@ pub struct State {
     pub stack: [u8; PAGE],
 }
 
-/// The state after it.
+/// The state after the instruction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outcome {
     /// How the instruction ended.
@@ -92,9 +92,10 @@ pub struct Outcome {
 /// How the instruction ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// It completed.
+    /// The instruction completed.
     Retired,
-    /// It raised an exception. `error_code` is zero for vectors without one, `cr2` for all but #PF.
+    /// The instruction raised an exception. `error_code` is zero for vectors without one, `cr2` for
+    /// all but #PF.
     Exception {
         /// The exception vector.
         vector: u8,
@@ -105,7 +106,7 @@ pub enum Event {
     },
 }
 
-/// A tested implementation that executes single instructions.
+/// An implementation under test, which executes single instructions.
 pub trait Subject {
     /// Returns the outcome, or `None` if the implementation does not support this instruction.
     fn step(&mut self, state: &State) -> Option<Outcome>;

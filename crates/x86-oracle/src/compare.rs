@@ -2,9 +2,9 @@
 //!
 //! Tolerated, because processors differ or the manual does not specify it: undefined flags, and the
 //! destination of BSF and BSR of zero; bits 19:16 of the result of LAR; the byte at which an
-//! operand of several accesses (an x87 environment, an FXSAVE image, a masked move) faults;
-//! the x87 state after a faulting MASKMOVQ, and after CVTPI2PS from memory; the MXCSR mask in an
-//! image that FXSAVE or XSAVE stores. On other hosts than the followed one, also MXCSR.PE with an
+//! operand of several accesses (an x87 environment, an FXSAVE image, a masked move) faults; the x87
+//! state after a faulting MASKMOVQ, and after CVTPI2PS from memory; the MXCSR mask in an image that
+//! FXSAVE or XSAVE stores. On hosts other than the reference processor, also MXCSR.PE with an
 //! unmasked overflow or underflow, and all flags of DPPS and DPPD, which round twice.
 
 use std::fmt::Write;
@@ -303,7 +303,7 @@ fn tolerated_simd_flags(instruction: &Instruction, outcome: &Outcome) -> u8 {
     }
 }
 
-/// The host ran with TF set, so PUSHF stored this flag.
+/// Clears TF in the flags that PUSHF stored. It is set only because the host single-steps.
 fn clear_pushed_trap_flag(state: &State, instruction: &Instruction, outcome: &mut Outcome) {
     let pushes = matches!(
         instruction.mnemonic(),

@@ -248,8 +248,9 @@ const COMPAT_PREFIXES: [&[u8]; 8] = [
 
 const TEMPLATES_MAX: usize = 64;
 
-/// Features that guests lack, and that change nothing in the harness's process on AMD either. Most
-/// of their encodings are older instructions with a prefix, so the host shows what remains of them.
+/// Features that guests lack, and that are also inactive in the harness's process on AMD. Most of
+/// their encodings are older instructions with a prefix, so the host executes them as those
+/// instructions.
 const INACTIVE: [CpuidFeature; 12] = [
     CpuidFeature::WBNOINVD,
     CpuidFeature::CET_SS,

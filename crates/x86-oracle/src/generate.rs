@@ -190,7 +190,7 @@ fn memory_operand(instruction: &Instruction) -> Option<u32> {
     (0..instruction.op_count()).find(|&op| instruction.op_kind(op) == OpKind::Memory)
 }
 
-/// An operand without registers, or relative to RIP.
+/// Places the address of an operand that has no registers, or is relative to RIP.
 fn place_displacement(encoded: &mut Encoded, op: u32, offset: u64, state: &State) {
     let instruction = &encoded.instruction;
     let relative = instruction.is_ip_rel_memory_operand();
@@ -211,7 +211,7 @@ fn place_displacement(encoded: &mut Encoded, op: u32, offset: u64, state: &State
     encoded.refresh(state.mode, state.rip);
 }
 
-/// An index register without a base.
+/// Places the address of an operand that has an index register but no base.
 fn place_index(instruction: &Instruction, offset: u64, state: &mut State) {
     let index = instruction.memory_index();
     if instruction.memory_base() != Register::None || !index.is_gpr() {
@@ -270,7 +270,8 @@ fn is_model_specific(instruction: &Instruction, state: &State) -> bool {
         instruction.mnemonic(),
         Mnemonic::Maskmovq | Mnemonic::Maskmovdqu | Mnemonic::Vmaskmovdqu
     ) {
-        // Whether the instruction checks alignment, and the bytes that it does not access.
+        // Models differ in whether the instruction checks alignment, and the bytes that it does not
+        // access.
         let address = instruction.virtual_address(0, 0, value).unwrap_or(0);
         return alignment_check || !is_in_writable_page(address, 16);
     }
@@ -292,10 +293,10 @@ fn is_model_specific(instruction: &Instruction, state: &State) -> bool {
     let fx = features.contains(&CpuidFeature::FXSR) && (alignment_check || on_stack);
     // AMD reads four bytes here.
     let movsxd = instruction.code() == Code::Movsxd_r16_rm16;
-    // Whether CVTPI2PS from memory counts as an MMX instruction, and therefore raises a pending x87
-    // exception.
+    // Models differ in whether CVTPI2PS from memory counts as an MMX instruction, and therefore
+    // raises a pending x87 exception.
     let pending = instruction.mnemonic() == Mnemonic::Cvtpi2ps && state.fx[2] & 0x80 != 0;
-    // Which of the accesses to an x87 environment is checked first.
+    // Models differ in which of the accesses to an x87 environment they check first.
     let environment = matches!(
         instruction.mnemonic(),
         Mnemonic::Fldenv | Mnemonic::Fnstenv | Mnemonic::Frstor | Mnemonic::Fnsave
@@ -310,8 +311,8 @@ fn is_in_writable_page(address: u64, size: u64) -> bool {
         .any(|page| address >= page && address <= page + PAGE as u64 - size)
 }
 
-/// When Linux returns to a 16-bit stack, the upper half of RSP contains part of a kernel address,
-/// which 64-bit code would see.
+/// Whether the instruction switches to a 16-bit stack. When Linux returns to a 16-bit stack, the
+/// upper half of RSP contains part of a kernel address, which 64-bit code would see.
 fn leaves_a_short_stack(instruction: &Instruction, state: &State) -> bool {
     let operand = instruction.code().op_code().operand_size() as u64 / 8;
     let selector = match instruction.mnemonic() {
@@ -332,7 +333,8 @@ fn leaves_a_short_stack(instruction: &Instruction, state: &State) -> bool {
     state.is_stack_short() && selector | 3 == LONG_CS
 }
 
-/// The distance between its address and the byte that a bit test with a register offset accesses.
+/// For a bit test with a register offset, the distance from the operand's address to the accessed
+/// byte.
 fn bit_offset_bytes(instruction: &Instruction, state: &State) -> i64 {
     let tests_bits = matches!(
         instruction.mnemonic(),
@@ -349,7 +351,8 @@ fn bit_offset_bytes(instruction: &Instruction, state: &State) -> i64 {
     }
 }
 
-/// Below 4 GiB only the three pages are mapped. Non-canonical addresses are never mapped.
+/// Whether an address is certainly unmapped, or in one of the case's pages. Below 4 GiB only the
+/// three pages are mapped. Non-canonical addresses are never mapped.
 fn is_unmapped_or_ours(mode: Mode, address: u64) -> bool {
     let canonical = ((address << 16) as i64 >> 16) as u64 == address;
     mode != Mode::Long || address < 1 << 32 || !canonical

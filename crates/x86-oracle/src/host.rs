@@ -40,10 +40,10 @@ impl From<io::Error> for Unavailable {
     }
 }
 
-/// Returns whether the host's processor is of the kind that our implementation follows where
-/// processors differ: in undefined flags, in the order of faults, in the effects of prefixes. AMD's
-/// processors before family 25 (Zen 3) do not have CLWB, and keep a segment's base when a null
-/// selector is loaded.
+/// Returns whether the host's processor is the reference processor, which our implementation
+/// matches where processors differ: in undefined flags, in the order of faults, in the effects of
+/// prefixes. AMD's processors before family 25 (Zen 3) do not have CLWB, and keep a segment's base
+/// when a null selector is loaded.
 pub fn is_the_one_followed() -> bool {
     static IS_FOLLOWED: LazyLock<bool> = LazyLock::new(is_recent_amd);
     *IS_FOLLOWED
@@ -457,7 +457,7 @@ impl Segments {
     }
 }
 
-/// Thread-local storage is addressed through FS.
+/// Restores the host's FS base, through which thread-local storage is addressed.
 fn restore_fs(base: u64) {
     // SAFETY: restores the value that FS had when the child started.
     unsafe { asm!("mov fs, {0:x}", "wrfsbase {1}", in(reg) 0, in(reg) base) };
@@ -531,7 +531,7 @@ fn exit(code: i32) -> ! {
     unsafe { libc::_exit(code) }
 }
 
-/// In the order of [`State::gpr`].
+/// The signal frame's register indices, in the order of [`State::gpr`].
 const GREGS: [i32; 16] = [
     libc::REG_RAX,
     libc::REG_RCX,

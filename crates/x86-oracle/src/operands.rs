@@ -8,7 +8,7 @@ use crate::rng::Rng;
 use crate::segments;
 use crate::values;
 
-/// Sets the operands of `instruction` to such values.
+/// Sets the operands of `instruction` to values that random bytes would rarely produce.
 pub(crate) fn special_operands(instruction: &Instruction, state: &mut State, rng: &mut Rng) {
     let memory = (0..instruction.op_count()).find(|&op| instruction.op_kind(op) == OpKind::Memory);
     let address = memory.and_then(|op| {

@@ -20,7 +20,7 @@ pub struct Effort {
 }
 
 impl Effort {
-    /// `cases_per_form`, unless the environment variables `SOFTMETAL_ORACLE_CASES` and
+    /// Uses `cases_per_form` cases, unless the environment variables `SOFTMETAL_ORACLE_CASES` and
     /// `SOFTMETAL_ORACLE_SEED` select another run.
     pub fn from_environment(cases_per_form: u64) -> Self {
         let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
@@ -54,8 +54,8 @@ pub struct Failure {
 }
 
 impl Report {
-    /// Panics with the first failures, if there are more than a different kind of host processor
-    /// explains.
+    /// Panics with the first failures, unless they are few enough to be explained by a host that is
+    /// not the reference processor.
     pub fn assert_agreement(&self) {
         let texts: Vec<_> = self
             .failures

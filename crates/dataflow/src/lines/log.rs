@@ -21,7 +21,7 @@ pub(super) enum ReadLimit {
     End,
     /// Reads to the current end of the log, following any rotations.
     Now,
-    /// Like `Now`, including a last line without an ending.
+    /// Like `Now`, but also reads an unterminated last line.
     Complete,
     /// Follows the log until the job is stopped.
     Stopped,
@@ -31,7 +31,7 @@ pub(super) enum ReadLimit {
 #[derive(Debug)]
 pub(super) struct Log {
     path: PathBuf,
-    /// The old file that reading begins with.
+    /// The rotated file at which reading starts.
     first: Option<PathBuf>,
     until: ReadLimit,
     warnings: WarningHandler,
@@ -83,7 +83,7 @@ impl Log {
         }
     }
 
-    /// Starts with an old file of the log.
+    /// Starts reading at a rotated file instead of the active log.
     #[cfg(feature = "unpack")]
     pub(super) fn starting_at(self, old: &Path) -> Self {
         Self {

@@ -23,7 +23,7 @@ pub struct PipedLines {
     chunks: Receiver<io::Result<Vec<u8>>>,
     /// Bytes that were received and not returned yet.
     bytes: Vec<u8>,
-    /// The number of buffered bytes that were returned.
+    /// The number of buffered bytes that have already been returned as lines.
     consumed: usize,
     /// The format of the text, once it is detected.
     format: Option<Format>,

@@ -14,7 +14,7 @@ use crate::message::Message;
 #[derive(Debug)]
 pub(super) struct Outgoing {
     stream: TcpStream,
-    /// Frames, of which the first `sent_bytes` bytes were sent.
+    /// The encoded frames to send. The first `sent_bytes` bytes have already been sent.
     bytes: Vec<u8>,
     sent_bytes: usize,
 }
@@ -22,7 +22,7 @@ pub(super) struct Outgoing {
 /// The receiving end.
 pub(super) struct Incoming {
     stream: TcpStream,
-    /// Received bytes, of which the first `consumed` were processed.
+    /// The receive buffer. The first `consumed` bytes have already been processed.
     bytes: Vec<u8>,
     consumed: usize,
     /// Buffer for reads.

@@ -122,7 +122,7 @@ impl ThreadPool {
         }
     }
 
-    /// Lets a slow worker hand tasks to others.
+    /// Migrates tasks from slow workers to faster ones.
     pub(super) fn balance(&mut self) {
         let is_local =
             |task: &usize| self.placement.worker_of[*task].load(Ordering::Acquire) != NO_WORKER;

@@ -23,7 +23,7 @@ use crate::topic::Topic;
 pub(crate) struct Input {
     lines: Lines,
     origin: Origin,
-    /// Event time follows the host's clock while no lines arrive.
+    /// Whether event time follows the host's clock while no lines arrive.
     alone: bool,
     pub(crate) counts: Counts,
 }
@@ -115,9 +115,9 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// The latest plausible time when lines have been read up to `watermark`. If the watermark is
-    /// ahead of this machine's clock, the clocks of all sources are, for example because of another
-    /// time zone.
+    /// The latest plausible time when lines have been read up to `watermark`. A watermark ahead of
+    /// this machine's clock means that all sources' clocks are ahead, for example because of
+    /// another time zone.
     pub(crate) fn latest(self, watermark: Time) -> Time {
         let now = now().saturating_add(self.late);
         if self.is_of_now && watermark <= now {
@@ -279,5 +279,6 @@ const SAMPLE: usize = 256;
 const SECOND: Time = 1_000;
 /// If all lines of this period are ahead of the host's clock, they are from another time zone.
 const OTHER_ZONE_SPAN: Time = 300 * SECOND;
-/// A log whose last line is older is being replayed, so its end says nothing about silence.
+/// The maximum age of a live log's last line. An older log is being replayed, so its end does not
+/// mean that machines are silent.
 const RECENT: Time = 86_400 * SECOND;

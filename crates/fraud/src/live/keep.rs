@@ -1,4 +1,4 @@
-//! The directory in which answers are kept, and the information for its next run.
+//! The `--keep` directory, which holds the answers and the state for the next run.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -8,9 +8,9 @@ use chandy_lamport::{Directory, Storage};
 
 use crate::arguments::Lines;
 
-/// This marker file means that runs in the directory leave windows open that have not ended at the
-/// end of the file. Earlier releases closed all windows. A run that continues one of theirs still
-/// does, but the run after it need not.
+/// A marker file which records that runs in this directory leave unfinished windows open at the end
+/// of input. Earlier releases closed all windows. A run that resumes from their snapshot still does
+/// so, but later runs need not.
 pub(crate) struct Pauses(Option<PathBuf>);
 
 impl Pauses {
@@ -42,7 +42,8 @@ impl Pauses {
     }
 }
 
-/// Fails if another run uses the directory, before this one opens its input or changes a file.
+/// Opens the snapshot directory. Fails if another run uses it, before this run opens its input or
+/// changes a file.
 pub(crate) fn open_snapshots(folder: &Path) -> Result<Directory> {
     let storage =
         Directory::open(&folder.join("snapshots")).with_context(|| folder.display().to_string())?;

@@ -111,7 +111,7 @@ fn run(mut question: Question) -> Result<()> {
     input.counts.check(&lines)
 }
 
-/// Replaces error messages for programmers by instructions for users.
+/// Replaces the library's error messages with instructions for users.
 fn explain(error: TaskError, lines: &Lines) -> Error {
     let cause = match &error {
         TaskError::Io { source, .. } => source.get_ref(),

@@ -102,8 +102,8 @@ fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stre
             move |machine, (latest, gone), (time, _), context| {
                 let last = clock.latest(context.watermark());
                 if time > last && (1..=last).contains(latest) {
-                    // After a single report with a wrong time, a machine would otherwise not be
-                    // monitored until then.
+                    // Otherwise, one report with a future timestamp would suspend monitoring of the
+                    // machine until that time.
                     return;
                 }
                 if *latest > last && time <= last {
@@ -123,7 +123,7 @@ fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stre
                 context.set_timer(*latest + silent);
             },
             move |machine, (latest, gone), time, context| {
-                // At the end of a file, silence means nothing.
+                // The end of a file does not mean that a machine has gone silent.
                 if context.watermark() < Time::MAX {
                     *gone = true;
                     context.emit(alert(machine, time, since(*latest)));

@@ -52,8 +52,8 @@ fn word(text: &str) -> Option<(&str, &str)> {
     Some((word, rest.trim_start()))
 }
 
-/// Whether a word after a time may be a zone or a half of the day. Abbreviations do not determine
-/// an offset: `CST` and `IST` have three each.
+/// Whether a word after a time may be a time zone or AM/PM. Abbreviations do not determine an
+/// offset: `CST` and `IST` have three each.
 fn changes_time(word: &str) -> bool {
     let word = word.trim_matches(['(', ')', '[', ']', ',']);
     let is_abbreviation =
@@ -104,8 +104,8 @@ fn date_time(text: &str) -> Option<Time> {
     time?.timestamp_millis().try_into().ok()
 }
 
-/// Seconds, with or without fractions, or milliseconds, microseconds or nanoseconds, depending on
-/// the number of digits.
+/// Parses a Unix timestamp: seconds, with or without fractions, or milliseconds, microseconds or
+/// nanoseconds, depending on the number of digits.
 fn since_1970(text: &str) -> Option<Time> {
     let (whole, parts) = text.split_once(['.', ',']).unwrap_or((text, ""));
     let are_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
@@ -124,7 +124,7 @@ fn since_1970(text: &str) -> Option<Time> {
     }
 }
 
-/// The format of times in answers, in UTC.
+/// Formats a time for answers, in UTC.
 pub(crate) fn clock(time: Time) -> String {
     let time = i64::try_from(time)
         .ok()

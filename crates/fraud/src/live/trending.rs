@@ -37,7 +37,7 @@ fn is_in_topic(c: char) -> bool {
     c.is_alphanumeric() || c == '_' || is_combining_mark(c) || JOINERS.contains(&c)
 }
 
-/// One spelling for all cases and widths of a topic.
+/// Normalizes a topic's case and character width.
 fn fold(topic: &str) -> String {
     if topic.is_ascii() {
         return topic.to_ascii_lowercase();
@@ -89,8 +89,8 @@ pub(crate) fn answers(
         || 0u64,
         |count, _| *count += 1,
     );
-    // Counts that are already beaten would only fill the queue of the next task. Snapshots need not
-    // contain this ranking: without it, more counts pass.
+    // Counts that cannot reach the top would only fill the queue of the next task. Snapshots need
+    // not contain this ranking: without it, more counts pass.
     let current = Arc::new(Mutex::new((0, Ranking::new())));
     let counts = counts.filter(move |(topic, start, count)| {
         let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);

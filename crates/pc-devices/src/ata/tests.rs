@@ -196,7 +196,7 @@ fn two_disks_share_a_channel() {
         (&identity[20..26], &identity[54..58]),
         (&b"orto  "[..], &b"idks"[..])
     );
-    // Data goes to the disk that is waiting for it, and a reset selects the first.
+    // Data goes to the disk that is waiting for it, and a reset selects the first disk.
     for disk in &mut disks {
         command(disk, 0x30, 5, 1);
         out(disk, 6, 0xb0);

@@ -339,7 +339,7 @@ impl Channel {
     }
 
     fn decrement(&mut self, by: u64) {
-        // The full count differs from zero: its first pulse is still to come.
+        // A full count is distinct from zero, because its first pulse is still to come.
         if by == 0 {
             return;
         }

@@ -262,7 +262,7 @@ impl Drop for Net {
     }
 }
 
-/// Whether this process may make namespaces, found out by making one.
+/// Whether this process may create network namespaces. Creates one to find out.
 pub(crate) fn may_make_namespaces() -> bool {
     Net::new(1).is_ok()
 }

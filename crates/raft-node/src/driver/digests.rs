@@ -51,7 +51,8 @@ impl Digests {
         self.by_index.get(&index).cloned().unwrap_or_default()
     }
 
-    /// Whether a quorum has the same hashes as `own`, and not merely incomparable ones.
+    /// Whether a quorum has reported the same hashes as `own`. Digests that cannot be compared with
+    /// it do not count.
     pub(crate) fn confirm(&self, own: &Digest, members: &Membership) -> bool {
         let all = self.at(own.index);
         members.has_quorum(|id| {
@@ -60,8 +61,9 @@ impl Digests {
         })
     }
 
-    /// Whether `node` differs at `index`, if that can be decided. A quorum decides. Without one, a
-    /// server yields to `leader`, so that two different states are not served side by side.
+    /// Whether the state of `node` has diverged at `index`, if that can be decided. A quorum's
+    /// digest decides. Without a quorum, the digest of `leader` does, so that two different states
+    /// are not served side by side.
     pub(crate) fn differs(
         &mut self,
         node: NodeId,
@@ -74,7 +76,8 @@ impl Digests {
             .get(&index)
             .filter(|_| index >= self.decided)?;
         let own = all.get(&node)?;
-        // A digest of another version may contradict neither of the two, and then abstains.
+        // A digest from another application version may contradict neither of the two. It then
+        // counts for neither.
         let outvotes = |winner: &Digest, loser: &Digest| {
             members.has_quorum(|id| {
                 all.get(&id)

@@ -1,4 +1,5 @@
-//! Exchanges digests and disk states with the leader, and takes an unfit replica out of service.
+//! Exchanges digests and disk states with the leader, and takes a diverged or failed replica out of
+//! service.
 //!
 //! Such a replica still votes and stores entries, because its log is intact.
 
@@ -37,14 +38,15 @@ pub(super) struct Health {
     latest: Option<Digest>,
     /// The index of the latest digest that a quorum shares.
     verified: Option<Index>,
-    /// A follower's state cannot be judged by the digests that are known.
+    /// Whether a new digest is needed, because the known ones cannot decide if a follower has
+    /// diverged.
     is_digest_requested: bool,
     has_diverged: bool,
     is_confirmed: bool,
     is_disputed: bool,
     has_failed: bool,
     is_disk_low: bool,
-    /// The term whose leader has answered since the report last changed.
+    /// The term in which the leader acknowledged this replica's current report.
     answered_in: Option<Term>,
     report_after: Time,
     /// Followers whose latest report named a nearly full disk.
@@ -59,17 +61,17 @@ impl<P, R> Driver<P, R> {
         self.health.has_diverged
     }
 
-    /// Restores the value of [`has_diverged`](Self::has_diverged) after a restart.
+    /// Restores the persisted value of [`has_diverged`](Self::has_diverged) after a restart.
     pub fn set_diverged(&mut self, has_diverged: bool) {
         self.health.has_diverged = has_diverged;
     }
 
-    /// Declares whether the state machine has stopped, for example at a later release's command.
+    /// Records whether the state machine has failed, for example on a command from a later release.
     pub fn set_failed(&mut self, has_failed: bool) {
         self.health.has_failed = has_failed;
     }
 
-    /// The value from [`set_failed`](Self::set_failed).
+    /// Whether the state machine has failed, as reported with [`set_failed`](Self::set_failed).
     pub fn has_failed(&self) -> bool {
         self.health.has_failed
     }
@@ -80,18 +82,20 @@ impl<P, R> Driver<P, R> {
         !self.health.has_diverged && !self.health.has_failed
     }
 
-    /// Whether a quorum has had this replica's latest judged digest. Unlike
-    /// [`is_verified`](Self::is_verified), this does not count those of other versions that differ.
+    /// Whether a quorum matched the most recent of this replica's digests that could be judged.
+    /// Unlike [`is_verified`](Self::is_verified), this does not count differing digests from other
+    /// versions.
     pub fn is_confirmed(&self) -> bool {
         self.health.is_confirmed
     }
 
-    /// Whether another replica contradicts this one, and a missing voter could still decide that.
+    /// Whether another replica's digest contradicts this replica's, and a voter that has not
+    /// reported yet could still break the tie.
     pub fn is_disputed(&self) -> bool {
         self.health.is_disputed
     }
 
-    /// Whether a quorum has shared one of this replica's digests since it started.
+    /// Whether a quorum has matched one of this replica's digests since it started.
     pub fn is_verified(&self) -> bool {
         self.health.verified.is_some()
     }
@@ -115,7 +119,8 @@ impl<P, R> Driver<P, R> {
         self.compare_digests(digest.index, None);
     }
 
-    /// Reports to the leader. A leader that cannot serve writes transfers leadership.
+    /// On a follower, sends the digest and disk state to the leader. A leader that cannot serve
+    /// writes transfers leadership.
     pub fn check_health(
         &mut self,
         now: Time,
@@ -148,7 +153,8 @@ impl<P, R> Driver<P, R> {
         }
     }
 
-    /// `None` once there is nothing new to report, so that an idle group needs no timer.
+    /// Returns when the next health report or leadership transfer is due. `None` if there is
+    /// nothing new to report, so that an idle group needs no timer.
     pub(super) fn health_deadline(&self) -> Option<Time> {
         let health = &self.health;
         if self.is_leader() {
@@ -240,7 +246,7 @@ impl<P, R> Driver<P, R> {
         self.health.low_disks.contains(&follower)
     }
 
-    /// A server whose nearly full disk keeps the leader from accepting writes.
+    /// Returns a server whose nearly full disk keeps the leader from accepting writes, if any.
     pub fn full_server(&self) -> Option<NodeId> {
         if self.health.is_disk_low {
             return Some(self.raft.id());
@@ -257,7 +263,8 @@ impl<P, R> Driver<P, R> {
             raft.log().membership().is_voter(*node)
                 && !(is_serving && health.low_disks.contains(node))
         });
-        // Responsive voters take turns, because the most advanced one may be unfit too.
+        // Try the responsive voters in rotation, because the most advanced one may be unhealthy
+        // too.
         health.last_successor = candidates
             .min_by_key(|node| (!is_reachable(*node), Some(*node) <= health.last_successor));
         if let Some(node) = health.last_successor {

@@ -14,13 +14,14 @@ const FOLLOWER_READ_TIMEOUT: Time = 300_000;
 
 #[derive(Debug)]
 pub(super) struct Reads<R> {
-    /// The reads of the next rounds: by quorum, and under a lease.
+    /// The reads that wait for the next round: those that need a quorum, and those under a lease.
     queued: [Vec<R>; 2],
     last_round: u64,
     unconfirmed: BTreeMap<u64, Vec<R>>,
-    /// By read index and round. Round 0 has the stale reads.
+    /// The reads whose read index is known, keyed by that index and their round. Round 0 holds the
+    /// stale reads.
     confirmed: BTreeMap<(Index, u64), Vec<R>>,
-    /// Later rounds expire later.
+    /// The expiry time of each round. Later rounds expire later.
     deadlines: BTreeMap<u64, Time>,
 }
 
@@ -69,13 +70,14 @@ impl<R> Reads<R> {
 }
 
 impl<P, R> Driver<P, R> {
-    /// Queues a linearizable read. It returns in [`Work::reads`](super::Work::reads) or
+    /// Queues a linearizable read. It is later returned in [`Work::reads`](super::Work::reads) or
     /// [`Event::ReadFailed`].
     pub fn read(&mut self, read: R, mode: ReadMode) {
         self.reads.queued[usize::from(mode == ReadMode::Lease)].push(read);
     }
 
-    /// Queues a read of the local state, once that has reached `index`.
+    /// Queues a read of the local state, which is served once the applied index has reached
+    /// `index`.
     pub fn read_stale(&mut self, read: R, index: Index) {
         self.reads
             .confirmed

@@ -36,7 +36,8 @@ const DIVERGED: &str = "this replica's state differs from the others': remove th
 const CONFLICT: &str = "a member has another group with this ID: create a group with the same \
     members everywhere, grow it with `add_member`, and restore a backup under a new ID";
 
-/// Proposals and reads are the keys of their requests; a read also carries its query.
+/// The driver of a group. Proposals and reads are identified by their request keys, and a read also
+/// carries its query.
 type GroupDriver = Driver<Keys, (u64, Option<Vec<u8>>)>;
 
 pub(super) struct Group {
@@ -53,10 +54,10 @@ pub(super) struct Group {
     unstored: usize,
     /// The size of the entries since the snapshot.
     log_bytes: u64,
-    /// Raft has dropped its log for lack of a state, but the disk keeps it until a leader sends
-    /// one.
+    /// Whether Raft has discarded its log because the state is lost. The log stays on disk until a
+    /// leader sends a snapshot.
     is_repairing: bool,
-    /// A node that has another group with this ID.
+    /// A node that hosts a different group with the same ID, if one is known.
     conflict: Option<NodeId>,
     leadership: Leadership,
 }
@@ -97,7 +98,8 @@ impl Group {
         self.driver.raft().log().membership().members()
     }
 
-    /// Does all that is due. Returns the time of the next step, unless the group is idle.
+    /// Performs all of the group's pending work. Returns the time of the next step, unless the
+    /// group is idle.
     pub(super) fn step(&mut self, shared: &mut Shared) -> Option<Time> {
         self.delete_if_failed(shared);
         if self.meta.removal.is_some() {
@@ -222,7 +224,8 @@ impl Group {
         self.conflict.take_if(|node| *node == from);
         let is_from_leader = match &message.body {
             _ if self.applier.is_draining => return,
-            // The leader repeats the entries. Its first one must pass, so that it can commit.
+            // Drop entries with commands while space is short; the leader resends them. Its initial
+            // empty entry must be accepted, so that it can commit.
             Body::Append { entries, .. }
                 if self.lacks_space_for_entries(shared)
                     && entries
@@ -315,7 +318,8 @@ impl Group {
         self.log_bytes = bytes;
     }
 
-    /// The hard state of a replica that drops its log. The entries still count when it votes.
+    /// Returns the hard state for a replica that discards its log. `floor` records the end of that
+    /// log, so that the replica still refuses to vote for a candidate with a shorter one.
     pub(super) fn hard_state_with_floor(&self) -> HardState {
         let (hard_state, last) = (
             self.driver.raft().hard_state(),
@@ -386,8 +390,8 @@ impl Group {
             .or_else(|| self.is_contested().then_some(CONFLICT))
     }
 
-    /// Whether a voter has another group with this ID, and this one has had no command since it
-    /// was created or restored. The other is then probably the one that the application means.
+    /// Whether a voter hosts a different group with the same ID, while this group has had no
+    /// command since it was created or restored. The other group is then probably the intended one.
     fn is_contested(&self) -> bool {
         let state = &self.applier.state;
         self.conflict
@@ -396,7 +400,8 @@ impl Group {
                 || state.applied.index.saturating_sub(state.last_command) >= INDEX_GAP)
     }
 
-    /// Joins another group with this ID, if this replica has never voted or stored an entry.
+    /// Gives up this group in favour of a different one with the same ID, if this replica has never
+    /// voted or stored an entry.
     pub(super) fn yield_to(&mut self, shared: &mut Shared, origin: u32) -> bool {
         let is_unused = self.driver.raft().term() == 0;
         if is_unused {
@@ -441,7 +446,7 @@ fn new_driver(
         election_timeout: shared.election_timeout,
         heartbeat_interval: shared.heartbeat_interval(),
         in_flight_bytes: 4 << 20,
-        // Only manifests pass through memory.
+        // Raft's snapshots hold only manifests. The state itself is transferred as files.
         snapshot_bytes: 1 << 10,
         ..Options::new(shared.config.id, shared.random())
     };

@@ -20,13 +20,14 @@ pub struct Job {
 pub struct Done(pub(super) Finished);
 
 pub(super) enum Finished {
-    /// With the result of `SharedLog::commit`, and the free space.
+    /// A log commit has finished. Holds the log, the result of `SharedLog::commit`, and the free
+    /// space.
     Log(Box<SharedLog>, Result<bool, WalError>, u64),
     Group(GroupId, Box<GroupJob>),
 }
 
 pub(super) enum GroupJob {
-    /// With the batch's last index.
+    /// A batch was applied. Holds the replica, the batch's last index, and the results.
     Executed(Box<dyn Execute>, Index, Results),
     Saved(Saved),
     Cleaned,
@@ -34,12 +35,13 @@ pub(super) enum GroupJob {
 }
 
 impl Job {
-    /// The job's group, or `None` if it writes the log. That must not wait for state machines.
+    /// The job's group, or `None` if it writes the log. Log writes must not be queued behind the
+    /// jobs of state machines.
     pub fn group(&self) -> Option<GroupId> {
         self.group
     }
 
-    /// Does the work.
+    /// Runs the job on the calling thread.
     pub fn run(self) -> Done {
         Done((self.run)())
     }

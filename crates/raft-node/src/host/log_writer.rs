@@ -16,10 +16,10 @@ enum Waiter {
 }
 
 pub(super) struct LogWriter {
-    /// `None` during a commit.
+    /// The log, or `None` while a job is committing it.
     log: Option<Box<SharedLog>>,
     changes: Vec<Change>,
-    /// The first `committing` wait for the running commit.
+    /// The waiters for durability. The first `committing` of them wait for the commit in progress.
     waiters: Vec<Waiter>,
     committing: usize,
     /// Whether the last commit did not fit on the disk.

@@ -12,7 +12,7 @@ use crate::{Error, GroupId, NodeId};
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Message {
-    /// The group, its origin, and the message.
+    /// A message for one group. Holds the group's ID, its origin hash, and the message.
     Group(
         GroupId,
         #[serde(with = "postcard::fixint::le")] u32,
@@ -24,7 +24,7 @@ pub(super) enum Message {
     Address(NodeId, (u64, String)),
 }
 
-/// The session of the forwarding replica, and its key for the request.
+/// Identifies a forwarded request by the forwarding replica's session and its request key.
 pub(super) type ForwardId = (u64, u64);
 
 #[derive(Serialize, Deserialize)]
@@ -37,13 +37,13 @@ pub(super) enum GroupMessage {
     Answer(ForwardId, Box<Result<Response, Error>>),
     /// Precedes the first request for a vote, and names the initial members.
     Create(Box<Membership>),
-    /// The sender follows no leader.
+    /// The sender has no leader, and asks the leader to contact it.
     Wake,
-    /// The sender no longer leads.
+    /// The sender is no longer the leader.
     Resign,
-    /// The receiver is no member as of this committed entry.
+    /// The receiver is not a member as of this committed entry.
     Removed(Position),
     Deleted,
-    /// The sender has another group with this ID.
+    /// The sender hosts a different group with the same ID.
     Conflict,
 }

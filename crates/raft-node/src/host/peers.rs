@@ -38,7 +38,7 @@ struct Packet<'a> {
     from: NodeId,
     /// Random at each start of the sender, and never 0.
     incarnation: u64,
-    /// The receiver's incarnation if the sender hears it, otherwise 0.
+    /// The receiver's incarnation if the sender is receiving its packets, otherwise 0.
     echo: u64,
     sequence: u64,
     received: u64,
@@ -49,7 +49,7 @@ struct Packet<'a> {
 
 #[derive(Serialize, Deserialize)]
 enum Body<'a> {
-    /// `refused` names an incarnation of the receiver that must stop.
+    /// A heartbeat. `refused` names an incarnation of the receiver that must stop.
     Heartbeat {
         to: NodeId,
         hello: Hello,
@@ -78,15 +78,16 @@ struct Hello {
 #[derive(Default)]
 struct Peer {
     meta: PeerMeta,
-    /// The first is in use. They take turns while the peer is down.
+    /// The peer's known addresses. The first is in use, and they are rotated while the peer is
+    /// down.
     addresses: VecDeque<Arc<str>>,
     rotate_at: Time,
-    /// `None` until the first heartbeat.
+    /// The peer's release, or `None` until its first heartbeat.
     release: Option<Release>,
     /// The peer's wall clock when this node started.
     clock: u64,
     heard_until: Time,
-    /// Whether each side hears the other.
+    /// Whether packets arrive in both directions.
     is_up: bool,
     wanted_until: Time,
     needs_heartbeat: bool,
@@ -107,7 +108,7 @@ pub(super) enum LinkEvent {
 }
 
 pub(super) struct Peers {
-    /// Without its `peers`.
+    /// This node's metadata. Its `peers` field is not used here.
     node: NodeMeta,
     hello: Hello,
     incarnation: u64,
@@ -115,7 +116,8 @@ pub(super) struct Peers {
     /// The durable value of `Contents::progress`.
     pub(super) progress: u64,
     peers: BTreeMap<NodeId, Peer>,
-    /// Whether an identity or address, or only some progress, has changed since `take_meta`.
+    /// Whether an identity or address has changed since `take_meta`. `has_progressed` is set if
+    /// only a peer's progress has.
     pub(super) has_changed: bool,
     pub(super) has_progressed: bool,
     pub(super) events: VecDeque<LinkEvent>,
@@ -189,19 +191,21 @@ impl Peers {
         self.peers.keys().copied()
     }
 
-    /// The node itself counts as up.
+    /// Whether a peer is reachable. This node itself always counts as up.
     pub(super) fn is_up(&self, id: NodeId) -> bool {
         id == self.node.id || self.peers.get(&id).is_some_and(|peer| peer.is_up)
     }
 
-    /// A peer counts as up for a while after it has stopped.
+    /// Whether a packet from the peer arrived after `time`. This is stricter than `is_up`, which
+    /// stays true for a while after a peer has stopped.
     pub(super) fn was_heard_after(&self, id: NodeId, time: Time) -> bool {
         self.peers
             .get(&id)
             .is_some_and(|peer| peer.is_up && peer.heard_until > time + self.timeout)
     }
 
-    /// A peer that is down may come back with any release.
+    /// Returns a peer's release, or `None` while it is down, because it may come back with any
+    /// release.
     pub(super) fn release(&self, id: NodeId) -> Option<Release> {
         self.peers.get(&id).filter(|peer| peer.is_up)?.release
     }
@@ -222,7 +226,7 @@ impl Peers {
         }
     }
 
-    /// Stores and spreads an address, if it is newer than the known one.
+    /// Stores an address and passes it on to the peers, if it is newer than the known one.
     pub(super) fn learn_address(&mut self, id: NodeId, address: (u64, String)) {
         let is_full = self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&id);
         if id == self.node.id || is_full || !(1..=ADDRESS_MAX).contains(&address.1.len()) {
@@ -257,7 +261,8 @@ impl Peers {
         }
     }
 
-    /// The agreed time never decreases, so one clock that jumps ahead would freeze it.
+    /// Caps the wall clock at the peers' median plus the permitted skew. The replicated time never
+    /// decreases, so one clock that jumps ahead would otherwise freeze it.
     pub(super) fn limit_clock(&mut self, now: Time, unix_micros: u64) -> u64 {
         self.hello.unix_micros = unix_micros;
         self.clock.map_or(unix_micros, |clock| {
@@ -298,7 +303,7 @@ impl Peers {
         }
     }
 
-    /// Tells the peers that this node no longer hears them, so that they need not wait for that.
+    /// Tells the peers that this node is disconnecting, so that they need not wait for a timeout.
     pub(super) fn disconnect(&mut self) {
         for peer in self.peers.values_mut() {
             (peer.needs_heartbeat, peer.is_up, peer.heard_until) = (peer.is_up, false, 0);
@@ -382,8 +387,9 @@ impl Peers {
         Ok(())
     }
 
-    /// Raft requires that a node never forgets a vote or an entry (Raft paper, figure 2). So a new
-    /// incarnation must have the same directory, with all the writes that the last one reported.
+    /// Checks a peer's new incarnation. Raft requires that a node never forgets a vote or an entry
+    /// (Raft paper, figure 2). So a new incarnation must have the same directory, with all the
+    /// writes that the last one reported.
     fn admit(&mut self, from: NodeId, incarnation: u64, hello: &Hello) -> bool {
         let known = self
             .peers

@@ -29,7 +29,7 @@ pub(crate) enum Operation {
     Delete,
 }
 
-/// Like those of [`Request`], but with this thread's codecs.
+/// Constructors like those of [`Request`], which use this thread's cached codecs.
 #[cfg(feature = "tokio")]
 impl Operation {
     pub(crate) fn propose<M: StateMachine>(command: &M::Command) -> Result<Self, Error> {
@@ -52,7 +52,8 @@ impl Operation {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Proposal {
-    /// The first node assigns it, unless a remote client has.
+    /// The command's ID. The first node that handles the command assigns it, unless a remote client
+    /// has.
     pub(crate) id: Option<CommandId>,
     pub(crate) required: Release,
     pub(crate) frees_space: bool,
@@ -60,7 +61,7 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
-    /// Describes `command`, whose encoding is `bytes`.
+    /// Creates the proposal for `command`, whose encoding is `bytes`.
     pub(crate) fn new<M: StateMachine>(command: &M::Command, bytes: Vec<u8>) -> Self {
         // postcard starts an enum with the index of its variant. The node ignores this number for
         // other types.
@@ -121,7 +122,7 @@ impl Request {
         )))
     }
 
-    /// Waits until the local state has all acknowledged commands.
+    /// Waits until the local state includes all acknowledged commands.
     pub fn read_index() -> Self {
         Self(Operation::ReadIndex)
     }

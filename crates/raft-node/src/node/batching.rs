@@ -1,14 +1,14 @@
 //! Lets concurrent commands share a sync.
 //!
 //! Clients that each wait for a reply tend to split into cohorts that take turns at the disk, so
-//! that each waits for several syncs. Holding one cohort until the previous one is back merges
-//! them.
+//! that each waits for several syncs. Delaying one cohort until the previous one has sent its next
+//! commands merges them.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// With fewer concurrent commands, none is held.
+/// The number of concurrent commands below which none is delayed.
 const CONCURRENCY_MIN: usize = 8;
 /// How long clients may take to follow a reply with their next command.
 const THINK_TIME: Duration = Duration::from_millis(1);
@@ -16,9 +16,10 @@ const THINK_TIME: Duration = Duration::from_millis(1);
 pub(super) struct Batcher<T> {
     delay: Duration,
     held: Vec<T>,
-    /// The number of the held batch.
+    /// The sequence number of the batch that is being collected.
     number: u64,
-    /// The unanswered commands of the previous batch. Older ones are too slow to wait for.
+    /// The number of unanswered commands in the previous batch. Older batches are too slow to wait
+    /// for.
     unanswered: usize,
     /// The most commands that were held or unanswered at once since that batch started.
     concurrency: usize,
@@ -39,7 +40,7 @@ impl<T> Batcher<T> {
         }
     }
 
-    /// Returns the number of the command's batch.
+    /// Adds a command to the current batch, and returns the batch's number.
     pub(super) fn hold(&mut self, now: Instant, command: T) -> u64 {
         if self.held.is_empty() {
             self.first_held_at = now;

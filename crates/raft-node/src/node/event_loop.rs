@@ -18,7 +18,7 @@ use crate::host::request::Operation;
 use crate::host::{Host, Output, Request, Response};
 use crate::{Config, Error, GroupId, Leadership, NodeError};
 
-/// A job that takes longer than this no longer delays the others.
+/// The run time after which a job counts as slow, so that other jobs no longer queue behind it.
 const SLOW_JOB: Duration = Duration::from_millis(2);
 /// Maximum number of inputs before a poll.
 const INPUTS_MAX: usize = 16_384;
@@ -119,7 +119,8 @@ impl Executor {
 }
 
 pub(super) struct EventLoop {
-    /// For the log, and for state machines. Dropped first, which waits for their jobs.
+    /// The thread pools for the log and for state machines. They are dropped first, which waits for
+    /// their jobs.
     workers: [Workers; 2],
     pub(super) config: Config,
     pub(super) host: Host,
@@ -128,7 +129,7 @@ pub(super) struct EventLoop {
     handle: Handle,
     /// The token, group and request of each command, and whether it is a remote client's.
     commands: Batcher<(u64, GroupId, Request, bool)>,
-    /// By token, with the batch of a command.
+    /// The responder of each open request, indexed by token. A command also has its batch number.
     responders: Vec<Option<(Responder, Option<u64>)>>,
     free_tokens: Vec<usize>,
     watchers: BTreeMap<GroupId, watch::Sender<Leadership>>,

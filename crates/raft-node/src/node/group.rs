@@ -69,8 +69,8 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Waits until the local state machine has applied all commands that were acknowledged before
-    /// the call. The application may then read its engine directly, unless
-    /// that is being rebuilt after a [`clear`](StateMachine::clear).
+    /// the call. The application may then read its engine directly, unless the engine is being
+    /// rebuilt after a [`clear`](StateMachine::clear).
     pub async fn read_index(&self) -> Result<(), Error> {
         self.submit(Request::read_index()).await.map(drop)
     }
@@ -90,8 +90,9 @@ impl<M: StateMachine> Group<M> {
             .map(drop)
     }
 
-    /// Ensures that `node` is no member, unless the rest would lack a reachable quorum. It may be
-    /// down, or the leader. It [destroys](StateMachine::destroy) its replica once it learns that.
+    /// Removes `node` from the group, unless the other members would lack a reachable quorum. The
+    /// node may be down, or be the leader. It [destroys](StateMachine::destroy) its replica once it
+    /// learns of the removal.
     pub async fn remove_member(&self, node: NodeId) -> Result<(), Error> {
         self.submit(Request::remove_member(node)).await.map(drop)
     }
@@ -128,8 +129,8 @@ impl<M: StateMachine> Group<M> {
         run_blocking(move || snapshot.write_backup_file(&path)).await
     }
 
-    /// Deletes the group. Each member destroys its replica, a stopped one when it returns. The ID
-    /// cannot be used again.
+    /// Deletes the group. Each member destroys its replica. A stopped member does so when it
+    /// restarts. The ID cannot be used again.
     pub async fn delete(&self) -> Result<(), Error> {
         self.submit(Request::delete()).await.map(drop)
     }

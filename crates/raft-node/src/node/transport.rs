@@ -55,7 +55,7 @@ impl Inbox {
         }
     }
 
-    /// A command that no replica can decode would stop them all.
+    /// Checks that a command can be decoded. An invalid one would stop every replica.
     fn validate(&self, operation: Operation) -> Result<Operation, String> {
         match operation {
             Operation::Propose(Proposal {

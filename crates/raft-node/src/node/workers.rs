@@ -15,7 +15,7 @@ use super::event_loop::{Handle, Input};
 use crate::host::{Done, Job};
 use crate::replica::catch_panic;
 
-/// Applications get as much stack as on a main thread.
+/// The stack size of worker threads, which matches that of a main thread.
 const STACK_BYTES: usize = 8 << 20;
 
 #[derive(Default)]

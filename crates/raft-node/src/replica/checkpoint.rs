@@ -34,7 +34,8 @@ impl Checkpoint {
         frame::decode(bytes.strip_prefix(MAGIC).filter(|_| is_intact)?).ok()
     }
 
-    /// Digests of different versions cannot be compared.
+    /// Whether the state of `machine` has the checkpoint's digest. This is assumed for a checkpoint
+    /// of another version, whose digest cannot be compared.
     fn matches<M: StateMachine>(&self, machine: &M) -> io::Result<bool> {
         Ok(self.version != M::VERSION || digest_of(machine)?.0 == self.digest)
     }
@@ -146,7 +147,8 @@ impl<M: StateMachine> Replica<M> {
         Ok(())
     }
 
-    /// Fails if the state has changed by itself, so that a snapshot does not make that permanent.
+    /// Returns the state's digest. Fails if the state has changed without a command, so that a
+    /// snapshot does not make the corruption permanent.
     pub(super) fn checked_digest(&mut self, machine: &M) -> Result<(u64, Option<u64>), Failure> {
         let (hash, bytes) = digest_of(machine)?;
         match self
@@ -183,7 +185,8 @@ impl<M: StateMachine> Replica<M> {
         bytes
     }
 
-    /// A snapshot without data stands for the engine's checkpoint.
+    /// Starts saving the state, and returns a function that finishes the snapshot. A snapshot
+    /// without data refers to the engine's checkpoint.
     pub(super) fn save(
         &mut self,
         machine: &mut M,

@@ -7,21 +7,21 @@ use super::sessions::CommandId;
 use crate::codec;
 use crate::release::Release;
 
-/// The start of an entry.
+/// The header of a log entry, which identifies its kind.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum EntryKind {
     /// Commands follow, which the leader has accepted at this time of its wall clock.
     Commands { unix_millis: u64 },
     /// All members support this release.
     Release(Release),
-    /// Each replica takes a digest here.
+    /// Each replica takes a digest of its state at this entry.
     Digest,
-    /// The group ends here.
+    /// This entry deletes the group.
     Delete,
 }
 
-/// Writes or reads the commands of one entry, each relative to the one before: its ID is left out
-/// if only the sequence number advances, and so is their common start, which has the schema.
+/// Encodes or decodes the commands of one entry, each as a delta to the previous one. The ID is
+/// omitted if only the sequence number advances. So is the common prefix, which holds the schema.
 #[derive(Default)]
 pub(crate) struct Commands {
     next_id: Option<CommandId>,

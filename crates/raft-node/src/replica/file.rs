@@ -51,7 +51,8 @@ impl SnapshotStore {
     }
 }
 
-/// The file that a snapshot's data names. There is none for an engine's checkpoint.
+/// Returns the file that a snapshot's manifest names, or `None` if the snapshot is an engine's
+/// checkpoint.
 pub(crate) fn file_of(data: &[u8]) -> Option<SnapshotFile> {
     Manifest::decode(data).ok()??.files.pop()
 }

@@ -2,15 +2,16 @@
 //!
 //! A session starts with its first command. An evicted session must not start again with a retry,
 //! so each command names an index that was committed before its first attempt. An earlier attempt
-//! would have been applied after that index. If no session that was used since has been evicted,
-//! the command is therefore new. No clock is involved.
+//! would have been applied after that index. So the command is new if no session that was active
+//! after that index has been evicted. No clock is involved.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use raft_log::Index;
 use serde::{Deserialize, Serialize};
 
-/// These two determine the replicated state, so they must not change.
+/// The limits at which sessions are evicted. They affect the replicated state, so they must not
+/// change.
 const SESSIONS_MAX: usize = 16_384;
 const IDLE_MILLIS_MAX: u64 = 3_600_000;
 
@@ -19,7 +20,7 @@ pub(crate) struct CommandId {
     #[serde(with = "postcard::fixint::le")]
     pub(crate) session: u64,
     pub(crate) sequence: u64,
-    /// The client no longer waits for lower sequence numbers.
+    /// The lowest sequence number for which the client still awaits a reply.
     pub(crate) first_pending: u64,
     pub(crate) committed_before: Index,
 }
@@ -28,7 +29,8 @@ pub(crate) struct CommandId {
 struct Session<R> {
     last_used: (Index, u64),
     first_pending: u64,
-    /// By ascending sequence number. A reply is `None` if a snapshot could not carry it.
+    /// The cached replies, by ascending sequence number. A reply is `None` if a snapshot could not
+    /// carry it.
     replies: VecDeque<(u64, Option<R>)>,
 }
 

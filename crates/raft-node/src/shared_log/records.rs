@@ -11,10 +11,11 @@ use crate::{GroupId, NodeId};
 
 pub(super) const MAGIC: &[u8] = b"RAFTMUX\x01";
 
-/// In the first copy, the entries of each `Record::Append` follow.
+/// The header of a commit. In the first of its two copies, the entries of each `Record::Append`
+/// follow.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Commit {
-    /// The commit with the oldest image.
+    /// The number of the commit with the oldest image, at which replay starts.
     pub(super) first_needed: u64,
     pub(super) progress: u64,
     pub(super) records: Vec<Record>,
@@ -44,14 +45,15 @@ pub(crate) struct NodeMeta {
     pub(crate) peers: BTreeMap<NodeId, PeerMeta>,
 }
 
-/// What a node remembers of a peer. The numbers are 0 until they have met.
+/// The persistent record of a peer. Its numbers are 0 until the first contact.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct PeerMeta {
     pub(crate) dir_id: u64,
     pub(crate) incarnation: u64,
     pub(crate) starts: u64,
     pub(crate) progress: u64,
-    /// The start at which the peer advertised the address, or 0 if the application supplied it.
+    /// The peer's address, with the number of the peer's start at which it was advertised, or 0 if
+    /// the application supplied it.
     pub(crate) address: (u64, String),
 }
 
@@ -59,12 +61,13 @@ pub(crate) struct PeerMeta {
 pub(crate) struct GroupMeta {
     /// A hash of the initial members and state. It keeps groups with the same ID from merging.
     pub(crate) origin: u32,
-    /// Random. It tells this replica's checkpoints from those that an earlier one has left.
+    /// A random ID that distinguishes this replica's checkpoints from those of an earlier replica.
     pub(crate) replica_id: u64,
     pub(crate) has_diverged: bool,
     /// The latest digest that a quorum shared. Replaying the log must yield it again.
     pub(crate) verified: Option<Digest>,
-    /// A removed replica leaves a tombstone, which keeps its vote and the end of its log.
+    /// Set if the replica was removed. It then leaves a tombstone, which keeps its vote and the end
+    /// of its log.
     pub(crate) removal: Option<Removal>,
     pub(crate) is_destroyed: bool,
 }
@@ -162,7 +165,8 @@ impl GroupLog {
         self.end = self.last();
     }
 
-    /// `entries` is empty if they are corrupt. Entries after such a gap are dropped.
+    /// Replays an append. `entries` is empty if they are corrupt. Entries after such a gap are
+    /// dropped.
     pub(super) fn append(
         &mut self,
         first: Index,

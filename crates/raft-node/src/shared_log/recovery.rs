@@ -82,7 +82,8 @@ pub(super) fn replay(Recovery { boot, segments, .. }: Recovery) -> Result<Conten
 }
 
 impl Contents {
-    /// Records of a group that is not known yet are superseded by its image, which comes later.
+    /// Replays one record. Records of a group that is not known yet are superseded by its image,
+    /// which comes later.
     fn apply(&mut self, record: Record, rest: &mut &[u8]) -> Result<(), NodeError> {
         match record {
             Record::Node(node) => {

@@ -18,7 +18,7 @@ use crate::replica::CommandId;
 use crate::tls::{Tls, random};
 use crate::{Error, GroupId, StateMachine};
 
-/// An older index could predate the eviction of some session.
+/// The maximum age of a cached commit index. An older one could predate the eviction of a session.
 const INDEX_AGE_MAX: Duration = Duration::from_secs(10);
 /// The pause after all nodes have been tried.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -51,11 +51,11 @@ struct Inner {
 
 #[derive(Default)]
 struct State {
-    /// Numbers both commands and attempts.
+    /// The last ID issued. Commands and attempts share this counter.
     last_id: u64,
     session: Option<u64>,
     links: FxHashMap<usize, Link>,
-    /// The node that has answered last, for new groups.
+    /// The node that answered most recently. Requests to new groups try it first.
     node: usize,
     groups: FxHashMap<GroupId, GroupState>,
 }
@@ -294,8 +294,8 @@ impl Inner {
     }
 }
 
-/// Makes one error of each node's latest, so that a node that is down or lacks the group does not
-/// hide what the members have answered.
+/// Combines the latest error of each node into one, so that a node that is down or lacks the group
+/// does not hide what the members have answered.
 fn combine(errors: &[Error]) -> Error {
     if let Some(error) = errors.iter().find(|error| !error.is_transient()) {
         return error.clone();
@@ -313,7 +313,8 @@ fn combine(errors: &[Error]) -> Error {
     }
 }
 
-/// Ends the requests of a connection with its task, also if the task's runtime is dropped.
+/// A guard that fails a connection's open requests when its task ends, even if the task's runtime
+/// is dropped.
 struct OpenRequests(Waiting);
 
 impl OpenRequests {
@@ -342,7 +343,8 @@ impl Drop for OpenRequests {
     }
 }
 
-/// Lets the replicas drop a command's reply, also if its future is dropped.
+/// A guard that marks a command as finished, even if its future is dropped, so that the replicas
+/// can discard its cached reply.
 struct PendingCommand<'a>(&'a Inner, GroupId, u64);
 
 impl Drop for PendingCommand<'_> {

@@ -15,11 +15,12 @@ use crate::node::Responder;
 use crate::tls::Tls;
 use crate::{Error, Inbox, frame};
 
-/// Each open request of a client takes one permit, and one more for each `PERMIT_BYTES`.
+/// The limit on a client's open requests, in semaphore permits. Each request takes one permit, and
+/// one more for each `PERMIT_BYTES`.
 const PERMITS: usize = 4_096;
 const PERMIT_BYTES: usize = 16 << 10;
 
-/// The ID of a request and its result, or `None` as a sign of life.
+/// The ID of a request and its result, or `None` as a keepalive.
 pub(super) type Answer = Option<(u64, Result<Response, Error>)>;
 
 pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox) {
@@ -94,7 +95,7 @@ async fn serve_client(
             inbox.submit(group, operation, Responder::Remote(Box::new(respond)));
         }
     };
-    // So a client can wait for a slow query, and still leave a frozen node.
+    // Keepalives let a client wait for a slow query, and still detect a frozen node.
     let keep_alive = async {
         loop {
             sleep(STALL_TIMEOUT / 5).await;

@@ -58,7 +58,7 @@ impl Connection {
         handshake(open).await.map_err(concerning(address))
     }
 
-    /// Returns once the other side has introduced itself. It then waits for a verdict.
+    /// Receives the other side's handshake. That side then waits to be accepted or refused.
     pub(super) async fn accept(
         socket: TcpStream,
         tls: Option<&Tls>,
@@ -126,7 +126,8 @@ async fn handshake<T>(steps: impl Future<Output = io::Result<T>>) -> io::Result<
     )
 }
 
-/// After a partition, TCP's own backoff would delay the next packet by up to minutes.
+/// Sets the socket's options. After a partition, TCP's own backoff would delay the next packet by
+/// up to minutes.
 fn configure(socket: TcpStream) -> io::Result<TcpStream> {
     socket.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&socket, true)?;
@@ -139,7 +140,7 @@ pub(super) struct Reader {
     stream: Box<dyn AsyncRead + Send + Unpin>,
     buffer: Vec<u8>,
     start: usize,
-    /// Whether silence is an error.
+    /// Whether a read fails if no data arrives in time.
     pub(super) must_progress: bool,
 }
 

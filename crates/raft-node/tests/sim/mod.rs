@@ -64,7 +64,7 @@ pub(crate) struct Sim {
 }
 
 impl Sim {
-    /// Stopped nodes with the IDs from 1.
+    /// Creates a simulation of stopped nodes, with IDs from 1.
     pub(crate) fn new(seed: u64, count: u64) -> Self {
         let node = |id| {
             let mut config = Config::new("test", id, format!("node-{id}"));
@@ -91,7 +91,8 @@ impl Sim {
         }
     }
 
-    /// Running nodes, of which the first three have group 1 and node 1 leads it.
+    /// Creates a simulation of running nodes. The first three form group 1, and node 1 is its
+    /// leader.
     pub(crate) fn with_group(seed: u64, count: u64, configure: impl Fn(&mut SimNode)) -> Self {
         let mut sim = Self::new(seed, count);
         sim.nodes.values_mut().for_each(configure);
@@ -292,7 +293,8 @@ impl Sim {
             .map(|(id, _)| *id)
     }
 
-    /// Adds up to 2 ms. Times are rounded, so that a host also gets several inputs at once.
+    /// Schedules an event, with up to 2 ms of jitter. Times are rounded, so that a host also gets
+    /// several inputs at once.
     fn schedule(&mut self, earliest: u64, event: Event) {
         let at = earliest + 1 + self.random(2 * MS);
         self.last_id += 1;

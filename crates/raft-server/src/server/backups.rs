@@ -22,7 +22,8 @@ use crate::store::StateView;
 
 const CHUNK_BYTES: usize = 1 << 20;
 const BACKUPS_MAX: usize = 4;
-/// A view keeps the database from reusing pages, so a silent client loses it after this time.
+/// The time after which an idle client's backup is dropped, because its view keeps the database
+/// from reusing pages.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A backup in progress.
@@ -30,9 +31,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct Backup {
     /// The client's latest request.
     request: ReplyHandle,
-    /// `None` while that request waits for its chunk.
+    /// When the latest request was answered, or `None` while it waits for its chunk.
     answered_at: Option<Instant>,
-    /// Dropped before `task`, which may be blocked on it.
+    /// The serialized chunks. This is dropped before `task`, which may be blocked on sending one.
     chunks: Receiver<Vec<u8>>,
     task: Task<()>,
 }

@@ -12,8 +12,8 @@ use crate::program::Program;
 use crate::protocol::Reply;
 use crate::store::{StateView, Store};
 
-/// The first entry in each such period of log time gets a digest, so that busy servers have
-/// digests of the same index.
+/// The digest interval in log time. The first entry of each period gets a digest, so that busy
+/// servers have digests of the same index.
 const DIGEST_PERIOD_MS: u64 = 10_000;
 
 #[derive(Debug)]
@@ -27,11 +27,12 @@ pub(super) struct BatchResults {
     pub(super) applied: Entries,
     /// The first entry that this release cannot apply.
     pub(super) unsupported: Option<Index>,
-    /// If the registry has changed: whether it had a cluster ID before.
+    /// Set if the registry has changed. The value tells whether it had a cluster ID before.
     pub(super) registry_change: Option<bool>,
     /// The number of applied commands.
     pub(super) commands: usize,
-    /// `None` if the command was not applied, so that its client must try another server.
+    /// The reply to each request, or `None` if the command was not applied, so that its client must
+    /// try another server.
     pub(super) replies: Vec<(ReplyHandle, Option<Reply>)>,
     pub(super) answers: Vec<(ReplyHandle, Reply)>,
     pub(super) views: Vec<(ReplyHandle, StateView)>,

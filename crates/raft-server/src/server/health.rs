@@ -15,7 +15,7 @@ use crate::message::Extension;
 use crate::program::Program;
 use crate::protocol::Reply;
 
-/// This file keeps a diverged server out of service across restarts.
+/// The name of the marker file that keeps a diverged server out of service across restarts.
 const DIVERGED: &str = "diverged";
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -23,7 +23,8 @@ pub(super) fn is_marked_diverged(dir: &Path) -> bool {
     dir.join(DIVERGED).exists()
 }
 
-/// Requests a digest once the applied index has stopped moving, which is then equal on all servers.
+/// Requests a digest once the applied index has stopped advancing, because it is then equal on all
+/// servers.
 #[derive(Debug, Default)]
 pub(super) struct DigestTimer {
     check_after: Duration,

@@ -31,7 +31,7 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of addresses kept for a peer, besides the configured one.
 const ENDPOINTS_MAX: usize = 2;
 
-/// An address at which a peer may be.
+/// A candidate address of a peer.
 #[derive(Debug, Default)]
 struct Endpoint {
     is_configured: bool,
@@ -49,7 +49,8 @@ struct Endpoint {
 
 #[derive(Debug, Default)]
 struct Link {
-    /// Never empty. The first one is the most likely, and is given to clients.
+    /// The peer's candidate addresses; never empty. The first one is the most likely to work, and
+    /// is given to clients.
     endpoints: Vec<Endpoint>,
     /// The index of the endpoint that was tried last, and the number of attempts without a reply.
     current: usize,
@@ -65,7 +66,7 @@ struct Link {
 }
 
 impl Link {
-    /// Moves `address` to the position `rank`, unless it is there or before.
+    /// Moves `address` to the position `rank`, unless it already ranks at least that high.
     fn insert(&mut self, address: &str, rank: usize) {
         let known = self.endpoints.iter().position(|it| it.address == address);
         let dialed = self

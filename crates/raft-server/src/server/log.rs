@@ -26,14 +26,14 @@ use crate::tls::random;
 /// Maximum size of the entries kept in memory after compaction, for slow followers. They are also
 /// limited to half of `Settings::snapshot_bytes`.
 const CATCH_UP_BYTES: u64 = 8 << 20;
-/// Without entry 1 in the archive, a new member gets the snapshot's results, and does not run the
-/// commands of earlier releases again.
+/// The first index that the WAL retains for lagging followers. Without entry 1, a new member gets a
+/// snapshot, and does not replay the commands of earlier releases.
 const ARCHIVE_START: Index = 2;
 
 #[derive(Debug)]
 pub(super) struct Log {
     started: Uptime,
-    /// A proposal is one entry, with a request for each of its commands.
+    /// The replica's driver. Each proposal is one entry, with a request for each of its commands.
     pub(super) driver: Driver<Vec<ReplyHandle>, PendingRead>,
     pub(super) wal_writer: WalWriter,
     pub(super) applied_index: AppliedIndexFile,

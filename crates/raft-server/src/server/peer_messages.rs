@@ -55,7 +55,8 @@ impl<P: Program> Server<P> {
         let Some(slot) = self.peers.links.connect(to, now, local, &mut self.sockets) else {
             return;
         };
-        // Not with the handshake: earlier releases take any Raft message as a sign of admission.
+        // Do not send this with the handshake: earlier releases take any Raft message as a sign of
+        // admission.
         if let Some(connection) = self.sockets.get_mut(slot)
             && !mem::replace(&mut connection.has_extensions, true)
         {
@@ -181,7 +182,8 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// A new snapshot needs a new entry. An unused session expires by itself.
+    /// Opens a dummy session if the log ends at the snapshot, because a new snapshot needs a new
+    /// entry. The session expires by itself.
     pub(super) fn ensure_entry_after_snapshot(&mut self) {
         let log = self.log.raft().log();
         if log.last() == log.snapshot().last() {

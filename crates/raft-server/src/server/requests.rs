@@ -48,7 +48,7 @@ impl<P: Program> Server<P> {
             return Ok(());
         }
         if self.clients.batch_bytes() + payload.len() > MESSAGE_MAX {
-            // No frame could carry the combined entry to the followers.
+            // Propose the current batch first, because the combined entry would not fit in a frame.
             self.propose();
         }
         let is_write = matches!(body, Request::Open | Request::Write { .. });

@@ -41,10 +41,10 @@ pub(super) fn connections_max() -> usize {
 pub(super) enum Reserve {
     /// New writes leave room for the next WAL segment and the next database commit.
     Writes = 32,
-    /// A follower takes the entries that the leader accepted before it learned of the full disk.
-    /// Deletions could not pass them.
+    /// The reserve for replicated entries. A follower must accept those that the leader appended
+    /// before it learned of the full disk, because deletions cannot overtake them.
     Replication = 12,
-    /// Deletions, and the snapshots that free their space.
+    /// The reserve for deletions, and for the snapshots that free their space.
     Cleanup = 2,
 }
 

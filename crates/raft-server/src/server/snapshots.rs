@@ -27,14 +27,15 @@ use crate::tls::random;
 
 /// Number of files at which the base is rewritten regardless of their size.
 const FILES_MAX: usize = 1_000;
-/// A new base would restart a transfer, so it waits until the deltas are this many times too large.
+/// During a transfer, the base is rewritten only once the deltas exceed their limit by this factor,
+/// because a new base would restart the transfer.
 const TRANSFER_GRACE_FACTOR: u64 = 4;
 /// A transfer counts as active for this long after a block.
 const TRANSFER_IDLE: Duration = Duration::from_secs(10);
 /// Bytes between checks for cancellation and free space.
 const CHECK_BYTES: usize = 256 << 10;
 
-/// Less deleted data is not worth reclaiming.
+/// The minimum amount of deleted data that is worth reclaiming.
 const RECLAIM_BYTES_MIN: u64 = 1 << 20;
 /// Delay after a snapshot has failed for lack of space.
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
@@ -415,7 +416,8 @@ fn deltas_exceed(files: &[SnapshotFile], factor: u64) -> bool {
     })
 }
 
-/// Fails on cancellation, and before the snapshot takes the disk space that the WAL needs.
+/// A writer that fails on cancellation, and before the snapshot takes the disk space that the WAL
+/// needs.
 struct Guarded<'a> {
     writer: SnapshotWriter<'a>,
     disk: Disk,

@@ -24,10 +24,10 @@ use crate::store::{MemberRegistry, Store};
 
 /// Interval between database commits. After a crash, later entries are replayed from the WAL.
 pub(super) const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
-/// Saving a large in-memory state is slow, so the interval is at least this many times as long.
+/// The minimum commit interval, as a multiple of the time that saving the in-memory state takes.
 const INTERVAL_PER_SAVE: u32 = 20;
 
-/// Why a background thread has the store.
+/// The kind of work for which a background thread holds the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Work {
     Batch,
@@ -47,7 +47,8 @@ pub(super) struct State<P> {
     pub(super) clock: LogClock,
     waker: Arc<Waker>,
     background: Option<(Work, StoreTask<P>)>,
-    /// Dropped after `background`, which cancels its task.
+    /// The background thread. It is dropped after `background`, whose drop cancels the running
+    /// task.
     worker: Worker,
     /// When the latest commit started, and its last applied entry.
     last_commit: (Instant, Position),

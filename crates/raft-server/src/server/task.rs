@@ -19,7 +19,7 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// Applications get as much stack as on a main thread.
+    /// The stack size of the thread, which matches that of a main thread.
     const STACK_BYTES: usize = 8 << 20;
 
     pub(super) fn new() -> Result<Self> {
@@ -34,7 +34,7 @@ impl Worker {
         })
     }
 
-    /// Like [`Task::spawn`].
+    /// Like [`Task::spawn`], but runs the work on this thread.
     pub(super) fn submit<T: Send + 'static>(
         &self,
         waker: &Arc<Waker>,
@@ -54,7 +54,8 @@ impl Drop for Worker {
     }
 }
 
-/// Dropping a task cancels and joins it, so that no thread uses a stopped server's files.
+/// Work on a background thread. Dropping a task cancels and joins it, so that no thread uses a
+/// stopped server's files.
 #[derive(Debug)]
 pub(super) struct Task<T> {
     result: Receiver<Result<T>>,

@@ -1,4 +1,5 @@
-//! Keeps commands and snapshots from members that could not read them; see [`raft_node::release`].
+//! Withholds commands and snapshots from members that could not read them; see
+//! [`raft_node::release`].
 
 use anyhow::Result;
 use raft_log::{NodeId, Position};

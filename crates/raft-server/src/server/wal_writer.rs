@@ -33,7 +33,7 @@ pub(super) struct WalWriter {
     queued: Vec<Write>,
     /// Whether writes were appended since the last sync started.
     is_dirty: bool,
-    /// Set when the event loop stops blocking on a sync; the thread must then wake it.
+    /// Set when the event loop stops blocking on a sync. The sync thread must then wake it.
     needs_wakeup: Arc<AtomicBool>,
     tasks: Option<Sender<(FileWal, Task)>>,
     done: Receiver<(FileWal, SyncResult)>,

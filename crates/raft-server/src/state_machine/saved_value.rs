@@ -15,7 +15,8 @@ use super::{decode_named, encode_checked};
 const HAS_SCHEMA: u64 = 1 << 63;
 
 thread_local! {
-    /// `StateMachine::save` has no argument that could pass this on.
+    /// Whether values are saved without schemas. This is thread-local because `StateMachine::save`
+    /// has no argument that could pass it on.
     static OMITS_SCHEMAS: Cell<bool> = const { Cell::new(false) };
 }
 

@@ -11,10 +11,11 @@ use super::{StoreError, VALUES};
 /// changed in between. After a gap between rows, the next snapshot must be a base.
 pub(super) const CHANGED_KEYS: TableDefinition<'_, (Index, Index), &[u8]> =
     TableDefinition::new("changed keys");
-/// More keys than this between two commits leave a gap.
+/// The maximum size of the changed keys that are tracked between two commits. Exceeding it leaves a
+/// gap.
 const KEY_BYTES_MAX: usize = 32 << 20;
 
-/// Depends only on the current rows, not on the order of changes.
+/// A summary of the values. It depends only on the current rows, not on the order of changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Summary {
     /// The sum of the rows' hashes. Servers compare it, so the function must not change.
@@ -78,7 +79,8 @@ impl ChangeTracker {
     }
 }
 
-/// Returns at least the encoded keys that changed after `from` and up to `to`, if they are known.
+/// Returns a superset of the encoded keys that changed after `from` and up to `to`, if they are
+/// known.
 pub(super) fn changed_keys(
     transaction: &ReadTransaction,
     mut from: Index,

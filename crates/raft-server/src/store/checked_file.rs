@@ -29,7 +29,8 @@ const FLAGS_OFFSET: usize = 9;
 const RECOVERY_REQUIRED: u8 = 2;
 const TWO_PHASE_COMMIT: u8 = 4;
 
-/// Set once a page has failed its check. Unlike an error, an application cannot discard it.
+/// A flag that is set once a page has failed its check. Unlike an error, an application cannot
+/// discard it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CorruptionFlag(Arc<AtomicBool>);
 
@@ -83,7 +84,7 @@ pub(super) fn open(path: &Path) -> Result<(Database, CorruptionFlag), StoreError
 struct CheckedFile {
     file: FileBackend,
     is_new: bool,
-    /// By page number.
+    /// The checksum of each page, indexed by page number.
     checksums: Mutex<Vec<u32>>,
     corruption: CorruptionFlag,
 }

@@ -143,14 +143,15 @@ impl<P: Program> Store<P> {
         })
     }
 
-    /// Replaces the state by the output of [`snapshot`](Self::snapshot). No bytes stand for the
+    /// Replaces the state by the output of [`snapshot`](Self::snapshot). Empty input stands for the
     /// state before the first entry.
     ///
     /// # Errors
     ///
     /// [`StoreError`].
     pub fn restore(&mut self, last: Position, mut bytes: &[u8]) -> Result<(), StoreError> {
-        // A malformed snapshot aborts the transaction, which must not take applied entries along.
+        // Commit first: a malformed snapshot aborts the transaction, which must not discard applied
+        // entries.
         self.commit()?;
         self.read_state(last, Extent::Base, &mut bytes)?;
         self.commit()

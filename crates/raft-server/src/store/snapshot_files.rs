@@ -153,7 +153,7 @@ impl<P: Program> Store<P> {
     }
 }
 
-/// Fails once the flag is set, so that a server can stop during a long installation.
+/// A reader that fails once the flag is set, so that a server can stop during a long installation.
 struct Cancellable<'a>(FileReader<'a, Files>, &'a AtomicBool);
 
 impl Read for Cancellable<'_> {

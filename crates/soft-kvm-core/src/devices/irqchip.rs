@@ -135,7 +135,8 @@ impl Irqchip {
         self.lapics[id as usize] = lapic;
     }
 
-    /// `KVM_X86_QUIRK_LINT0_REENABLED`: the bootstrap vCPU takes the 8259A's interrupts.
+    /// Applies `KVM_X86_QUIRK_LINT0_REENABLED` after a reset, so that the bootstrap vCPU receives
+    /// the 8259A's interrupts.
     pub(crate) fn after_reset(&mut self, id: usize) {
         const LINT0: usize = 3;
         const EXTINT: u32 = 0x700;
@@ -144,7 +145,7 @@ impl Irqchip {
         }
     }
 
-    /// `KVM_INTERRUPT`.
+    /// `KVM_INTERRUPT`: queues a vector from the VMM's PIC.
     pub(crate) fn raise_external(&mut self, id: usize, vector: u8) -> IoctlResult {
         if !self.is_split {
             return Err(libc::ENXIO);

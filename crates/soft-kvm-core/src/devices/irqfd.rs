@@ -31,7 +31,7 @@ struct State {
 
 #[derive(Debug)]
 struct Shared {
-    /// Locked before `irqchip`.
+    /// The irqfds' state. Lock it before `irqchip`.
     state: Mutex<State>,
     irqchip: Arc<Mutex<Irqchip>>,
     wakeup: EventFd,
@@ -131,7 +131,7 @@ impl Drop for Irqfds {
     fn drop(&mut self) {
         self.shared.state.lock().is_closed = true;
         self.shared.wakeup.signal();
-        // So that the VM's descriptors are closed when `close` returns.
+        // Join the thread, so that the VM's descriptors are closed when `close` returns.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }

@@ -112,7 +112,7 @@ impl CopiedArgument {
         }
     }
 
-    /// A pointer to the first byte.
+    /// Returns an ioctl argument that points to the first byte.
     pub fn argument(&self) -> Argument<'_> {
         Argument::new(self, Self::ADDRESS)
     }

@@ -105,7 +105,7 @@ impl VcpuFile {
         let mut vcpu = self.handle.lock();
         self.refresh(&mut vcpu)?;
         let result = self.access(&mut vcpu, number, argument);
-        // Another thread may sleep in `KVM_RUN`.
+        // Another thread may be sleeping in `KVM_RUN`.
         self.handle.notify();
         result
     }
@@ -175,7 +175,7 @@ impl VcpuFile {
         Ok(0)
     }
 
-    /// Only before the first run.
+    /// Replaces the CPU model. This is allowed only before the first run.
     fn set_model(&self, vcpu: &mut Vcpu, cpuid: x86_dbt::Cpuid) -> IoctlResult {
         if cpuid != vcpu.cpuid {
             vcpu.replace_model(cpuid)?;

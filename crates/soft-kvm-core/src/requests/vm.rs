@@ -107,7 +107,7 @@ impl Vm {
             codes::CHECK_EXTENSION => Ok(extension(argument.number() as u32)),
             codes::ENABLE_CAP => self.enable(&argument.read()?),
             codes::GET_DIRTY_LOG => self.dirty_log(&argument.read()?, argument.caller),
-            // These three grant KVM memory that it needs on some hardware only.
+            // These three give KVM guest memory for its own use, which only some hardware needs.
             codes::SET_IDENTITY_MAP_ADDR => require(self.lock().handles.is_empty()),
             codes::SET_TSS_ADDR => require(argument.number() <= 0xffff_d000),
             codes::SET_NR_MMU_PAGES => require(argument.number() >= 64),

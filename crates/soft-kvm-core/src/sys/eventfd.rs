@@ -29,7 +29,7 @@ impl EventFd {
     }
 
     pub(crate) fn signal(&self) {
-        // It fails only if the counter is full, and so still signalled.
+        // The write fails only if the counter is full, in which case it is signalled anyway.
         let _ = (&self.0).write(&1_u64.to_ne_bytes());
     }
 
@@ -46,7 +46,7 @@ impl EventFd {
         }
     }
 
-    /// Whether both refer to one eventfd.
+    /// Whether both descriptors refer to the same eventfd.
     ///
     /// All eventfds share an inode, and sandboxes forbid `kcmp`. But duplicates share their status
     /// flags, of which `O_APPEND` has no effect on an eventfd.

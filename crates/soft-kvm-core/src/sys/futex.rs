@@ -13,7 +13,7 @@ pub(crate) struct HaltFutex(*const AtomicU32);
 // SAFETY: the word is atomic, and stays mapped for the lifetime of the VM.
 unsafe impl Send for HaltFutex {}
 
-/// `immediate_exit` is the second byte.
+/// The bits of `immediate_exit`, which is the word's second byte.
 const IMMEDIATE_EXIT: u32 = 0xff << 8;
 const PADDING: u32 = 1 << 16;
 

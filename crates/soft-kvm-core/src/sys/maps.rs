@@ -17,15 +17,15 @@ pub struct Mapping {
     pub range: Range<u64>,
     /// The `PROT_*` bits.
     pub protection: c_int,
-    /// `MAP_SHARED`.
+    /// Whether the mapping is `MAP_SHARED`.
     pub is_shared: bool,
     /// The file offset of the first address.
     pub offset: u64,
     /// The file's path, or a label such as `[heap]`.
     pub name: String,
-    /// Some page is in RAM.
+    /// Whether any page is in RAM.
     pub is_resident: bool,
-    /// Some page is in swap.
+    /// Whether any page is in swap.
     pub is_swapped: bool,
     device: u64,
     inode: u64,
@@ -122,7 +122,7 @@ impl Mapping {
             .any(|flag| self.has_flag(flag))
     }
 
-    /// Whether `file` is a regular file, and the mapped one.
+    /// Whether `file` is a regular file, and is the file that is mapped here.
     pub fn is_of(&self, file: &File) -> bool {
         // On Btrfs and overlayfs, `stat` reports another device than `maps`.
         let has_name =

@@ -25,7 +25,7 @@ thread_local! {
     static KICKER: Cell<*const Kicker> = const { Cell::new(ptr::null()) };
 }
 
-/// How many signals this thread has handled until now.
+/// Returns the number of signals that this thread has handled so far.
 pub(crate) fn count() -> u32 {
     COUNT.get()
 }
@@ -52,7 +52,8 @@ pub fn on_signal() {
     }
 }
 
-/// Blocks further signals in this thread until it is dropped. Signal `n` is bit `n - 1` of a mask.
+/// A guard that blocks signals in this thread until it is dropped. Signal `n` is bit `n - 1` of a
+/// mask.
 #[derive(Debug)]
 pub(crate) struct BlockedSignals {
     mask: u64,
@@ -74,8 +75,8 @@ impl BlockedSignals {
         Self { mask, previous }
     }
 
-    /// Whether a signal is pending that the thread had blocked and the mask does not. Under
-    /// `KVM_SET_SIGNAL_MASK` such a signal ends `KVM_RUN` and stays pending, so it is polled:
+    /// Whether a signal is pending that the thread blocks but the vCPU's signal mask does not.
+    /// Under `KVM_SET_SIGNAL_MASK` such a signal ends `KVM_RUN` and stays pending, so it is polled:
     /// unblocking would deliver it.
     pub(crate) fn has_unmasked_signal(&self) -> bool {
         let mut pending = 0_u64;

@@ -46,7 +46,8 @@ pub(crate) struct VcpuContext {
     pub(crate) msrs: MsrExits,
     /// The last reported exit, if it needs a response.
     pub(crate) awaited_exit: Option<AwaitedExit>,
-    /// The first of `exits` is a write to protected host memory, which the next run repeats.
+    /// Whether the first of `exits` is a write to protected host memory, which the next run
+    /// repeats.
     pub(crate) has_faulted: bool,
     /// The `KVM_EXIT_*` reason of a pending exit without payload.
     pub(crate) plain_exit: Option<u32>,
@@ -101,7 +102,7 @@ impl VcpuContext {
         self.exception.is_some() || self.interrupt.is_some() || self.is_nmi_injected
     }
 
-    /// Whether `IA32_APIC_BASE` can have this value.
+    /// Whether this is a valid value for `IA32_APIC_BASE`.
     pub(crate) fn is_apic_base(&self, value: u64) -> bool {
         let is_x2apic_while_disabled = value >> 10 & 3 == 1;
         value & self.apic_base_reserved == 0 && !is_x2apic_while_disabled
@@ -238,7 +239,7 @@ impl VcpuContext {
         self.exits.push_back(access);
     }
 
-    /// Returns and clears whether the last read must wait for the VMM.
+    /// Returns whether the last read must wait for the VMM, and clears that flag.
     pub(crate) fn take_wait(&mut self) -> bool {
         std::mem::take(&mut self.read_blocked)
     }

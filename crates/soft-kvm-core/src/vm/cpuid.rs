@@ -21,19 +21,19 @@ const TSC_LEAF: u32 = 0x15;
 /// The same limit as in KVM.
 const ENTRIES_MAX: usize = 256;
 
-/// In leaf 1's EDX.
+/// The MTRR bit in EDX of leaf 1.
 const MTRR: u32 = 1 << 12;
-/// In leaf 1's ECX.
+/// Feature bits in ECX of leaf 1.
 const XSAVE: u32 = 1 << 26;
 const RDRAND: u32 = 1 << 30;
-/// In leaf 7's EBX.
+/// Feature bits in EBX of leaf 7.
 const TSC_ADJUST: u32 = 1 << 1;
 const RDSEED: u32 = 1 << 18;
 const SMAP: u32 = 1 << 20;
 const BMI: u32 = 1 << 3 | 1 << 8;
 /// In leaf 80000001's ECX: the package has several cores. QEMU 10 needs it for such a topology.
 const CMP_LEGACY: u32 = 1 << 1;
-/// In the same register. Every model executes the instruction.
+/// PREFETCHW, in ECX of leaf 80000001. Every model executes the instruction.
 const PREFETCHW: u32 = 1 << 8;
 
 /// The model of vCPU `id` before `KVM_SET_CPUID2`, with all supported features.

@@ -58,8 +58,8 @@ enum Watched {
 }
 
 impl GuestDebug {
-    /// The registers that are enabled: number, address, length and accesses. Intel SDM volume 3,
-    /// 18.2.4.
+    /// Returns the number, address, length and access type of each enabled hardware breakpoint.
+    /// Intel SDM volume 3, 18.2.4.
     fn enabled(&self) -> impl Iterator<Item = (usize, u64, u64, Watched)> {
         let all = self.registers.into_iter().enumerate();
         let enabled = all.filter(|(n, _)| self.control >> (2 * n) & 3 != 0);

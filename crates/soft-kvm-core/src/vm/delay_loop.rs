@@ -35,7 +35,8 @@ impl DelayLoopDetector {
         self.watched > 0
     }
 
-    /// Must follow each run; returns whether the thread should sleep for a [`STEP`].
+    /// Updates the detector. Call this after each run. Returns whether the thread should sleep for
+    /// a [`STEP`].
     pub(crate) fn end_run(&mut self, ticks: u64, has_paused: bool) -> bool {
         let length = ticks.wrapping_sub(std::mem::replace(&mut self.ticks, ticks));
         let read = self.read.take();

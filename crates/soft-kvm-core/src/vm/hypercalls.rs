@@ -20,7 +20,7 @@ impl VcpuPlatform<'_> {
         let [number, first, second, third, fourth] = call;
         match number {
             _ if cpl != 0 => NOT_PERMITTED,
-            // These only need to cause an exit, which every hypercall does.
+            // These hypercalls only need to end the run, which every hypercall does.
             VAPIC_POLL_IRQ | SCHED_YIELD => 0,
             KICK_CPU => {
                 if let Some(mut irqchip) = self.irqchip() {

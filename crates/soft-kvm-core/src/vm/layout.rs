@@ -1,4 +1,5 @@
-//! The mappings behind memory slots, which the transport maintains.
+//! Describes the host mappings that back memory slots. The transport keeps the description up to
+//! date.
 
 use std::ffi::c_int;
 use std::fs::File;
@@ -46,7 +47,7 @@ impl PartialEq for MappedFile {
 
 impl Eq for MappedFile {}
 
-/// Memory that is not simply readable and writable.
+/// The backing of a range that is not ordinary private, writable memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Backing {

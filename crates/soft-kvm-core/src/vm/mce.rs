@@ -16,9 +16,9 @@ pub(crate) const MCG_STATUS: u32 = 0x17a;
 pub(crate) const MCG_CTL: u32 = 0x17b;
 const MC0_CTL: u32 = 0x400;
 
-/// In `IA32_MCG_STATUS`.
+/// The MCIP bit of `IA32_MCG_STATUS`.
 const IN_PROGRESS: u64 = 1 << 2;
-// In a bank's status.
+// Bits of a bank's status register.
 const VALID: u64 = 1 << 63;
 const OVERFLOW: u64 = 1 << 62;
 const UNCORRECTED: u64 = 1 << 61;
@@ -124,7 +124,7 @@ impl MachineCheck {
         }
     }
 
-    /// Without `may_set_status`, a bank's status can only be cleared.
+    /// Writes an MSR. Without `may_set_status`, a bank's status can only be cleared.
     pub(crate) fn write(
         &mut self,
         index: u32,

@@ -14,7 +14,7 @@ use crate::{Caller, IoctlResult};
 pub(crate) struct MsrRules {
     /// The enabled `KVM_MSR_EXIT_REASON_*` bits. For any other reason the guest gets #GP.
     reasons: u32,
-    /// MSRs outside `ranges` are denied.
+    /// Whether MSRs outside `ranges` are denied.
     denies: bool,
     ranges: Vec<Range>,
 }

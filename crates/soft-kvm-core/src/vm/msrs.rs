@@ -22,10 +22,10 @@ const PV_EOI_EN: u32 = 0x4b56_4d04;
 /// In HWCR: the guest may write any value to a machine-check bank's status.
 const MC_STATUS_WRITABLE: u64 = 1 << 18;
 
-/// `KVM_GET_MSR_FEATURE_INDEX_LIST`. None of their features is offered.
+/// The MSRs that `KVM_GET_MSR_FEATURE_INDEX_LIST` reports. None of their features is offered.
 pub(crate) const FEATURES: [u32; 4] = [ARCH_CAPABILITIES, PERF_CAPABILITIES, UCODE_REV, DE_CFG];
 
-/// `KVM_GET_MSR_INDEX_LIST`.
+/// Returns the MSRs that `KVM_GET_MSR_INDEX_LIST` reports, which VMMs save.
 pub(crate) fn saved() -> Vec<u32> {
     let own = [
         TSC,
@@ -43,7 +43,7 @@ pub(crate) fn saved() -> Vec<u32> {
     [&own[..], &paravirt::MSRS, &kvm_state::processor::MSRS].concat()
 }
 
-/// Whether an access that fails is invalid, rather than to an unknown MSR.
+/// Whether the MSR is known, so that a failed access counts as invalid rather than unknown.
 pub(crate) fn is_known(index: u32) -> bool {
     // MTRRCAP; x2APIC; the bases of FS and GS.
     matches!(

@@ -20,8 +20,8 @@ const THRESHOLD_VARIABLE: &str = "SOFT_KVM_NATIVE";
 const DEFAULT_THRESHOLD_MS: u64 = 2;
 /// The assumed speed of translated code.
 const INSTRUCTIONS_PER_MS: u64 = 1_000_000;
-/// Programs are not profiled during the first instructions, which belong to the firmware and
-/// kernel. Does not apply with a threshold of 0.
+/// The number of instructions after reset during which programs are not profiled, because the
+/// firmware and kernel are booting. This does not apply with a threshold of 0.
 const BOOT_INSTRUCTIONS: u64 = 100 * INSTRUCTIONS_PER_MS;
 /// The longest native run, which bounds the wait of other VMM threads for the vCPU.
 const TIME_SLICE: Duration = Duration::from_millis(1);
@@ -78,7 +78,7 @@ fn obstacle() -> Option<&'static str> {
 #[derive(Debug, Default)]
 pub(crate) struct NativeExecution {
     running: Option<Running>,
-    /// The hook that allocates huge pages on first write has been set up.
+    /// Whether the hook that allocates huge pages on first write has been set up.
     has_huge_pages: bool,
     /// The host or the guest's memory does not support native execution.
     is_disabled: bool,

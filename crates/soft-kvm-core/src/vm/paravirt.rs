@@ -11,7 +11,7 @@ use crate::vm::slots::Slots;
 use crate::vm::tsc::TscRate;
 use crate::{IoctlResult, require};
 
-// Each of kvmclock's two registers has an old and a new number.
+// The kvmclock MSRs. Each of the two has an old and a new number.
 const WALL_CLOCK: u32 = 0x11;
 const SYSTEM_TIME: u32 = 0x12;
 const WALL_CLOCK_NEW: u32 = 0x4b56_4d00;
@@ -27,14 +27,14 @@ pub(crate) const MSRS: [u32; 5] = [
 
 const ENABLED: u64 = 1;
 const STEAL_RESERVED: u64 = 0x3e;
-/// In `pvclock_vcpu_time_info`: the offset of the flags, and two of them.
+/// The offset of the flags in `pvclock_vcpu_time_info`, and two of the flags.
 const FLAGS: u64 = 29;
 const TSC_STABLE: u8 = 1;
 const GUEST_STOPPED: u8 = 2;
 /// Instructions between two updates of the steal time, each of which reads a file.
 const STEAL_INTERVAL: u64 = 20_000_000;
 
-/// The registers of one vCPU, and the updates that are due.
+/// The paravirtual MSRs of one vCPU, and the updates that are due.
 #[derive(Debug, Default)]
 pub(crate) struct Paravirt {
     wall_clock: u64,

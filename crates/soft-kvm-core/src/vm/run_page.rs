@@ -15,7 +15,7 @@ use crate::vm::msr_exits::MsrExit;
 const PAGE: usize = 4096;
 /// One page each for `kvm_run`, PIO data and the coalesced MMIO ring.
 pub const RUN_BYTES: usize = 3 * PAGE;
-/// The offset of the ring's page. A VM has one ring, which each vCPU's mapping must show.
+/// The offset of the ring's page. A VM has one ring, which must appear in each vCPU's mapping.
 pub const RING_OFFSET: usize = 2 * PAGE;
 /// The number of entries in the coalesced MMIO ring.
 const RING_ENTRIES: u32 = ((PAGE - size_of::<kvm_coalesced_mmio_ring>()) / ENTRY) as u32;
@@ -46,7 +46,7 @@ pub(crate) struct DeviceAccess {
 pub(crate) struct ExitState {
     /// RFLAGS.IF.
     pub(crate) takes_interrupts: bool,
-    /// An interrupt can be injected.
+    /// Whether an interrupt can be injected.
     pub(crate) is_ready: bool,
     pub(crate) priority: u8,
     pub(crate) apic_base: u64,
@@ -123,12 +123,12 @@ impl RunPage {
         unsafe { HaltFutex::new(self.field(0)) }
     }
 
-    /// `immediate_exit`.
+    /// Whether the VMM has set `immediate_exit`.
     pub(crate) fn wants_exit(&self) -> bool {
         self.read::<u8>(std::mem::offset_of!(kvm_run, immediate_exit)) != 0
     }
 
-    /// `request_interrupt_window`.
+    /// Whether the VMM has set `request_interrupt_window`.
     pub(crate) fn wants_window(&self) -> bool {
         self.read::<u8>(std::mem::offset_of!(kvm_run, request_interrupt_window)) != 0
     }

@@ -205,7 +205,8 @@ impl Slots {
         self.slots.values().map(Slot::host_range)
     }
 
-    /// Follows the VMM's mappings, while no vCPU runs; returns whether a slot is affected.
+    /// Applies a change of the VMM's mappings. No vCPU may be running. Returns whether a slot is
+    /// affected.
     pub(crate) fn set_layout(&mut self, layout: &Layout) -> bool {
         let mut is_affected = false;
         for slot in self.slots.values_mut() {
@@ -244,7 +245,8 @@ impl Slots {
         require(gpa.saturating_add(length) <= 1 << 52)?;
         let is_read_only = region.flags & KVM_MEM_READONLY != 0;
         if let Some(old) = self.slots.get(&region.slot) {
-            // A slot can move, and its writes can be logged; for other changes VMMs delete it.
+            // A slot can only move or change its dirty logging. For other changes, VMMs delete it
+            // first.
             require((old.length, old.host, old.is_read_only) == (length, host, is_read_only))?;
         }
         let overlaps = |(number, other): (&u32, &Slot)| {
@@ -384,7 +386,8 @@ impl Slots {
         self.accessible(gpa, N, false).map_or([0; N], read)
     }
 
-    /// Writes at most a page to guest memory; `false` if there is none that is writable.
+    /// Writes at most a page to guest memory; returns `false` if the address is not in writable
+    /// memory.
     pub(crate) fn write(&mut self, gpa: u64, bytes: &[u8]) -> bool {
         let Some(to) = self.accessible(gpa, bytes.len(), true) else {
             return false;

@@ -22,7 +22,7 @@ pub(crate) struct Vcpu {
     pub(crate) mp_state: u32,
     /// The vector for `KVM_MP_STATE_SIPI_RECEIVED`.
     pub(crate) sipi_vector: u8,
-    /// `KVM_SET_SIGNAL_MASK`.
+    /// The signal mask from `KVM_SET_SIGNAL_MASK`.
     pub(crate) signal_mask: Option<u64>,
     /// At the last `sync_with_vm`, part of a slot was unmapped or protected on the host.
     pub(crate) has_protected_memory: bool,
@@ -81,7 +81,7 @@ impl Vcpu {
         Ok(vcpu)
     }
 
-    /// INIT, which also drops events that wait for injection.
+    /// Handles INIT, which also drops events that wait for injection.
     pub(crate) fn init(&mut self) {
         self.cpu.vmm_mut().init();
         let context = &mut self.context;

@@ -62,7 +62,8 @@ impl VcpuHandle {
         }
     }
 
-    /// Call after replacing the emulated CPU, since each has its own kicker.
+    /// Updates the cached kicker. Call this after replacing the emulated CPU, since each has its
+    /// own.
     pub(crate) fn update_kicker(&self, vcpu: &Vcpu) {
         *self.kicker.lock() = vcpu.cpu.kicker();
     }

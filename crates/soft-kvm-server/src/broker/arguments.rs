@@ -20,7 +20,7 @@ use crate::protocol::{Request, THE_VM};
 /// The direction bits of a request code.
 const INPUT: u32 = 1 << 30;
 const OUTPUT: u32 = 2 << 30;
-/// The core refuses longer lists without reading their entries.
+/// The maximum number of list entries to copy. The core refuses longer lists without reading them.
 const ENTRIES_MAX: u32 = 4096;
 
 /// Reads a field from bytes whose length the broker has chosen or checked.
@@ -55,7 +55,7 @@ impl Marshalled {
     fn read(call: &Call<'_>) -> Result<Self> {
         let (code, address) = (call.arguments[1] as u32, call.arguments[2]);
         let (direction, mut length) = match code {
-            // The codes of these two misstate their arguments.
+            // The size and direction in these two request codes do not match their arguments.
             codes::REINJECT_CONTROL => (INPUT, 1),
             codes::SET_IRQCHIP => (INPUT, size_of::<kvm_irqchip>()),
             _ if codes::name(code).is_none() => (0, 0),

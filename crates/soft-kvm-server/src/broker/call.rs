@@ -11,7 +11,7 @@ use crate::error::{Error, Result, from_register};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Outcome {
-    /// The kernel executes the call. Not possible after an injection.
+    /// Let the kernel execute the call. This is not possible after an injection.
     Pass,
     Return(u64),
     /// The thread waits in `KVM_RUN`.
@@ -29,7 +29,7 @@ pub(super) struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// The call of a seccomp stop; `None` if another filter has caused the stop.
+    /// Returns the system call at a seccomp stop, or `None` if another filter has caused the stop.
     pub(super) fn intercepted(
         tracer: &'a mut Tracer,
         thread: Thread,
@@ -82,7 +82,7 @@ impl<'a> Call<'a> {
         self.enter(number, arguments)?;
         self.wait_for_syscall_stop()?;
         let result = self.thread.registers()?.rax;
-        // A seccomp filter that traps or kills leaves the call's number as its result.
+        // A seccomp filter that traps or kills leaves the call's number in the result register.
         if result == number.cast_unsigned() {
             return Err(forbidden());
         }
@@ -155,7 +155,7 @@ impl<'a> Call<'a> {
         if let Some((registers, mask)) = &self.saved {
             self.thread.set_registers(registers)?;
             self.thread.replace_signal_mask(*mask)?;
-            // The thread then reports any group stop that the injection has passed over.
+            // The thread then reports any group stop that the injection has skipped.
             self.thread.interrupt()?;
         }
         self.thread.return_from_call(result)

@@ -14,13 +14,14 @@ use crate::error::{Error, Result};
 
 #[derive(Debug, Default)]
 pub(super) struct Eventfds {
-    /// By the kernel's ID, which is unique while the eventfd is open.
+    /// The eventfds that the broker has created, by the kernel's ID, which is unique while one is
+    /// open.
     created: BTreeMap<u64, OwnedFd>,
-    /// The number that the last sweep has kept.
+    /// The number of eventfds that were still in use at the last sweep.
     in_use: usize,
 }
 
-/// Fails with `EINVAL` for another kind of file.
+/// Returns the kernel's ID of an eventfd. Fails with `EINVAL` for another kind of file.
 fn id(thread: Thread, fd: i32) -> Result<u64> {
     thread.field(&format!("fdinfo/{fd}"), "eventfd-id", 0, 10)
 }

@@ -14,9 +14,11 @@ use vmm_sandbox::bpf::{Filter, equal, equal64, masked};
 
 use crate::error::Result;
 
-/// Distinguishes this filter's stops from those of a program's own filter.
+/// The `SECCOMP_RET_DATA` value that distinguishes this filter's stops from those of a program's
+/// own filter.
 pub(super) const TAG: u32 = 0xae01;
-/// As the unused sixth argument of `ioctl` or `close`, sends the call to the listener.
+/// A marker for the unused sixth argument of `ioctl` or `close`, which sends the call to the
+/// seccomp listener.
 pub(super) const NOTIFY: u64 = 0x9b1d_73e6_5ac4_f082;
 pub(super) const UFFDIO_REGISTER: i32 = 0xc020_aa00_u32.cast_signed();
 
@@ -47,7 +49,8 @@ pub(crate) fn install() -> Result<OwnedFd> {
     for flag in [libc::MAP_FIXED, libc::MAP_FIXED_NOREPLACE] {
         trace(libc::SYS_mmap, &[masked(3, flag, flag)]);
     }
-    // The mappings of a vCPU that include the coalesced MMIO ring: the whole, or that page.
+    // Match the mappings of a vCPU that include the coalesced MMIO ring: the whole file, or only
+    // that page.
     let is_shared = || masked(3, libc::MAP_SHARED, libc::MAP_SHARED);
     for (argument, value) in [(1, RUN_BYTES), (5, RING_OFFSET)] {
         trace(

@@ -30,7 +30,8 @@ impl State {
         result.inspect_err(|error| log_rejection(kind, call.arguments[1] as u32, error.errno()))
     }
 
-    /// Looks up the descriptor on each call, so that `close` and `dup2` need no interception.
+    /// Returns the status of the caller's descriptor. It is looked up on each call, so that `close`
+    /// and `dup2` need no interception.
     fn status(&mut self, call: &Call<'_>) -> Option<Stat> {
         let directory = match &mut self.threads.get_mut(&call.thread)?.descriptors {
             Some(directory) => directory,

@@ -1,11 +1,12 @@
 //! Answers requests that lower an interrupt line which is already low. QEMU's serial port makes
-//! more of them than exits.
+//! more such requests than it causes exits.
 
 use soft_kvm_core::codes;
 
 use super::arguments::field;
 
-/// The request code, argument and reply of the last lowering, until another VM ioctl follows.
+/// A cache of the last request that lowered an interrupt line: its code, argument and reply. It is
+/// valid until the next VM ioctl.
 #[derive(Debug, Default)]
 pub(super) struct LowLines(Option<(u32, Vec<u8>, Vec<u8>)>);
 

@@ -1,5 +1,5 @@
-//! The VMM's system calls that change mappings. Guests follow them before they return, and moved
-//! memory behaves like the mapping that it has replaced.
+//! The VMM's system calls that change mappings. Guests see each change before its call returns, and
+//! memory that was moved to a memfd behaves like the mapping that it has replaced.
 
 use std::ops::Range;
 use std::os::fd::AsFd;
@@ -16,7 +16,7 @@ use crate::PAGE;
 use crate::error::{Error, Result};
 
 const MADV_GUARD_INSTALL: i32 = 102;
-/// The advice whose effect differs on moved memory.
+/// The `madvise` values whose effect differs on memory that was moved to a memfd.
 pub(super) const ADVICE: [i32; 6] = [
     libc::MADV_DONTNEED,
     libc::MADV_DONTNEED_LOCKED,
@@ -134,7 +134,8 @@ impl Vmm {
             )),
             _ => {
                 self.moved.discard(range)?;
-                // Files do not support `MADV_FREE`, which may leave other memory as it is.
+                // Files do not support `MADV_FREE`. Ignoring it is valid, also for the rest of the
+                // range.
                 Ok(if advice == libc::MADV_FREE {
                     Outcome::Return(0)
                 } else {
@@ -191,7 +192,7 @@ impl Vmm {
         result.map(Outcome::Return)
     }
 
-    /// Follows the removal or replacement of the mappings in `range`.
+    /// Handles the removal or replacement of the mappings in `range`.
     fn replaced(&mut self, call: &mut Call<'_>, range: &Range<u64>) -> Result<()> {
         if range.is_empty() {
             return Ok(());
@@ -210,7 +211,8 @@ impl Vmm {
     }
 }
 
-/// The VMM's mapping has already changed, so the guest would see other memory than the VMM.
+/// Makes a failure to mirror a mapping change fatal. The VMM's mapping has already changed, so the
+/// guest would see other memory than the VMM.
 fn cannot_follow(error: Error) -> Error {
     match error {
         // The VMM is exiting.

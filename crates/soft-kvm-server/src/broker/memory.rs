@@ -59,7 +59,7 @@ impl Vm {
         Ok(0)
     }
 
-    /// Follows a change of the VMM's mappings in `range`.
+    /// Mirrors a change of the VMM's mappings in `range`.
     pub(super) fn update(
         &mut self,
         call: &mut Call<'_>,

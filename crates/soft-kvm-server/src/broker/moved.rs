@@ -32,7 +32,7 @@ pub(super) enum Origin {
     SharedAnonymous,
 }
 
-/// Keyed by the VMM's addresses.
+/// The memory that was moved to memfds, keyed by the VMM's addresses.
 #[derive(Debug, Default)]
 pub(super) struct MovedMemory(RangeMap<u64, (MappedFile, Origin)>);
 
@@ -61,7 +61,7 @@ impl MovedMemory {
         mapping.is_of(file.file()).then(|| file.clone())
     }
 
-    /// The parts of `range` that the VMM takes for private memory.
+    /// The parts of `range` that the VMM mapped as private memory.
     pub(super) fn private_parts(&self, range: &Range<u64>) -> Vec<(Range<u64>, MappedFile)> {
         let parts = self
             .0

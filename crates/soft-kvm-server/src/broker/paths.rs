@@ -1,5 +1,5 @@
-//! System calls that open `/dev/kvm` or look for it. As with the preloaded library, it has the
-//! properties of `/dev/null`.
+//! System calls that open `/dev/kvm` or look for it. As with the preloaded library, the device
+//! appears with the properties of `/dev/null`.
 
 use std::os::fd::AsFd;
 
@@ -16,7 +16,7 @@ pub(super) const CALLS: [i64; 4] = [
     libc::SYS_lstat,
     libc::SYS_access,
 ];
-/// Calls whose path follows a directory.
+/// System calls that take a directory descriptor and then a path.
 pub(super) const AT_CALLS: [i64; 5] = [
     libc::SYS_openat,
     libc::SYS_newfstatat,

@@ -27,7 +27,7 @@ pub(super) struct SyscallInfo {
 }
 
 impl Thread {
-    /// Makes a request whose arguments are integers.
+    /// Makes a ptrace request whose arguments are integers.
     fn control(self, request: c_uint, address: usize, data: u64) -> Result<()> {
         // SAFETY: these requests access no memory of this process.
         checked(unsafe { libc::ptrace(request, self.0, address, data) }).map(drop)
@@ -54,7 +54,7 @@ impl Thread {
         self.control(libc::PTRACE_SEIZE, 0, options.cast_unsigned().into())
     }
 
-    /// `how` is `PTRACE_CONT`, `PTRACE_SYSCALL` or `PTRACE_LISTEN`.
+    /// Resumes the thread. `how` is `PTRACE_CONT`, `PTRACE_SYSCALL` or `PTRACE_LISTEN`.
     pub(super) fn resume(self, how: c_uint, signal: c_int) -> Result<()> {
         self.control(how, 0, signal.cast_unsigned().into())
     }

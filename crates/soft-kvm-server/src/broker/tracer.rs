@@ -90,7 +90,7 @@ impl Tracer {
         Ok(tracer)
     }
 
-    /// Whether there can be another event.
+    /// Whether any thread is still traced, so that further events can occur.
     pub(super) fn is_active(&self) -> bool {
         self.has_children || !self.events.is_empty()
     }

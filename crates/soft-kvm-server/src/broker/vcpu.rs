@@ -29,7 +29,7 @@ use crate::protocol::{PIO, RUN_STATE, Request, receive_reply, send_request};
 pub(super) struct Vcpu {
     pub(super) id: u64,
     pub(super) handle: Handle,
-    /// Call `complete_run` when it is readable.
+    /// The socket on which the vCPU's replies arrive. Call `complete_run` when it is readable.
     pub(super) replies: UnixStream,
     requests: UnixStream,
     process: Rc<VmProcess>,
@@ -53,14 +53,15 @@ struct Run {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Stopped,
-    /// Has the thread's own signal mask, if the vCPU's mask replaces it.
+    /// The thread waits in the seccomp listener. Holds its own signal mask if the vCPU's mask has
+    /// replaced it.
     Parked(Option<u64>),
     /// The thread is stopped with a pending signal.
     Cancelled,
 }
 
 impl Run {
-    /// Undoes the changes of parking in the stopped thread.
+    /// Restores what parking changed in the stopped thread.
     fn restore(&self) -> Result<()> {
         if let Phase::Parked(Some(mask)) = self.phase {
             self.thread.replace_signal_mask(mask)?;

@@ -21,8 +21,9 @@ use super::vcpu::Vcpu;
 use super::vm_process::VmProcess;
 use crate::error::{Error, Result};
 
-/// Arbitrary lengths that mark our files: `/dev/kvm`, and all others, with room for `kvm_run`.
-/// They differ from the preloaded library's, which passes these descriptors to the kernel.
+/// Arbitrary file lengths that identify our descriptors: one for `/dev/kvm`, and one for VMs and
+/// vCPUs, which has room for `kvm_run`. They differ from the preloaded library's, which passes
+/// these descriptors to the kernel.
 pub(super) const SYSTEM_LENGTH: u64 = 0x2ae;
 pub(super) const OBJECT_LENGTH: u64 = 0x32ae;
 
@@ -57,7 +58,8 @@ impl Handle {
         })
     }
 
-    /// Gives the caller a descriptor. Its lock ends with its last duplicate or mapping.
+    /// Installs a descriptor of this file in the caller. The descriptor holds a lock until its last
+    /// duplicate or mapping is gone, which shows whether it is still open.
     pub(super) fn install(&self, call: &mut Call<'_>) -> Result<u64> {
         let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         let reopened = File::options().read(true).write(true).open(path)?;
@@ -70,17 +72,17 @@ impl Handle {
     }
 }
 
-/// All addresses are the VMM's.
+/// The broker's record of a VM. All addresses are in the VMM's address space.
 #[derive(Debug)]
 pub(super) struct Vm {
     pub(super) handle: Handle,
     pub(super) process: Rc<VmProcess>,
     pub(super) vcpus: Vec<Vcpu>,
-    /// The broker fills the ring, because VMMs trust its indices.
+    /// The coalesced MMIO zones. The broker fills the ring itself, because VMMs trust its indices.
     pub(super) zones: CoalescedZones,
     pub(super) low_lines: LowLines,
     pub(super) slots: BTreeMap<u32, Range<u64>>,
-    /// The memory of the slots and of deleted ones, which VMMs often add again.
+    /// The address ranges of current slots, and of deleted ones, which VMMs often add again.
     pub(super) watched: RangeSet<u64>,
     /// The part of `watched` that the process has mapped, and that cannot change unnoticed.
     pub(super) mirrored: RangeSet<u64>,

@@ -20,12 +20,12 @@ use super::thread::Thread;
 use crate::error::{Error, Result};
 use crate::protocol::{Request, receive_reply, send_request};
 
-/// A process that stalls the broker for this long is killed.
+/// The time for which a VM's process may stall the broker before it is killed.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of bytes that a process may print.
 const OUTPUT_MAX: u64 = 16 << 10;
 
-/// The broker's end, and the end for the VM's process.
+/// Creates a socket pair: the broker's end, and the end for the VM's process.
 pub(super) fn socket_pair() -> Result<(UnixStream, UnixStream)> {
     let (own, other) = UnixStream::pair()?;
     own.set_read_timeout(Some(TIMEOUT))?;
@@ -33,7 +33,8 @@ pub(super) fn socket_pair() -> Result<(UnixStream, UnixStream)> {
     Ok((own, other))
 }
 
-/// Dropping it kills the process and its stubs, which cannot leave its process group.
+/// The sandboxed process of a VM. Dropping this value kills the process and its stubs, which cannot
+/// leave its process group.
 #[derive(Debug)]
 pub(super) struct VmProcess {
     pid: Pid,
@@ -58,7 +59,7 @@ impl VmProcess {
             .any(|kept| name == kept)
         });
         // Unlike a fork, this leaves none of the broker's memory in the process. The library is
-        // passed open, because an upgrade may have replaced its path.
+        // passed as an open descriptor, because an upgrade may have replaced its path.
         let child = Command::new("/proc/self/exe")
             .arg0("soft-kvm")
             .args(["/proc/self/fd/1", "vm"])
@@ -92,7 +93,7 @@ impl VmProcess {
             &[],
             &[reply_end.as_fd(), other.as_fd()],
         )?;
-        // Otherwise the death of the process would not end the wait.
+        // Close our copy of this end, or the process's death would not end the wait.
         drop(reply_end);
         receive_reply(&process.replies, 0)?.0?;
         Ok(process)

@@ -1,4 +1,4 @@
-//! Takes away the rights of a VM's process, while it has only one thread.
+//! Drops the privileges of a VM's process, while it has only one thread.
 
 use std::os::fd::OwnedFd;
 
@@ -9,7 +9,7 @@ use vmm_sandbox::{Calls, Landlock, Sandbox};
 
 use crate::error::Result;
 
-/// Takes the VMM's user and group, without capabilities.
+/// Switches to the VMM's user and group, and drops all capabilities.
 pub(super) fn drop_privileges(uid: u32, gid: u32) -> Result<()> {
     let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
     // An unprivileged process cannot drop its groups, and neither can its VMM.
@@ -43,8 +43,8 @@ pub(super) fn drop_privileges(uid: u32, gid: u32) -> Result<()> {
     ))?)
 }
 
-/// Enters a sandbox without any path. Where `landlock` is too old to confine the signals of native
-/// execution, the broker sends those that are requested on `signals`.
+/// Enters a sandbox without file system access. Where `landlock` is too old to confine the signals
+/// of native execution, the broker sends those that are requested on `signals`.
 pub(super) fn restrict(landlock: Landlock, signals: OwnedFd) -> Result<()> {
     native::probe_host();
     let mut sandbox = Sandbox::with_landlock(landlock);

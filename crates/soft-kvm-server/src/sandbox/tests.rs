@@ -18,7 +18,8 @@ use super::confine;
 use crate::broker::vm_process::relay_signals;
 use crate::error::checked;
 
-/// Makes the test act as the child, with this Landlock version.
+/// The environment variable that makes the test act as the child. Its value is the Landlock
+/// version.
 const VERSION: &str = "SOFT_KVM_TEST_LANDLOCK";
 const PASSED: i32 = 42;
 

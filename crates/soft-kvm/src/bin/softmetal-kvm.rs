@@ -1,4 +1,4 @@
-//! The same as `softmetal kvm`: runs a VMM over this package's library.
+//! The same as `softmetal kvm`: runs a VMM with this package's library in place of KVM.
 
 use std::env;
 use std::io::{self, Write};
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     kvm_launcher::exec("softmetal-kvm", &program, &arguments, library)
 }
 
-/// It is no error if the reader closes the pipe.
+/// Prints to standard output. A closed pipe is not an error.
 fn print(text: &str) -> ExitCode {
     match io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => refuse(

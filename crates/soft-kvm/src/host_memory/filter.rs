@@ -15,8 +15,8 @@ pub(super) const CAPACITY: usize = 64;
 #[derive(Debug)]
 pub(super) struct Filter {
     /// The largest private anonymous mappings that were made through the C library's `mmap` and
-    /// were never in a slot. Only they move: memory from `malloc` or from a raw system call is
-    /// also released without our knowledge.
+    /// were never in a slot. Only these may move to a memfd, because memory from `malloc` or from a
+    /// raw system call can be released without our knowledge.
     movable: [Range<u64>; CAPACITY],
     in_slots: Vec<Range<u64>>,
     moved: Vec<Range<u64>>,
@@ -35,8 +35,8 @@ pub(super) fn lock() -> MutexGuard<'static, Filter> {
     filter.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Starts anew after `fork`, which may have copied a lock that another thread held. Holding the
-/// lock across `fork` instead would invert the order with the allocator's locks.
+/// Reinitializes the filter after `fork`, which may have copied a lock that another thread held.
+/// Holding the lock across `fork` instead would invert the order with the allocator's locks.
 ///
 /// # Safety
 ///

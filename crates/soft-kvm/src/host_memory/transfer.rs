@@ -15,10 +15,11 @@ use soft_kvm_core::{Backing, MappedFile};
 use crate::errno;
 
 const PAGE: usize = 4096;
-/// Memory moves back in chunks of this size, to limit the peak memory use.
+/// The chunk size for copying memory out of the memfd, to limit the peak memory use.
 const CHUNK: u64 = 2 << 20;
 
-/// The sparse file of one VM. A page's offset is its host address, which also aligns huge pages.
+/// The sparse memfd that holds one VM's moved memory. A page's offset is its host address, which
+/// also aligns huge pages.
 #[derive(Clone, Debug)]
 pub(super) struct MemoryFile(pub(super) Arc<File>);
 

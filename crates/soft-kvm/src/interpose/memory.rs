@@ -88,7 +88,7 @@ unsafe extern "C" fn mmap(
     let result = if flags & libc::MAP_FIXED != 0 {
         replacing(&pages(start as u64, length), protection, call)
     } else {
-        // The kernel may fill a hole in a slot.
+        // The kernel may place the mapping in an unmapped part of a slot.
         checked(call())
             .and_then(|at| replacing(&pages(at, length), protection, || at.cast_signed()))
     };

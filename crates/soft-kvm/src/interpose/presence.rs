@@ -1,5 +1,6 @@
-//! The C library's functions with which programs look for `/dev/kvm` before they choose an
-//! accelerator. They find the properties of `/dev/null`: a character device that everyone may open.
+//! Interposes the libc functions with which programs check for `/dev/kvm` before they choose an
+//! accelerator. The functions report the properties of `/dev/null`: a character device that
+//! everyone may open.
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 

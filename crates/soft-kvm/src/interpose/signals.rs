@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use soft_kvm_core::signals::{FAULTS, on_signal};
 
 unsafe extern "C" {
-    /// The C library's own `sigaction`, under its other name.
+    /// The C library's own `sigaction`, through an alias that is not interposed.
     fn __sigaction(signal: c_int, new: *const libc::sigaction, old: *mut libc::sigaction) -> c_int;
 }
 

@@ -39,7 +39,7 @@ fn asserted_level_survives_snapshot() {
     assert_eq!(vcpu.result(), 1);
 }
 
-/// The guest exits once when it is ready, and its handler before and after the EOI.
+/// The guest exits once when it is ready, and its interrupt handler exits before and after the EOI.
 fn expect_resampling(vm: &Vm, gsi: u32) {
     let (mut vcpu, mut event, resample) = (vm.vcpu(0), eventfd(), eventfd());
     if gsi >= 16 {

@@ -1,4 +1,4 @@
-//! Seeded sequences of requests. Their trace has each result and the state after it.
+//! Seeded sequences of requests. A trace records each result and the state after it.
 
 use std::fmt::Write;
 
@@ -6,7 +6,7 @@ use fastrand::Rng;
 
 use super::*;
 
-/// Names a file with the trace of another implementation.
+/// The environment variable that names a file with another implementation's trace.
 pub(crate) const EXPECTED: &str = "SOFT_KVM_EXPECTED_TRACE";
 const STEPS: usize = 60;
 /// MSRs, and the bits that are tried in each.

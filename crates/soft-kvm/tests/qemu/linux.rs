@@ -16,7 +16,7 @@ pub(super) struct Linux {
 }
 
 impl Linux {
-    /// `None` if the test must be skipped.
+    /// Prepares the guest. Returns `None` if the test must be skipped.
     pub(super) fn new(qemu: &str) -> Option<Self> {
         test_support::require!("debian-packages", debian::has_apt());
         let files = debian::obtain(Flavour::Cloud, None).unwrap();

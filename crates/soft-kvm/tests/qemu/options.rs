@@ -3,7 +3,7 @@
 use super::linux::Linux;
 use super::vm::Vm;
 
-/// Independent options share a line, to save boots.
+/// Options that must work. Independent ones share a line, to save boots.
 const WORKING: &[&str] = &[
     "-M pc,kernel-irqchip=on,vmport=off,dump-guest-core=off,mem-merge=off -smp 4,threads=2",
     "-M pc,kernel-irqchip=split,smm=off,hpet=off -cpu Skylake-Server",
@@ -18,7 +18,7 @@ const WORKING: &[&str] = &[
     "-accel kvm,notify-vmexit=run,kvm-shadow-mem=1048576,dirty-ring-size=4096",
 ];
 
-/// Options, and words of the refusal.
+/// Options that must be refused, each with a part of the expected error message.
 const REFUSED: &[(&str, &str)] = &[
     ("-M q35,smm=on", "System Management Mode"),
     ("-cpu host,+vmx,enforce", "vmx"),
@@ -29,7 +29,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("-cpu Skylake-Server,enforce", "avx512f"),
 ];
 
-/// Likewise for options that only newer QEMUs refuse.
+/// Options that only newer QEMUs refuse, each with a part of the expected error message.
 const REFUSED_BY_NEWER: &[(&str, &str)] = &[
     ("-M kernel-irqchip=off -smp 1", "userspace APIC"),
     ("-overcommit cpu-pm=on", "stopping CPU"),

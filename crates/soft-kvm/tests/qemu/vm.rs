@@ -13,7 +13,7 @@ use tempfile::NamedTempFile;
 
 use crate::server;
 
-/// Only ends a test that hangs.
+/// A generous timeout, which only ends a test that hangs.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const COMMON: &str = "-nodefaults -display none -chardev socket,id=qmp,fd=0 -mon qmp,mode=control \
     -chardev socket,id=console,fd=1 -serial chardev:console";

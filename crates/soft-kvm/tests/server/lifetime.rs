@@ -106,7 +106,7 @@ fn vm_process_is_confined_and_ends_with_its_vm() {
     ] {
         assert_eq!(status(&process, key).unwrap(), value);
     }
-    // Only root can list them.
+    // Only root can list the process's descriptors.
     for entry in fs::read_dir(format!("/proc/{process}/fd"))
         .into_iter()
         .flatten()

@@ -25,7 +25,8 @@ pub(super) fn signal(event: impl AsFd) {
     let _ = rustix::io::write(event, &1u64.to_ne_bytes());
 }
 
-/// A descriptor from a client may be anything, so writing to it must not block.
+/// Makes a client's descriptor non-blocking. It may be any kind of file, and writing to it must not
+/// block.
 pub(super) fn make_nonblocking(event: &OwnedFd) -> Result<(), Errno> {
     let flags = fcntl_getfl(event)?;
     fcntl_setfl(event, flags | OFlags::NONBLOCK)

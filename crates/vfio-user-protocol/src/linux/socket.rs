@@ -23,8 +23,8 @@ pub(super) struct Received {
 }
 
 impl Socket {
-    /// If the rest of a message does not arrive within [`MESSAGE_TIMEOUT`], the connection is
-    /// unusable.
+    /// Wraps a stream. If the rest of a message does not arrive within [`MESSAGE_TIMEOUT`], the
+    /// connection is unusable.
     pub(super) fn new(stream: UnixStream) -> io::Result<Self> {
         stream.set_read_timeout(Some(MESSAGE_TIMEOUT))?;
         stream.set_write_timeout(Some(MESSAGE_TIMEOUT))?;

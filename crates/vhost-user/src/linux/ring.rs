@@ -1,4 +1,4 @@
-//! The description of a ring that both sides exchange, as `virtqueue` has it.
+//! Converts between the protocol's description of a ring and the types of `virtqueue`.
 
 use virtqueue::{Config, Layout, QueueState, RingFeatures};
 

@@ -25,7 +25,7 @@ pub struct Served<V, B> {
     memory: Arc<Memory>,
     /// The virtio device model.
     pub device: V,
-    /// The device's backend, such as a disk.
+    /// The device's backing resource, such as a disk.
     pub behind: B,
     /// The features that the driver has enabled.
     features: Option<u64>,
@@ -42,7 +42,7 @@ pub struct Notifications {
     pub calls: u64,
 }
 
-/// The event descriptor for interrupts may arrive before the ring is started.
+/// The state of one ring. Its eventfd for interrupts may arrive before the ring is started.
 #[derive(Debug, Default)]
 struct Ring {
     running: Option<Running>,
@@ -169,7 +169,7 @@ impl<V: Serve<B>, B> Served<V, B> {
         Ok(())
     }
 
-    /// Only the device can access its configuration space.
+    /// Handles a request for the configuration space, which only the device can access.
     fn configure(&mut self, message: &Message) -> Result<()> {
         let mut part = Part::decode(&message.payload)?;
         if message.header.code == GET_CONFIG {
@@ -287,7 +287,7 @@ mod tests {
 
     use super::*;
 
-    /// The driver adds a request before any one access of a device that serves a stale kick.
+    /// The driver adds a request at each possible point while the device serves a stale kick.
     #[test]
     fn request_after_a_stale_kick_is_served_or_kicks() {
         let memory = testing::memory(0x1_0000);

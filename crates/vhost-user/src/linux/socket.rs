@@ -102,7 +102,7 @@ impl Socket {
         Ok(Reply::decode(request.code(), &header, &payload)?)
     }
 
-    /// File descriptors arrive with the first byte of a message.
+    /// Receives a header, with the file descriptors that arrive with its first byte.
     fn header(&mut self) -> Result<Option<(Header, Vec<OwnedFd>)>, ConnectionError> {
         let mut bytes = [0; Header::LENGTH];
         let Some(descriptors) = scm_rights::receive_exact(&self.0, &mut bytes)? else {

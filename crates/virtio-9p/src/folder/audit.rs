@@ -1,4 +1,4 @@
-//! Detects wrong results that Linux's client cannot avoid. No reply depends on this, so that
+//! Detects wrong results that Linux's client cannot avoid. The audit affects no reply, so that
 //! deterministic runs stay the same.
 
 use std::collections::{HashMap, HashSet};
@@ -18,11 +18,12 @@ type Version = (u64, i64, i64);
 
 #[derive(Debug, Default)]
 pub(super) struct Audit {
-    /// The files as the guest first saw them, if it never checks them again.
+    /// The version of each file when the guest first saw it, if the guest never revalidates its
+    /// cache.
     cached: Option<HashMap<PathBuf, Version>>,
-    /// One of them that the guest has opened after the host changed it.
+    /// A cached file that the guest has opened after the host changed it.
     outdated: Option<PathBuf>,
-    /// By fid.
+    /// The state of each fid that was opened with `O_APPEND`.
     pub(super) appenders: HashMap<u32, Appender>,
     /// The size in the latest GETATTR of each file, by device and inode.
     reported: HashMap<(u64, u64), u64>,
@@ -35,13 +36,14 @@ pub(super) struct Audit {
 }
 
 /// A fid with `O_APPEND`. Linux does not send `F_SETFL`, but it gives each append the file's size
-/// as its offset. So a lower offset than any size that it can know shows a cleared flag.
+/// as its offset. An offset below every size that the guest can know therefore means that the flag
+/// was cleared.
 #[derive(Debug)]
 pub(super) struct Appender {
     file: (u64, u64),
     size_min: u64,
     has_written: bool,
-    /// From a GETATTR between writes, whose reply the guest may process after a later one.
+    /// The size from a GETATTR between writes. The guest may process that reply after a later one.
     concurrent_size: Option<u64>,
 }
 
@@ -117,7 +119,7 @@ impl Audit {
         );
     }
 
-    /// Call this after a request that may have truncated `file`.
+    /// Records that a request may have truncated `file`.
     pub(super) fn note_truncation(&mut self, file: &File) {
         if let Ok(metadata) = file.metadata() {
             self.note_attributes(file, &metadata);

@@ -13,9 +13,9 @@ use super::files::{ENTRY, put_entry};
 use super::wire::Put;
 
 impl Folder {
-    /// Hides what differs between two copies of the same files, so that a guest executes the same
-    /// instructions for both: inode numbers come from paths, directories are listed by name, and a
-    /// file's access time is that of its last modification.
+    /// Hides the differences between two copies of the same files, so that a guest executes the
+    /// same instructions for both: inode numbers come from paths, directories are listed by name,
+    /// and a file's access time is that of its last modification.
     ///
     /// A renamed file gets another inode number, so this has no effect on a writable directory.
     #[must_use]

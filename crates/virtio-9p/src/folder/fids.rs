@@ -1,4 +1,4 @@
-//! Fids: a guest's numbers for files.
+//! Fids: the handles by which a 9P client refers to files.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,7 +10,7 @@ use rustix::io::Errno;
 /// The file of a fid.
 #[derive(Clone, Debug)]
 pub(super) struct Fid {
-    /// Opened with `O_PATH`, so that neither a rename nor an unlink can redirect it.
+    /// The file, opened with `O_PATH`, so that neither a rename nor an unlink can redirect it.
     pub(super) path: Arc<File>,
     /// The user who attached, who will own new files.
     pub(super) user: Option<u32>,
@@ -48,7 +48,7 @@ impl Fid {
         }
     }
 
-    /// The guest has already applied its umask.
+    /// Returns the creator for new files. The guest has already applied its umask.
     pub(super) fn creator(&self, gid: u32) -> Creator {
         Creator::new(self.user, gid, 0)
     }

@@ -20,7 +20,7 @@ const TYPE_READ: u8 = 0;
 const TYPE_WRITE: u8 = 1;
 const TYPE_UNLOCK: u8 = 2;
 
-/// By device and inode.
+/// The locked files, by device and inode.
 pub(super) type Locks = BTreeMap<(u64, u64), LockedFile>;
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub struct LockState(Vec<(u32, LockKind)>);
 
 impl Folder {
     /// Declares that the guest mounts with `cache=none`, the only mode that loses no data. Its
-    /// writes are taken literally, and its locks exclude the host until it closes the file.
+    /// writes are applied as they are, and its locks exclude the host until it closes the file.
     #[must_use]
     pub fn with_uncached_guest(mut self) -> Self {
         self.locks = Some(Locks::new());
@@ -91,7 +91,8 @@ impl Folder {
         let (kind, _flags, range) = (fields.u8()?, fields.u32()?, (fields.u64()?, fields.u64()?));
         let taken = match kind {
             TYPE_UNLOCK => Ok(()),
-            // Databases upgrade their read locks, which two holders of the whole file never could.
+            // Databases upgrade their read locks, which would deadlock if two guests held the whole
+            // file.
             TYPE_READ if range == (0, 0) || self.is_read_only() => {
                 self.take_lock(number, LockKind::Shared)
             }

@@ -51,7 +51,7 @@ pub struct Folder {
     /// The negotiated message length.
     msize: usize,
     fids: Fids,
-    /// `None` if the guest may cache, and so keeps its locks to itself.
+    /// The locks held on the host, or `None` if the guest may cache and so handles locks itself.
     locks: Option<Locks>,
     write_back: WriteBack,
     audit: Audit,
@@ -234,7 +234,8 @@ impl Folder {
         Ok(())
     }
 
-    /// Returns the qids of the names found; the new fid is created only if all were found.
+    /// Handles `Twalk`. Returns the qids of the names found; the new fid is created only if all
+    /// were found.
     fn walk(&mut self, fields: &mut Fields<'_>, reply: &mut Vec<u8>) -> Result<(), Errno> {
         let (from, to, count) = (fields.u32()?, fields.u32()?, fields.u16()?);
         if count > WALK_MAX {
@@ -281,8 +282,8 @@ impl Folder {
         self.fids.remove(number)
     }
 
-    /// The fid is removed even if this fails. Linux removes files by name, which a fid does not
-    /// have.
+    /// Handles `Tremove`. The fid is removed even if this fails. Linux removes files by name, which
+    /// a fid does not have.
     fn remove(&mut self, fields: &mut Fields<'_>) -> Result<(), Errno> {
         self.remove_fid(fields.u32()?)?;
         Err(if self.is_read_only() {
@@ -305,8 +306,9 @@ impl Folder {
         })
     }
 
-    /// Inode numbers are unique only within a file system. Those of other file systems get a number
-    /// in their top bits, which hardly any inode uses.
+    /// Returns the bits that distinguish a file system in qids. Inode numbers are unique only
+    /// within a file system. Those of other file systems get a number in their top bits, which
+    /// hardly any inode uses.
     fn device_bits(&mut self, device: u64) -> u64 {
         if device == self.device {
             return 0;
@@ -359,7 +361,7 @@ const READ_ONLY_REQUESTS: [u8; 16] = [
 ];
 const VERSION: &[u8] = b"9P2000.L";
 const HEADER: usize = 7;
-/// Large enough for the longest reply of fixed length.
+/// The minimum `msize`, which fits the longest fixed-length reply.
 const MSIZE_MIN: usize = 256;
 /// Maximum number of names in one walk: `P9_MAXWELEM`.
 const WALK_MAX: u16 = 16;

@@ -18,7 +18,7 @@ impl Folder {
         Ok(())
     }
 
-    /// The target is resolved by the guest, and may be anything.
+    /// Handles `Tsymlink`. The target is resolved by the guest, and may be anything.
     pub(super) fn symlink(
         &mut self,
         fields: &mut Fields<'_>,

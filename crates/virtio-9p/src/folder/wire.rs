@@ -35,7 +35,7 @@ impl<'a> Fields<'a> {
         Ok(field)
     }
 
-    /// May contain any bytes: names on Linux need not be UTF-8.
+    /// Reads a string. It may contain any bytes, because names on Linux need not be UTF-8.
     pub(super) fn string(&mut self) -> Result<&'a [u8], Errno> {
         let count = self.u16()?;
         self.bytes(count.into())

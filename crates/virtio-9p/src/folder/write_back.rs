@@ -1,7 +1,7 @@
 //! Distinguishes the write-back of a guest's page cache from its `write` calls. Both arrive as
 //! `Twrite`.
 //!
-//! Linux has two designs, and each corrupts files if all writes are taken literally:
+//! Linux has two designs, and each corrupts files if all writes are applied as they are:
 //!
 //! - 6.1 sends a `write` at once, and then writes back the mapped page that it overlaps, with the
 //!   old content. It opens a dedicated fid for write-back: the only one without `O_LARGEFILE`.
@@ -29,7 +29,8 @@ const RECENT_MAX: usize = 64;
 type FileId = (u64, u64);
 
 impl Folder {
-    /// Declares that the guest mounts with `cache=mmap` or `cache=loose`, which 9P does not tell.
+    /// Declares that the guest mounts with `cache=mmap` or `cache=loose`, which the server cannot
+    /// learn from 9P.
     ///
     /// Linux 6.12 then caches all appends and serializes them. Otherwise a file opened as `a+`
     /// bypasses the cache, and loses appends if another descriptor uses the cache. The setting

@@ -34,7 +34,7 @@ impl Folder {
         Ok(())
     }
 
-    /// From now on, writes to the fid go to the value, which is set by the clunk.
+    /// Handles `Txattrcreate`. Later writes to the fid collect the value, and `Tclunk` sets it.
     pub(super) fn xattrcreate(&mut self, fields: &mut Fields<'_>) -> Result<(), Errno> {
         let (number, name) = (fields.u32()?, fields.string()?);
         let (length, flags) = (fields.u64()?, fields.u32()?);
@@ -83,7 +83,7 @@ impl NewAttribute {
         })
     }
 
-    /// Values must be written in order.
+    /// Appends to the value of a new attribute. It must be written in order.
     pub(super) fn write(&mut self, data: &[u8], offset: u64) -> Result<usize, Errno> {
         if offset != self.value.len() as u64 || self.value.len() + data.len() > self.length {
             return Err(Errno::INVAL);

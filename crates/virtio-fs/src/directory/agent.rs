@@ -13,7 +13,8 @@ use crate::Request;
 
 const PREFIX: &[u8] = b"system.virtio-fs.";
 const REFRESH_INTERVAL_NS: u64 = 900_000_000;
-/// For refreshes and for lock waiters. An answer then has less than 1 KiB.
+/// The maximum number of refreshes, and of lock waiters, in one answer to the agent. This keeps an
+/// answer below 1 KiB.
 const LINES_MAX: usize = 8;
 const NO_TRACEPOINT: &str = "flock of a shared directory does not exclude the host on this kernel: \
     it needs Linux 5.6 with CONFIG_PERF_EVENTS and CONFIG_EVENT_TRACING";
@@ -26,7 +27,7 @@ pub(super) struct Agent {
     pub(super) has_timed_out: bool,
     /// The thread that has looked up an alias, and the node that it is about to open.
     pub(super) opening: Option<(u32, u64)>,
-    /// By request ID.
+    /// The postponed requests that wait for the agent, by request ID.
     pub(super) waits: FxHashMap<u64, Wait>,
     /// When open files were last compared with the host's.
     compared_at: u64,
@@ -70,7 +71,8 @@ impl Directory {
         Ok(String::new())
     }
 
-    /// A line for each alias to open, and for each lock waiter to check for signals.
+    /// Returns the agent's work: a line for each alias to open, and for each lock waiter to check
+    /// for signals.
     fn work(&mut self) -> String {
         if self.now.abs_diff(self.agent.compared_at) > REFRESH_INTERVAL_NS {
             self.agent.compared_at = self.now;

@@ -13,7 +13,8 @@ use super::wire::{Fields, put};
 use super::{Activity, Directory};
 use crate::Request;
 
-/// Linux sets it for `read` and `lseek`, but not for `fstat`.
+/// The flag for a GETATTR with a file handle. Linux sets it for `read` and `lseek`, but not for
+/// `fstat`.
 const GETATTR_FH: u64 = 1 << 0;
 
 // `FATTR_*`.
@@ -28,7 +29,7 @@ const ATIME_NOW: u64 = 1 << 7;
 const MTIME_NOW: u64 = 1 << 8;
 const KILL_SUIDGID: u64 = 1 << 11;
 
-/// Programs size their buffers by `st_blksize`, and each write is a request.
+/// The reported `st_blksize`. Programs size their buffers by it, and each write is a request.
 const WRITE_BLOCK_SIZE: u32 = 32 << 10;
 
 impl Directory {
@@ -55,7 +56,8 @@ impl Directory {
             }
         } else if let Some(handle) = read_handle(request).filter(|_| seconds == 0) {
             self.note_activity(request.pid, Activity::Reading(handle));
-            // Linux drops its pages exactly if the mtime is new. No program sees this one.
+            // Linux drops its pages if and only if the mtime has changed. No program sees the mtime
+            // in this reply.
             let is_valid = self.revalidate(id, &status)?;
             let mtime = &mut status.stx_mtime;
             match self.nodes.get(id)?.reported {
@@ -119,8 +121,8 @@ impl Directory {
         Ok(())
     }
 
-    /// The guest sees one file system, so inode numbers from different host file systems must not
-    /// collide.
+    /// Returns the bits that distinguish a host file system in inode numbers. The guest sees one
+    /// file system, so inode numbers from different host file systems must not collide.
     pub(super) fn device_bits(&mut self, device: u64) -> u64 {
         let known = self.devices.iter().position(|&known| known == device);
         let number = known.unwrap_or_else(|| {
@@ -196,7 +198,7 @@ impl Directory {
     }
 }
 
-/// The handle that a GETATTR is about to read.
+/// Returns the handle in a GETATTR, which Linux sends before it reads from that handle.
 pub(super) fn read_handle(request: Request<'_>) -> Option<u64> {
     let mut fields = Fields(request.arguments);
     let (flags, handle) = (fields.u64().ok()?, fields.u64().ok()?);

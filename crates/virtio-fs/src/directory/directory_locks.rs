@@ -10,7 +10,7 @@ use crate::Request;
 
 /// `_IO('v', 0xf0)`, with the operation of `flock` as its argument.
 const IOCTL_FLOCK: u32 = 0x76f0;
-/// In that argument: the program already believes that it has the lock.
+/// A flag in the ioctl's argument: the program already believes that it has the lock.
 const LATE: u64 = 1 << 8;
 const LOCK_SH: u64 = 1;
 const LOCK_EX: u64 = 2;
@@ -54,7 +54,8 @@ impl Directory {
         result.map(|()| put(reply, &[], &[0; 4]))
     }
 
-    /// Call when the guest uses the directory: a shutdown kills the agent too, but harmlessly.
+    /// Warns if the agent was killed. Call this only when the guest uses the directory, because a
+    /// shutdown also kills the agent, harmlessly.
     pub(super) fn warn_if_agent_is_killed(&mut self) {
         if self.guest.state().is_agent_killed {
             self.warnings.insert(KILLED);

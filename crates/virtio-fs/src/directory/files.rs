@@ -20,13 +20,13 @@ use super::wire::{Fields, put};
 use super::{Activity, Directory};
 use crate::Request;
 
-/// Linux sets it only for reads that bypass its cache.
+/// A flag of READ that Linux sets only for reads that bypass its cache.
 const READ_LOCKOWNER: u32 = 1 << 1;
-/// The data are dirty pages of a mapping, and no program waits for the result.
+/// A flag of WRITE: the data are dirty pages of a mapping, and no program waits for the result.
 const WRITE_CACHE: u32 = 1 << 0;
 const WRITE_KILL_SUIDGID: u32 = 1 << 2;
 const FSYNC_FDATASYNC: u32 = 1 << 0;
-/// Bounds the time for which a copy stops the guest.
+/// The maximum length of one copy, which bounds the time for which it stalls the guest.
 const COPY_MAX: u64 = 64 << 20;
 
 impl Directory {
@@ -135,9 +135,9 @@ impl Directory {
         Ok(())
     }
 
-    /// Appends data that has passed the guest's cache. Linux sends the part in an incomplete first
-    /// page separately, and does not say whether more follows. Bypassing the cache would avoid
-    /// that, but makes `mmap` fail.
+    /// Appends data that has passed through the guest's cache. Linux sends the part in an
+    /// incomplete first page separately, and does not say whether more follows. Bypassing the cache
+    /// would avoid that, but makes `mmap` fail.
     fn append_through(
         &mut self,
         pid: u32,

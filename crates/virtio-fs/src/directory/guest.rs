@@ -32,7 +32,7 @@ pub(super) struct GuestState {
     pub(super) grants: u64,
     pub(super) files: FxHashMap<NodeKey, OpenFile>,
     pub(super) watches: Watches,
-    /// A process of the agent that forwards directory locks has ended.
+    /// Whether an agent process that forwards directory locks has exited.
     pub(super) is_agent_killed: bool,
 }
 

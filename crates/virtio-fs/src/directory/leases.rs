@@ -12,26 +12,30 @@ use super::lookup::{Caching, Static};
 use super::nodes::{Identity, Name, ROOT};
 use super::{Activity, Directory, POSTPONE};
 
-/// A timeout of 1 ns lasts up to two ticks, of at most 10 ms each.
+/// The term of a lease. In the guest, a timeout of 1 ns lasts up to two ticks, of at most 10 ms
+/// each.
 const TERM_NS: u64 = 30_000_000;
-/// The timeout begins when the thread handles the reply, which only its next request proves.
+/// The term of an unconfirmed lease. The guest's timeout begins when the thread handles the reply,
+/// which only its next request proves.
 const UNCONFIRMED_NS: u64 = 1_000_000_000;
-/// The guest's jiffies stand still while the host stops the vCPU that counts them, and another one
-/// takes over only after five ticks of its own. So a pause between requests counts as about a tick.
+/// The most that the lease clock advances between two requests. The guest's jiffies stand still
+/// while the host stops the vCPU that counts them, and another one takes over only after five ticks
+/// of its own. So a pause between requests counts as about a tick.
 const STEP_MAX_NS: u64 = 5_000_000;
-/// Each lease costs a `statx` in its parent's GETATTR, so a walk that visits each directory once
-/// gets none.
+/// The number of lookups after which a name is leased. Each lease costs a `statx` in its parent's
+/// GETATTR, so a walk that visits each directory once gets none.
 const LOOKUPS_MIN: u8 = 4;
 const SIBLINGS_MAX: usize = 16;
 const DIRECTORIES_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Leases {
-    /// The clock of all terms.
+    /// The clock against which leases expire.
     now: u64,
     by_parent: FxHashMap<u64, Vec<Lease>>,
     lookups: FxHashMap<Identity, u8>,
-    /// Parents in which the host has changed a leased name. They stop the guest only once.
+    /// Parents in which the host has changed a leased name. They get no new leases, so each stalls
+    /// the guest only once.
     contended: FxHashSet<u64>,
 }
 
@@ -40,7 +44,7 @@ struct Lease {
     node: u64,
     name: Box<[u8]>,
     identity: Identity,
-    /// The latest grant or confirmation.
+    /// The time of the latest grant or confirmation.
     since: u64,
     unconfirmed: u32,
 }
@@ -97,7 +101,8 @@ impl Leases {
         }
     }
 
-    /// Follows the guest's own rename or removal, which it also applies to its cache.
+    /// Updates a lease after the guest's own rename or removal, which the guest also applies to its
+    /// cache.
     pub(super) fn rename(&mut self, node: u64, old: Name<'_>, new: Option<Name<'_>>) {
         if let (Some(mut lease), Some(new)) = (self.take(old, node), new) {
             lease.name = new.1.into();
@@ -177,7 +182,7 @@ impl Directory {
         Err(POSTPONE)
     }
 
-    /// The term of a restored lease begins with its first check.
+    /// Restores saved leases. The term of each begins with its first check.
     pub(super) fn restore_leases(&mut self, saved: &[LeaseState]) {
         for (parent, name, node) in saved.iter().cloned() {
             if let Some(known) = self.nodes.peek(node) {

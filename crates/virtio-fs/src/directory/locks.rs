@@ -15,24 +15,26 @@ use super::{Directory, POSTPONE};
 use crate::Request;
 
 const LK_FLOCK: u32 = 1 << 0;
-/// By the values of `F_RDLCK`, `F_WRLCK` and `F_UNLCK`.
+/// The lock kinds, indexed by the values of `F_RDLCK`, `F_WRLCK` and `F_UNLCK`.
 const KINDS: [LockKind; 3] = [LockKind::Shared, LockKind::Exclusive, LockKind::Unlocked];
-/// Leaves room in the queue for the request that releases the lock.
+/// The maximum number of lock waiters. It leaves room in the queue for the request that releases
+/// the lock.
 const WAITERS_MAX: usize = 768;
 /// The longest cycle of waiting owners that is detected, as in Linux.
 const DEADLOCK_LENGTH_MAX: usize = 10;
-/// Repetitions of a request, about 3 s, after which the user learns what it waits for.
+/// The number of retries of a blocked request, about 3 s, after which the user is told what it
+/// waits for.
 const POLLS_BEFORE_WARNING: u32 = 600;
-/// The files through which `SQLite` and LMDB share memory. Their locks let several processes use
-/// the mapping at once, which works only within one kernel, so a guest reserves the whole file. The
-/// name must decide, because the locks are taken before the first page fault.
+/// The suffixes of the files through which `SQLite` and LMDB share memory. Their locks let several
+/// processes use the mapping at once, which works only within one kernel, so a guest reserves the
+/// whole file. The name must decide, because the locks are taken before the first page fault.
 const SHARED_MEMORY_SUFFIXES: [&[u8]; 3] = [b"-shm", b"lock.mdb", b".mdb-lock"];
-/// `SQLite`'s "Database File Format", section "The Lock-Byte Page".
+/// The bytes that `SQLite` locks. See its "Database File Format", section "The Lock-Byte Page".
 const SQLITE_LOCK_BYTES: Range<u64> = 0x4000_0000..0x4000_0200;
 
 #[derive(Debug, Default)]
 pub(super) struct Locks {
-    /// By node ID.
+    /// The locks of each file, by node ID.
     pub(super) files: FxHashMap<u64, FileLocks>,
 
     blocked: BTreeMap<LockWaiter, Blocked>,
@@ -106,7 +108,7 @@ impl LockWaiters {
         }
     }
 
-    /// Whether each waiter is interrupted.
+    /// Locks the map that records whether each waiter was interrupted.
     fn interrupted(&self) -> MutexGuard<'_, BTreeMap<LockWaiter, bool>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -130,7 +132,7 @@ impl Directory {
             .map(|blocked| blocked.node)
     }
 
-    /// GETLK, SETLK and SETLKW.
+    /// Handles GETLK, SETLK and SETLKW.
     pub(super) fn lock(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let waiter = LockWaiter {
             pid: request.pid,
@@ -221,7 +223,7 @@ impl Directory {
             })
     }
 
-    /// A lock may protect any file, so all cached pages are outdated.
+    /// Invalidates all cached pages after a lock was granted, because a lock may protect any file.
     fn after_grant(&mut self, unique: u64, lock: &Lock) -> Result<()> {
         self.guest.state().grants += 1;
         self.await_agent(unique, Barrier::Acquire, scope_of(lock))
@@ -252,7 +254,7 @@ impl Directory {
         }
     }
 
-    /// Closing any descriptor of a file releases the process's record locks on it.
+    /// Handles FLUSH. Closing any descriptor of a file releases the process's record locks on it.
     pub(super) fn flush(&mut self, request: Request<'_>) -> Result<()> {
         let mut fields = Fields(request.arguments);
         let (_, owner) = (fields.bytes(16)?, fields.u64()?);
@@ -302,7 +304,8 @@ impl Directory {
     }
 }
 
-/// `SQLite` changes a database only with `write`, so its transactions need not wait for the agent.
+/// Returns the files that a lock's barrier covers. `SQLite` changes a database only with `write`,
+/// so its transactions need not wait for the agent.
 fn scope_of(lock: &Lock) -> Scope {
     match SQLITE_LOCK_BYTES.contains(&lock.start) && SQLITE_LOCK_BYTES.contains(&lock.end) {
         true => Scope::Transaction,

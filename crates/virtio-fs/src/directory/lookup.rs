@@ -23,16 +23,17 @@ pub(super) const STATIC_SECONDS: u64 = 5;
 const UNLIMITED_SECONDS: u64 = 1 << 30;
 /// Guests mount their own files on these names, which must not expire: see [`Caching::MountPoint`].
 const COVERED_FILES: [&[u8]; 2] = [b"hosts", b"resolv.conf"];
-/// Smaller executable files are mostly scripts.
+/// The minimum size of a file that counts as a program. Smaller executable files are mostly
+/// scripts.
 const PROGRAM_SIZE_MIN: u64 = 8 << 10;
 
 /// The part of a shared directory that is assumed not to change.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Static {
     Nothing,
-    /// These entries of the root.
+    /// These entries of the root, and everything below them.
     Trees(Vec<Box<[u8]>>),
-    /// Files are even opened without a request.
+    /// The whole directory. Files are then even opened without a request.
     Everything,
 }
 
@@ -40,15 +41,17 @@ pub(super) enum Static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(super) enum Caching {
-    /// Nothing, except for a [leased](super::leases) name. Linux then drops the inode and its pages
-    /// with the last reference.
+    /// Nothing is cached, except for a [leased](super::leases) name. Linux then drops the inode and
+    /// its pages with the last reference.
     Never,
-    /// The name, for one timer tick, so that the pages of a program or library stay. The server
-    /// checks the name itself whenever the guest has used it: see `Activity::Searching`.
+    /// The name is cached for one timer tick, so that the pages of a program or library stay
+    /// cached. The server checks the name itself whenever the guest has used it: see
+    /// `Activity::Searching`.
     Program,
-    /// The name: Linux would drop the mounts on an expired one that the host has replaced.
+    /// The name is cached, because Linux would drop the mounts on an expired name that the host has
+    /// replaced.
     MountPoint,
-    /// The name, the attributes, and a directory's entries.
+    /// The name, the attributes, and a directory's entries are all cached.
     Static,
 }
 
@@ -102,7 +105,8 @@ impl Directory {
         }
     }
 
-    /// Locks do not refresh a program's pages, so data with an execute bit must not count as one.
+    /// Whether a file is an ELF program. Locks do not refresh a program's pages, so an execute bit
+    /// alone must not make a data file count as one.
     fn is_elf(&self, file: &File, status: &Statx) -> bool {
         let open = |flags| self.nodes.export.reopen(file, flags | OFlags::NONBLOCK);
         let mut magic = [0; 4];
@@ -188,7 +192,8 @@ impl Directory {
         self.put_attributes(id, status, reply)
     }
 
-    /// A directory's handle only identifies its lock: each READDIR carries its offset.
+    /// Handles OPENDIR. A directory's handle only identifies its lock: each READDIR carries its
+    /// offset.
     pub(super) fn open_directory(&mut self, id: u64, reply: &mut Vec<u8>) -> Result<()> {
         self.nodes.readable(id, FileType::Directory)?;
         if self.static_part == Static::Everything {

@@ -13,7 +13,7 @@ use super::wire::{self, Fields};
 use crate::Request;
 
 impl Directory {
-    /// MKDIR, MKNOD and SYMLINK.
+    /// Handles MKDIR, MKNOD and SYMLINK.
     pub(super) fn make(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let (mut fields, directory) = (
             Fields(request.arguments),
@@ -138,7 +138,8 @@ impl Directory {
         let node = self.nodes.get(id)?;
         node.remove_name(name);
         self.leases.rename(id, name, None);
-        // NFS only renames a file that is held, and then its directory cannot be removed.
+        // NFS renames an unlinked file that is still open (silly rename), and then its directory
+        // cannot be removed.
         let is_renamed = |path: std::path::PathBuf| {
             path.file_name()
                 .is_some_and(|name| name.as_encoded_bytes().starts_with(b".nfs"))

@@ -18,15 +18,18 @@ use super::page_cache::{PageCache, Version, version};
 /// `FUSE_ROOT_ID`.
 pub(super) const ROOT: u64 = 1;
 pub(super) const NODES_MAX: usize = 1 << 22;
-/// Names per node. If none of them is left, `ESTALE` makes Linux look its own name up again.
+/// The maximum number of names recorded per node. If none of them is valid any more, `ESTALE` makes
+/// Linux repeat its lookup.
 const NAMES_MAX: usize = 8;
 const HELD_MAX: u64 = 4096;
-/// Renames on the host can make the recorded parents form a cycle.
+/// The maximum number of ancestors to follow. Renames on the host can make the recorded parents
+/// form a cycle.
 const DEPTH_MAX: usize = 1 << 16;
 
 /// A parent's node ID, and a name in that directory.
 pub(super) type Name<'a> = (u64, &'a [u8]);
-/// Mount, device and inode. Linux does not allow one node for two bind mounts of a directory.
+/// Identifies a host file by mount, device and inode. Linux does not allow one node for two bind
+/// mounts of a directory.
 pub(super) type Identity = (u64, u64, u64);
 
 #[derive(Debug)]
@@ -34,33 +37,34 @@ pub(super) struct Nodes {
     pub(super) export: Export,
     known: FxHashMap<u64, Node>,
     by_identity: FxHashMap<Identity, u64>,
-    /// Some file systems report no links for any directory.
+    /// Whether link counts of directories are meaningful. Some file systems always report 0.
     counts_links: bool,
     /// The latest node ID; IDs are never reused.
     pub(super) latest: u64,
     held: FxHashMap<u64, Held>,
     uses: u64,
-    /// `RLIMIT_NOFILE`.
+    /// The descriptor limit, `RLIMIT_NOFILE`.
     pub(super) descriptors_max: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Node {
-    /// Newest first. A directory has at most one.
+    /// The node's parents and names, newest first. A directory has at most one.
     pub(super) names: Vec<(u64, Box<[u8]>)>,
-    /// `None` after a restore, until the file is found.
+    /// The host file's identity, or `None` after a restore until the file is found.
     identity: Option<Identity>,
     /// Lookups that the guest has not forgotten.
     pub(super) lookups: u64,
     pub(super) kind: FileType,
     pub(super) caching: Caching,
-    /// How often the guest has the file open, and how often for both reading and writing.
+    /// The number of the guest's open handles of this file, and the number of those that are open
+    /// for both reading and writing.
     pub(super) opens: usize,
     pub(super) read_write_opens: usize,
     pub(super) write_only_opens: usize,
-    /// The descriptors of those open files that have one at present.
+    /// The host descriptors of those handles that currently have one.
     pub(super) open: Vec<Arc<File>>,
-    /// The version in the guest's inode.
+    /// The size and mtime that were last reported to the guest.
     pub(super) reported: Option<Version>,
     pub(super) pages: PageCache,
 }
@@ -140,7 +144,8 @@ impl Nodes {
         self.held.clear();
     }
 
-    /// The guest's static names never expire, so only the server can notice a replaced directory.
+    /// Closes the descriptors of static directories. The guest's static names never expire, so only
+    /// the server can notice a replaced directory.
     pub(super) fn close_static_directories(&mut self) {
         self.held.retain(|id, _| {
             let node = &self.known[id];
@@ -194,8 +199,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Tells a node's file from a new one that has reused its inode number. The time of creation
-    /// cannot decide that, because overlayfs changes it on the first write.
+    /// Distinguishes a node's file from a new one that has reused its inode number. The time of
+    /// creation cannot decide that, because overlayfs changes it on the first write.
     fn is_same_file(&mut self, id: u64, name: Name<'_>, status: &Statx) -> bool {
         let Ok(node) = self.get(id) else {
             return false;
@@ -396,8 +401,8 @@ impl Nodes {
         );
     }
 
-    /// Nodes without a name cannot be found again, so they go last. Of these the newest go first:
-    /// for most, the guest's FORGET is already in the queue.
+    /// Closes half of the held descriptors. Nodes without a name cannot be found again, so they go
+    /// last. Of these the newest go first: for most, the guest's FORGET is already in the queue.
     fn close_half(&mut self) {
         let order = |(&id, held): (&u64, &Held)| match &self.known[&id] {
             node if !node.names.is_empty() => Some((held.last_use, id)),

@@ -24,9 +24,10 @@ pub(super) const FOPEN_KEEP_CACHE: u64 = 1 << 1;
 pub(super) const FOPEN_CACHE_DIR: u64 = 1 << 3;
 const FOPEN_NOFLUSH: u64 = 1 << 5;
 const HANDLES_MAX: usize = 1 << 20;
-/// So many open files keep their descriptors even if others have used up this process's.
+/// The number of open files that keep their descriptors even if the process is short of them.
 const DESCRIPTORS_MIN: usize = 8;
-/// Linux pins a reader's whole buffer, which costs more than caching a small file.
+/// The minimum file size for reading without the cache. Linux pins a reader's whole buffer, which
+/// costs more than caching a small file.
 const STREAM_SIZE_MIN: u64 = 1 << 20;
 const CAPABILITIES: &[u8] = b"security.capability";
 
@@ -46,7 +47,7 @@ pub(super) struct Handles {
 pub(super) struct Handle {
     pub(super) node: u64,
     pub(super) purpose: Purpose,
-    /// `read` and `write` bypass the guest's cache: see [`Directory::is_stream`].
+    /// Whether `read` and `write` bypass the guest's cache: see [`Directory::is_stream`].
     pub(super) is_stream: bool,
 }
 
@@ -158,7 +159,7 @@ impl Directory {
         }
     }
 
-    /// CREATE and TMPFILE.
+    /// Handles CREATE and TMPFILE.
     pub(super) fn create(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let mut fields = Fields(request.arguments);
         let flags = OFlags::from_bits_retain(fields.u32()?);
@@ -177,7 +178,8 @@ impl Directory {
             mode,
             creator(request, umask),
         ) {
-            // The host was faster. Linux looks the name up again, and checks the permissions.
+            // The host created the file first. Linux looks the name up again, and checks the
+            // permissions.
             Err(Errno::EXIST) if !flags.contains(OFlags::EXCL) => Err(Errno::STALE),
             file => file,
         }?;
@@ -185,7 +187,8 @@ impl Directory {
         self.finish_open(node, purpose, file, reply)
     }
 
-    /// Linux does this only for the writes that go through its cache.
+    /// Removes a file's capabilities attribute. Linux does this itself only for writes that go
+    /// through its cache.
     pub(super) fn remove_capabilities(&self, file: &File) -> Result<()> {
         match self.nodes.export.xattr(file, CAPABILITIES) {
             Ok(_) => self.nodes.export.remove_xattr(file, CAPABILITIES),
@@ -193,9 +196,9 @@ impl Directory {
         }
     }
 
-    /// Whether a new open file will probably pass over its data once, and not map it. Without the
-    /// cache, each `read` or `write` is one request instead of two or three, and allocates no
-    /// pages. A wrong guess costs only time.
+    /// Whether a new open file will probably be read or written once, sequentially, and not mapped.
+    /// Without the cache, each `read` or `write` is one request instead of two or three, and
+    /// allocates no pages. A wrong guess costs only time.
     fn is_stream(&self, id: u64, purpose: Purpose, size: u64) -> bool {
         let is_data = |node: &&Node| node.caching == Caching::Never;
         let Some(node) = self.nodes.peek(id).filter(is_data) else {

@@ -14,7 +14,7 @@ use twox_hash::XxHash3_64;
 use super::files::read_at;
 
 pub(super) const PAGE: usize = 4096;
-/// Covers 16 GiB of each file.
+/// The maximum number of page hashes per file, which covers 16 GiB.
 const HASHES_MAX: usize = 1 << 22;
 
 /// A file's size and modification time, by which Linux detects new content.
@@ -37,19 +37,20 @@ pub(super) fn current_stamp(file: &File) -> Option<Stamp> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(super) struct PageCache {
-    /// The file and the count of granted locks when the guest last dropped its pages.
+    /// The file's stamp and the number of granted locks when the guest last dropped its pages.
     validated: Option<(Stamp, u64)>,
-    /// The file then, with the guest's own changes since.
+    /// The stamp that the file should have: the validated one, updated for the guest's own changes.
     pub(super) expected: Option<Stamp>,
     pub(super) has_pages: bool,
     /// The end of the pages that were read since the last refresh.
     pub(super) read_end: u64,
-    /// FUSE does not report `mmap`, but page faults and write-back show it.
+    /// Whether the guest has mapped the file. FUSE does not report `mmap`, but page faults and
+    /// write-back show it.
     pub(super) is_mapped: bool,
     /// An mtime that the guest has set, and that the write-back of older stores must keep.
     pub(super) explicit_mtime: Option<Time>,
-    /// By offset, the content that each page had on the host when the guest got it. Only kept while
-    /// the file can be mapped for writing.
+    /// The hash of each page's content on the host when the guest read it, by offset. Only kept
+    /// while the file can be mapped for writing.
     hashes: BTreeMap<u64, u64>,
 }
 
@@ -66,7 +67,7 @@ impl PageCache {
         is_valid
     }
 
-    /// Notes that the guest has read `data` into pages. `is_last` if the file ends there.
+    /// Notes that the guest has read `data` into pages. Set `is_last` if the file ends there.
     pub(super) fn note_read(&mut self, offset: u64, data: &[u8], is_last: bool) {
         for (page, start, piece) in pieces(offset, data) {
             if start == 0 && (is_last || piece.len() == PAGE) {
@@ -121,7 +122,8 @@ impl PageCache {
         self.has_pages && self.hashes.range(page..).next().is_some()
     }
 
-    /// Writes dirty pages. Returns false if one has changes which the guest has not seen.
+    /// Writes dirty pages. Returns false if the host has changed one of them since the guest read
+    /// it.
     ///
     /// The host has no atomic compare-and-write. So only the bytes that the guest has changed are
     /// written, and another side's write after the check stays, as with a local mapping.
@@ -203,7 +205,8 @@ fn read_page(file: &File, offset: u64) -> Result<Vec<u8>> {
     Ok(page)
 }
 
-/// Pads with zeros, so that extending a file does not change the hash of its last page.
+/// Hashes a page, padded with zeros, so that extending a file does not change the hash of its last
+/// page.
 fn hash(content: &[u8]) -> u64 {
     let mut page = [0; PAGE];
     page[..content.len()].copy_from_slice(content);

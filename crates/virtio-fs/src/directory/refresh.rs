@@ -16,15 +16,17 @@ use super::page_cache::{Stamp, current_stamp};
 use super::wire::put;
 use super::{Directory, Guest, POSTPONE};
 
-/// With a node ID and a count, this names an outdated file in the root directory.
+/// The prefix of an alias: a hidden name in the root directory for an outdated file. A node ID and
+/// a count follow it.
 const ALIAS_PREFIX: &str = ".virtio-fs-outdated-";
-/// Repetitions of a request, about 30 s, after which the agent counts as dead.
+/// The number of retries of a postponed request, about 30 s, after which the agent counts as dead.
 const POLLS_MAX: u32 = 6000;
 const WAITS_MAX: usize = 2048;
 const NO_AGENT: &str = "this guest has no agent, so its locks do not cover its mapped files: \
     map them only while holding the lock";
 
-/// What a lock in any of the guest's directories must know of a file that could be mapped.
+/// The state of a file that could be mapped. It is shared, because a lock in any of the guest's
+/// directories may have to refresh the file.
 #[derive(Debug, Default)]
 pub(super) struct OpenFile {
     file: Weak<File>,
@@ -34,9 +36,9 @@ pub(super) struct OpenFile {
     is_writable: bool,
     is_program: bool,
     is_reserved: bool,
-    /// A database or journal, which `SQLite` changes only with `write`.
+    /// Whether the file is a database or journal, which `SQLite` changes only with `write`.
     pub(super) is_sqlite: bool,
-    /// Counts of refreshes.
+    /// The numbers of refreshes that were requested, started and finished.
     wanted: u64,
     started: u64,
     finished: u64,
@@ -60,7 +62,8 @@ impl OpenFile {
         file.is_some_and(|file| has_changed(&file, self.expected, self.has_pages))
     }
 
-    /// The refresh after which `barrier` holds, unless it holds already.
+    /// Requests a refresh, unless `barrier` already holds. Returns the refresh count after which it
+    /// holds.
     fn request_refresh(&mut self, barrier: Barrier, scope: Scope) -> Option<u64> {
         let is_exempt = scope == Scope::Transaction && self.is_sqlite && !self.is_mapped;
         let may_be_mapped = self.has_pages && !is_exempt;
@@ -115,9 +118,10 @@ pub(super) enum Barrier {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     File(u64),
-    /// All with cached pages, because mapping those causes no request.
+    /// All files with cached pages, because mapping those causes no request.
     CachedFiles,
-    /// The same, except for `SQLite`'s files that are neither known to be mapped nor outdated.
+    /// Like `CachedFiles`, except for `SQLite`'s files that are neither known to be mapped nor
+    /// outdated.
     Transaction,
 }
 
@@ -170,7 +174,7 @@ impl Directory {
         }
     }
 
-    /// Shows the node's state to all of the guest's servers.
+    /// Publishes the node's state to all of the guest's servers.
     pub(super) fn publish(&self, id: u64) {
         let node = self.nodes.peek(id);
         let Some(node) = node.filter(|node| node.kind.is_file() && node.caching != Caching::Static)
@@ -291,7 +295,7 @@ impl Directory {
         Err(POSTPONE)
     }
 
-    /// Runs a change that the guest also applies to its pages, which so need no refresh.
+    /// Runs a change that the guest also applies to its pages, so that they need no refresh.
     pub(super) fn own_change(
         &mut self,
         id: u64,
@@ -317,7 +321,8 @@ fn is_outdated(node: &Node) -> bool {
     file.is_some_and(|file| has_changed(file, node.pages.expected, node.pages.has_pages))
 }
 
-/// Even without pages the guest caches the size, at which `splice` and page faults stop.
+/// Whether the host has changed the file. Even without pages the guest caches the size, at which
+/// `splice` and page faults stop.
 fn has_changed(file: &File, expected: Option<Stamp>, has_pages: bool) -> bool {
     match (current_stamp(file), expected) {
         (current, _) if has_pages => current != expected,

@@ -17,7 +17,7 @@ use super::page_cache::{PageCache, Version, version};
 
 /// The total size of the deleted files that a state can hold.
 const DELETED_MAX: u64 = 64 << 20;
-/// Leaves room to count on.
+/// The maximum value of a restored counter, which leaves room to increment it without overflow.
 const COUNT_MAX: u64 = 1 << 62;
 
 /// The saved state of a [`Directory`]; untrusted until [`Directory::restore`] accepts it.
@@ -52,7 +52,7 @@ struct NodeState {
     reported: Option<Version>,
     pages: PageCache,
     content: Option<Vec<u8>>,
-    /// Only for an open file with a name.
+    /// Set only for an open file that has a name.
     fingerprint: Option<Fingerprint>,
     locks: Vec<Lock>,
     is_reserved: bool,
@@ -62,7 +62,7 @@ struct NodeState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 struct Fingerprint {
-    /// With the time of creation, because inode numbers are reused.
+    /// The inode number with the time of creation, because inode numbers are reused.
     inode: (u64, host::Time),
     version: Version,
 }

@@ -3,7 +3,7 @@
 //! inotify watches each directory before the guest may cache anything in it. After a change, no
 //! server of the guest replies until the outdated entries are gone: those of static trees expire,
 //! and the agent drops an overlay's by remounting it. A static directory that has changed is not
-//! cached again, so that it stops the guest only once.
+//! cached again, so that it stalls the guest only once.
 
 use std::fs::File;
 use std::mem::MaybeUninit;
@@ -22,13 +22,16 @@ use super::wire::{self, Fields};
 use super::{Directory, Guest, POSTPONE};
 use crate::Request;
 
-/// The guest's timeout begins only when it has processed the reply.
+/// How long to wait for a cached entry to expire. The guest's timeout begins only when it has
+/// processed the reply.
 const EXPIRY_NS: u64 = STATIC_SECONDS * 1_000_000_000 + 250_000_000;
 const REMOUNT_TIMEOUT_NS: u64 = 30_000_000_000;
-/// All of the user's processes share `fs.inotify.max_user_watches`.
+/// The maximum number of watches for static trees. All of the user's processes share
+/// `fs.inotify.max_user_watches`.
 const STATIC_WATCHES_MAX: usize = 4096;
 const NODES_MAX: usize = 1 << 16;
-/// A directory with more is watched for all names.
+/// The maximum number of names tracked per directory. A directory with more is watched for all
+/// names.
 const NAMES_MAX: usize = 1024;
 const UNWATCHED: &str = "the host's new files may appear late in the overlay: raise the limits in \
     /proc/sys/fs/inotify, or share the directory if it is on a network file system";
@@ -55,26 +58,28 @@ pub(super) struct Watches {
     by_descriptor: FxHashMap<i32, Watch>,
     /// When the last outdated entry of a static tree expires.
     expiry: u64,
-    /// How often the host has changed a static tree.
+    /// The number of times that the host has changed a static tree.
     pub(super) static_changes: u64,
     pub(super) has_overlay: bool,
-    /// How often the overlay has become outdated, and that count at its last remount.
+    /// The number of times that the overlay has become outdated, and that count at its last
+    /// remount.
     generation: u64,
     remounted: u64,
     remount_deadline: Option<u64>,
-    /// A remount skips entries that are in use, so another is due. No reply waits for it.
+    /// Whether another remount is due, because a remount skips entries that are in use. No reply
+    /// waits for it.
     pub(super) repeats_remount: bool,
-    /// A directory that may be in the overlay could not be watched.
+    /// Whether a directory that may be in the overlay could not be watched.
     is_incomplete: bool,
 }
 
 #[derive(Debug, Default)]
 struct Watch {
-    /// Those that the guest has looked up.
+    /// The names in the directory that the guest has looked up.
     names: FxHashSet<Box<[u8]>>,
-    /// In a static tree: when all that the guest has cached expires.
+    /// In a static tree, the time by which everything that the guest has cached expires.
     expiry: Option<u64>,
-    /// The guest caches the directory's own attributes and listing.
+    /// Whether the guest caches the directory's own attributes and listing.
     is_listed: bool,
     has_changed: bool,
 }
@@ -140,7 +145,7 @@ impl Watches {
                 self.static_changes += 1;
             }
             None => {
-                // Otherwise a directory that keeps changing would stop the guest for good.
+                // Otherwise a directory that keeps changing would stall the guest forever.
                 if watch.names.len() == NAMES_MAX {
                     watch.names.clear();
                 }

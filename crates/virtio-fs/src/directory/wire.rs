@@ -116,8 +116,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Appends 64-bit fields and then 32-bit ones, the order in each structure. A value that is too
-/// large for 32 bits becomes the largest.
+/// Appends 64-bit fields and then 32-bit ones, which is the order in every FUSE structure. Values
+/// that do not fit in 32 bits saturate.
 pub(super) fn put(reply: &mut Vec<u8>, wide: &[u64], narrow: &[u64]) {
     for field in wide {
         reply.extend_from_slice(&field.to_le_bytes());

@@ -1,8 +1,9 @@
-//! Memory for the tests, and the call that each of them makes.
+//! Test memory, and helpers that execute one instruction.
 
 use x86_emulate::{Emulator, Error, Memory, MemoryError, Progress, Registers, State};
 
-/// Two pages at 0x1000; all else is absent. It has an error of its own at [`BROKEN`].
+/// Two pages at 0x1000. All other addresses are unmapped, and an access at [`BROKEN`] fails with a
+/// VMM error.
 #[derive(Clone)]
 pub(crate) struct TwoPages(pub(crate) Vec<u8>);
 
@@ -14,7 +15,7 @@ pub(crate) const BROKEN: u64 = 0xbad0_0000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Broken;
 
-/// The place of an address in [`TwoPages`].
+/// Returns the offset of an address in [`TwoPages`].
 fn offset(at: u64) -> usize {
     usize::try_from(at - START).expect("it lies there")
 }

@@ -12,38 +12,42 @@ use crate::host::{Response, Shared};
 use crate::replica::{Batch, Execute, Failure, Replicated, Results};
 use crate::shared_log::Removal;
 
-/// The time between digests is at least this many times as long as one takes.
+/// The minimum interval between digests, as a multiple of the time that one digest takes.
 const INTERVAL_PER_DIGEST: Time = 20;
 /// After a batch of this size, a follower is catching up, and does not wait for more entries.
 const LARGE_BATCH_BYTES: u64 = 256 << 10;
-/// The delay between rebuilds doubles this often.
+/// The maximum number of times that the delay between rebuilds doubles.
 const BACKOFF_STEPS: u32 = 6;
 
 #[derive(Default)]
 pub(super) struct Applier {
-    /// `None` during a batch.
+    /// The replica, or `None` while a job uses it to apply a batch.
     pub(super) replica: Option<Box<dyn Execute>>,
     pub(super) state: Replicated,
     /// The applied index that Raft knows. An engine that has resumed can be ahead of it.
     pub(super) index: Index,
     started_at: Time,
-    /// Until then a follower collects entries, unless a read waits for them.
+    /// The time until which a follower batches entries before applying them, unless a read waits
+    /// for them.
     collect_until: Time,
     is_saving: bool,
-    /// When the state was last hashed for a comparison, and for any purpose.
+    /// When the state was last hashed for comparison with other replicas. `checked_at` is when it
+    /// was last hashed for any purpose.
     compared_at: Option<Time>,
     checked_at: Time,
-    /// The durations of the last two batches with a digest. One may also have had a slow command.
+    /// The durations of the last two batches that took a digest. Two are kept, because one may have
+    /// included a slow command.
     digest_times: [Time; 2],
     /// Whether the running batch has kept requests waiting for the request timeout.
     pub(super) is_stuck: bool,
     /// Whether the state was rebuilt since another replica contradicted it.
     has_rebuilt: bool,
-    /// The last entry that was searched for the group's deletion.
+    /// The index up to which the log was searched for the entry that deletes the group.
     pub(super) scanned: Index,
     pub(super) failure: Option<String>,
     failures: u32,
-    /// Raft gets no input, so that its writes end and a repair can start.
+    /// Whether input is withheld from Raft, so that its pending writes finish and a repair can
+    /// start.
     pub(super) is_draining: bool,
     pub(super) retry_at: Option<Time>,
 }
@@ -72,7 +76,7 @@ impl Group {
         }
     }
 
-    /// Starts a batch if one is due. Otherwise returns when one may be.
+    /// Starts a batch if one is due. Otherwise returns when to check again.
     pub(super) fn start_batch(&mut self, shared: &mut Shared) -> Option<Time> {
         self.applier.replica.as_ref()?;
         if let Some(retry_at) = self.applier.retry_at {
@@ -82,8 +86,9 @@ impl Group {
             self.applier.retry_at = None;
             self.driver.replay();
         }
-        // If the engine has caused the difference, the snapshot and the log still have the truth.
-        // The first batch of a start is no rebuild, because it may resume from that engine.
+        // If the storage engine caused the divergence, the snapshot and the log still hold the
+        // correct state. The first batch after a start does not count as a rebuild, because it may
+        // resume from that engine.
         let is_in_doubt = (self.driver.is_disputed() || self.driver.has_diverged())
             && self.applier.state.applied.index > 0;
         if is_in_doubt && !self.applier.has_rebuilt && self.can_rebuild() {
@@ -226,7 +231,8 @@ impl Group {
         }
     }
 
-    /// Passes the requests, and the leadership, to a replica whose state machine may not hang.
+    /// If the state machine is stuck, hands the pending requests and the leadership to another
+    /// replica.
     pub(super) fn hand_over_if_stuck(&mut self, shared: &Shared) {
         let applier = &mut self.applier;
         if applier.replica.is_some()
@@ -269,7 +275,8 @@ impl Group {
     /// Restarts Raft without a log, so that the leader sends its snapshot.
     fn repair(&mut self, shared: &mut Shared) {
         self.handle_events(shared);
-        // A new Raft takes its hard state for durable, so writes postpone this to the next attempt.
+        // A new Raft instance assumes that its hard state is durable, so postpone the repair while
+        // writes are pending.
         self.applier.is_draining = self.unstored > 0;
         if self.applier.is_draining || self.members().len() < 2 {
             return;
@@ -290,7 +297,8 @@ impl Group {
         self.wake_leader(shared);
     }
 
-    /// Proposes the entries that the group needs itself. Returns when the next digest is due.
+    /// Proposes the group's internal entries, such as digest requests. Returns when the next digest
+    /// is due.
     pub(super) fn propose_maintenance(&mut self, shared: &mut Shared) -> Option<Time> {
         if self.requests.has_internal || !self.is_ready_leader() {
             return None;

@@ -27,8 +27,9 @@ impl Group {
         log.membership_index() <= raft.commit() && !log.membership().is_joint()
     }
 
-    /// Takes the next step from the current membership, so that any leader can continue a change,
-    /// and concurrent changes do not undo each other.
+    /// Performs the next step of a membership change. The step is derived from the current
+    /// membership, so that any leader can continue a change, and concurrent changes do not undo
+    /// each other.
     pub(super) fn attempt_change(
         &mut self,
         shared: &mut Shared,
@@ -117,7 +118,8 @@ impl Group {
         }
     }
 
-    /// Returns what keeps a node from becoming a learner, or from being promoted.
+    /// Returns the reason, if any, that keeps a node from becoming a learner, or from being
+    /// promoted.
     fn prepare_member(
         &mut self,
         shared: &mut Shared,
@@ -156,7 +158,8 @@ impl Group {
             .find(|(id, _)| *id == node)
             .map(|(_, it)| it.matched);
         let Some(matched) = matched else {
-            // The new member gets results, and runs no commands of earlier releases again.
+            // Send the new member a snapshot, so that it does not replay the commands of earlier
+            // releases.
             let has_commands =
                 self.applier.state.last_command.min(request.index) > self.snapshot_index();
             return has_commands.then(|| self.wait_for_snapshot(shared, request));
@@ -197,7 +200,7 @@ impl Group {
         }
     }
 
-    /// A removed member gets no more entries, not even the one that removes it.
+    /// Notifies removed members. They receive no more entries, not even the one that removes them.
     pub(super) fn notify_removed(&mut self, shared: &mut Shared) {
         let followers = &self.quiescence.followers;
         if followers.len() > self.driver.raft().progress().count() && self.is_membership_settled() {
@@ -228,15 +231,17 @@ impl Group {
         }
     }
 
-    /// A sender that lags may not know that this node was added. But then this replica has a later
-    /// entry or a leader, or else nothing that a quorum lacks.
+    /// Removes this replica on notice of its removal at `at`, unless it has a later entry or a
+    /// leader. The sender may lag and not know that this node was added. A replica with neither
+    /// holds nothing that a quorum lacks, so removing it is safe.
     pub(super) fn receive_removal(&mut self, shared: &mut Shared, at: Position) {
         if at >= self.driver.raft().log().last() && self.trusted_leader().is_none() {
             self.remove(shared, Removal::Member);
         }
     }
 
-    /// A failed state machine never reaches the entry that deletes its group.
+    /// Deletes a failed replica if its log has the entry that deletes the group, which its state
+    /// machine would never reach.
     pub(super) fn delete_if_failed(&mut self, shared: &mut Shared) {
         if self.applier.failure.is_none() || self.meta.removal.is_some() {
             return;

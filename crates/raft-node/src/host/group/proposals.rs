@@ -11,10 +11,10 @@ use crate::release::Support;
 use crate::replica::{Commands, EntryKind, Keys};
 use crate::{Error, codec};
 
-/// An entry holds one command, or as many as fit in this size.
+/// The size up to which commands are packed into one entry. A larger command gets its own entry.
 const ENTRY_BYTES: usize = 256 << 10;
 
-/// The entries of the group that is being stepped. All groups share its buffers.
+/// Builds the entries of the group that is being processed. All groups share its buffers.
 #[derive(Default)]
 pub(in crate::host) struct EntryBuilder {
     commands: Commands,
@@ -81,7 +81,7 @@ impl Group {
         Attempt::Running
     }
 
-    /// What keeps the leader from accepting a command.
+    /// Returns the reason why the leader cannot accept a command, if there is one.
     fn obstacle(&self, shared: &Shared, proposal: &Proposal) -> Option<Attempt> {
         let followers = self
             .driver

@@ -1,4 +1,4 @@
-//! Replaces a group's heartbeats by those of the node.
+//! Quiescence: an idle group sends no heartbeats of its own, and relies on those between nodes.
 //!
 //! A follower *trusts* its leader, and runs no election timer, until the link between their nodes
 //! goes down or loses a message, or the leader resigns. A leader runs its timer only while a
@@ -24,16 +24,17 @@ pub(super) struct Quiescence {
     /// Raft's deadline passes during quiescence, so the first tick is postponed to this time.
     tick_after: Time,
     is_quiescent: bool,
-    /// A transfer of leadership needs ticks to time out.
+    /// The time until which Raft is ticked regardless, so that a leadership transfer can time out.
     pub(super) awake_until: Time,
     wants_campaign: bool,
-    /// New commit indexes, which the next entries will carry if they come in time.
+    /// Messages that announce a new commit index. They are delayed, because the next append may
+    /// carry that index anyway.
     held_commits: Vec<(NodeId, Message)>,
     send_commits_at: Time,
 }
 
 impl Group {
-    /// Stands for election as soon as all members are reachable.
+    /// Starts an election as soon as all members are reachable.
     pub(in crate::host) fn campaign_soon(&mut self) {
         self.quiescence.wants_campaign = true;
     }
@@ -122,13 +123,15 @@ impl Group {
             }
         } else {
             self.wake_leader(shared);
-            // A learner would otherwise keep a silent leader.
+            // Otherwise a learner, which never campaigns, would keep following an unresponsive
+            // leader.
             self.driver.raft_mut().forget_leader();
         }
         self.driver.raft_mut().tick(now);
     }
 
-    /// The members that a replica knows may all have left, so it sometimes asks all peers.
+    /// Tells the members that this replica has no leader. Sometimes tells all peers, because the
+    /// members that it knows may all have left.
     pub(super) fn wake_leader(&self, shared: &mut Shared) {
         let mut nodes = self.members();
         if nodes.is_empty() || shared.random().is_multiple_of(8) {
@@ -139,8 +142,8 @@ impl Group {
             .for_each(|node| self.send(shared, node, GroupMessage::Wake));
     }
 
-    /// The link to `peer` is down, or is up but may have lost messages. Returns whether that
-    /// concerns this group.
+    /// Handles a link to `peer` that is down, or is up but may have lost messages. Returns whether
+    /// that affects this group.
     pub(in crate::host) fn link_changed(
         &mut self,
         shared: &mut Shared,

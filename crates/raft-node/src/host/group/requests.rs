@@ -1,4 +1,4 @@
-//! Carries each request to its end: here, or at the leader, across elections and lost messages.
+//! Drives each request to completion, locally or at the leader, across elections and lost messages.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -15,7 +15,7 @@ use crate::{Error, NodeId};
 
 /// Maximum number of open requests of a group.
 const REQUESTS_MAX: usize = 1 << 16;
-/// A request that moves the leadership ends after this many attempts.
+/// The maximum number of attempts for a request that moves the leadership.
 const LEADERS_MAX: u32 = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,18 +25,18 @@ pub(in crate::host) enum Origin {
         is_remote: bool,
     },
     Peer(NodeId, ForwardId),
-    /// The group itself, which has at most one such request.
+    /// A request that the group has made itself. There is at most one at a time.
     Internal,
 }
 
 #[derive(PartialEq, Eq)]
 enum State {
     Queued,
-    /// With the cause, for the error.
+    /// The request is blocked. Holds the reason, for the error message if it times out.
     Waiting(String),
-    /// The driver or a job has the request.
+    /// The driver or a job is processing the request.
     Running,
-    /// That node answers, unless the link to it is reset.
+    /// The request was forwarded to this node, which answers unless the link to it is reset.
     Forwarded(NodeId),
 }
 
@@ -51,12 +51,12 @@ pub(super) struct Pending {
     /// The time and the applied index when the request arrived.
     pub(super) arrived_at: Time,
     pub(super) index: Index,
-    /// How far a new member had come at the last attempt, or the number of the awaited snapshot.
+    /// The new member's progress at the last attempt, or the number of the awaited snapshot.
     pub(super) progress: u64,
 }
 
-/// The allocations of ended requests. Requests come in batches that overflow the allocator's
-/// per-thread cache.
+/// A pool that reuses the allocations of finished requests. Requests come in batches that overflow
+/// the allocator's per-thread cache.
 #[derive(Default)]
 #[expect(clippy::vec_box, reason = "the boxes are what is reused")]
 pub(in crate::host) struct RequestPool(Vec<Box<Pending>>);
@@ -91,7 +91,7 @@ pub(super) enum Attempt {
     Done(Result<Response, Error>),
 }
 
-/// A change of any of these can end a wait.
+/// The state that blocked requests depend on. They are retried when any of it changes.
 #[derive(Default, PartialEq, Eq)]
 struct Conditions {
     leader: (Term, Option<NodeId>),
@@ -101,7 +101,7 @@ struct Conditions {
 }
 
 pub(super) struct Requests {
-    /// The session of local commands, whose sequence numbers are their keys.
+    /// The client session of local commands. Their request keys serve as sequence numbers.
     session: u64,
     last_key: u64,
     pub(super) pending: BTreeMap<u64, Box<Pending>>,
@@ -221,7 +221,7 @@ impl Group {
             .insert(requests.last_key, shared.request_pool.allocate(request));
     }
 
-    /// Ends a request, unless it has ended before.
+    /// Completes a request, unless it has already been completed.
     pub(super) fn complete(
         &mut self,
         shared: &mut Shared,
@@ -288,7 +288,7 @@ impl Group {
         }
     }
 
-    /// Makes an attempt at each request that is new, or whose wait may have ended.
+    /// Attempts each request that is new, or that may no longer be blocked.
     pub(super) fn dispatch(&mut self, shared: &mut Shared) {
         if self.requests.sweep_at.is_some_and(|at| at <= shared.now) {
             self.sweep(shared);
@@ -306,7 +306,7 @@ impl Group {
         if !self.requests.has_queued() {
             return;
         }
-        // The map is taken, so that an attempt can use the group and its request at once.
+        // Move the map out, so that an attempt can borrow both the group and its request.
         let (mut queued, mut pending) = (
             mem::take(&mut self.requests.queued),
             mem::take(&mut self.requests.pending),
@@ -423,7 +423,8 @@ impl Group {
         request: &mut Pending,
     ) -> Attempt {
         let (commit, is_serving) = (self.driver.raft().commit(), self.driver.is_serving());
-        // After a start or a snapshot, a follower's state counts once a quorum has had its digest.
+        // After a start or a snapshot, a follower's state is trusted only once a quorum has matched
+        // its digest.
         let is_trusted =
             self.driver.is_leader() || self.driver.is_verified() && self.trusted_leader().is_some();
         let may_read = !mem::take(&mut request.has_failed_locally)
@@ -485,12 +486,13 @@ impl Group {
             | Operation::Snapshot => {
                 return self.wait(shared, request);
             }
-            // Only the leader that has heard the members may propose this.
+            // Only the leader that received the members' release announcements may propose this.
             Operation::Release(_) if !self.driver.is_leader() => {
                 return Attempt::Done(Ok(Response::default()));
             }
             _ if !self.driver.is_leader() => return Attempt::Forward,
-            // These are the remedies for a failed state machine, so they do not wait for it.
+            // Membership changes are the remedy for a failed state machine, so they do not wait for
+            // it.
             Operation::Change(change) => {
                 return self.attempt_change(shared, &change.clone(), request);
             }
@@ -502,7 +504,7 @@ impl Group {
         Attempt::Running
     }
 
-    /// Takes back an attempt that Raft has rejected.
+    /// Undoes the bookkeeping for an attempt that Raft has rejected.
     pub(super) fn withdraw(&mut self, key: u64, cause: String) {
         if let Some(request) = self.requests.pending.get_mut(&key) {
             (request.state, request.attempts) = (State::Waiting(cause), request.attempts - 1);

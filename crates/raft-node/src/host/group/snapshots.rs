@@ -19,18 +19,20 @@ use crate::replica::{Save, Saved, SnapshotStore, file_of};
 
 /// A transfer counts as active for this many election timeouts after a block.
 const TRANSFER_TIMEOUTS: Time = 10;
-/// Less garbage is not worth a snapshot.
+/// The minimum amount of garbage that justifies a snapshot to reclaim it.
 const RECLAIM_BYTES_MIN: u64 = 1 << 20;
 
-/// A snapshot that waits for a quorum's digest. If a wrong state replaced the log, it could no
-/// longer be rebuilt, and its copies on other members would outvote the right one.
+/// A snapshot that replaces the log only once a quorum has verified its state. If a wrong state
+/// replaced the log, it could no longer be rebuilt, and its copies on other members would outvote
+/// the right one.
 struct Candidate {
     last: Position,
     data: Arc<[u8]>,
-    /// A digest from this index on vouches for the state.
+    /// The lowest index at which a verified digest confirms the snapshot's state.
     needed: Index,
     has_requested: bool,
-    /// The quorum may need the member that waits for this snapshot, so the wait has a limit.
+    /// When the snapshot is adopted even without verification, because the quorum may need a member
+    /// that waits for it.
     adopt_at: Time,
 }
 
@@ -49,9 +51,9 @@ pub(super) struct Snapshots {
     error: Option<String>,
     retry_at: Time,
     started_at: Time,
-    /// Until then, a snapshot that no quorum has verified is not offered.
+    /// The time until which an unverified snapshot is not offered to followers.
     withheld_until: Option<Time>,
-    /// A new snapshot would restart the transfer, so it waits until then.
+    /// The time until which new snapshots are postponed, because they would restart a transfer.
     transfer_until: Time,
     pub(super) blocks_sent: u64,
     damaged: Option<SnapshotFile>,
@@ -87,7 +89,8 @@ impl Snapshots {
         }
     }
 
-    /// The state is being replaced, so later digests say nothing about earlier snapshots.
+    /// Invalidates unverified snapshots when the state is replaced, because later digests say
+    /// nothing about them.
     pub(super) fn invalidate(&mut self) {
         (self.candidate, self.is_outdated) = (None, true);
     }
@@ -109,7 +112,8 @@ impl Group {
         self.exceeds_budget(shared, 2) && self.driver.raft().commit() > self.snapshot_index()
     }
 
-    /// Whether a follower drops commands. A candidate needs a digest from the entries that follow.
+    /// Whether a follower must drop entries with commands for lack of space. It keeps them while a
+    /// candidate snapshot needs a digest from later entries.
     pub(super) fn lacks_space_for_entries(&self, shared: &Shared) -> bool {
         shared.is_disk_full() || self.is_log_full(shared) && self.snapshots.candidate.is_none()
     }
@@ -127,12 +131,14 @@ impl Group {
         }
     }
 
-    /// Whether the snapshot and the log suffice, without the engine's checkpoint.
+    /// Whether the state can be rebuilt from the snapshot and the log, without the engine's
+    /// checkpoint.
     pub(super) fn can_rebuild(&self) -> bool {
         !self.is_repairing && (self.snapshot_index() == 0 || self.snapshot_file().is_some())
     }
 
-    /// A diverged replica sends no snapshots, so it may compact in order to keep voting.
+    /// Whether compaction must wait because the state may be wrong. A diverged replica sends no
+    /// snapshots, so it may compact once its log exceeds the budget, in order to keep voting.
     fn is_in_doubt(&self, shared: &Shared) -> bool {
         match self.driver.has_diverged() {
             true => !self.exceeds_budget(shared, 1),
@@ -145,7 +151,7 @@ impl Group {
         let (snapshots, applier) = (&self.snapshots, &self.applier);
         let is_urgent = self.exceeds_budget(shared, 1);
         let is_wanted = match shared.is_stopping {
-            // Before its version is agreed, a node must be able to return to the earlier one.
+            // Until the new version is agreed, it must remain possible to downgrade the node.
             true => {
                 applier.state.last_command > self.snapshot_index()
                     && applier
@@ -226,7 +232,8 @@ impl Group {
         snapshots.needs_cleanup = true;
     }
 
-    /// Adopts or drops the candidate, or returns until when it waits.
+    /// Adopts or drops the candidate snapshot. If it is still undecided, returns the end of its
+    /// wait.
     pub(super) fn review_candidate(&mut self, shared: &mut Shared) -> Option<Time> {
         let mut candidate = self.snapshots.candidate.take()?;
         if self.is_in_doubt(shared) || candidate.last.index > self.applier.index {
@@ -315,7 +322,7 @@ impl Group {
         )
     }
 
-    /// Why no snapshot can be taken.
+    /// Returns the reason why no snapshot can be taken, if there is one.
     pub(super) fn snapshot_obstacle(&self) -> Option<&str> {
         let disputed = "the replicas' states differ, and the voters that could decide do not \
             answer: start or remove them";
@@ -323,8 +330,8 @@ impl Group {
         self.snapshots.error.as_deref().or(disputed)
     }
 
-    /// Whether the snapshot was adopted without a quorum's digest, as at a shutdown, and the
-    /// members that need no snapshot can still supply one.
+    /// Whether the snapshot is withheld from followers: it was adopted unverified, as at a
+    /// shutdown, and the members that need no snapshot can still supply a quorum's digest.
     fn withholds_snapshot(&mut self, shared: &Shared) -> bool {
         let (raft, index) = (self.driver.raft(), self.snapshot_index());
         let needed = match self.applier.index >= index {

@@ -14,7 +14,8 @@ use crate::Result;
 pub(crate) struct Image(DiskImage);
 
 impl Image {
-    /// Opens an image, and prevents others from changing it, and from reading it if `write`.
+    /// Opens an image, and locks it against writers. If `write` is set, also locks it against
+    /// readers.
     fn open(path: &Path, write: bool) -> Result<Self> {
         let access = if write { Access::Write } else { Access::Read };
         let mut options = Options::from(access);

@@ -1,6 +1,6 @@
 //! Standard output. A pipe that its reader has closed, as `| head -1` does, is no error; any other
-//! failed write, such as one to a full disk, ends the program with an error. With `#[macro_use]`
-//! before this module, `println!` works so.
+//! failed write, such as one to a full disk, ends the program with an error. With `#[macro_use]` on
+//! this module, `println!` has this behaviour.
 
 use std::io::{self, ErrorKind, Write};
 

@@ -18,11 +18,12 @@ const MSI_ASSERT: u32 = 1 << 14;
 const REMOTE_IRR: u64 = 1 << 14;
 const MASKED: u64 = 1 << 16;
 
-/// Results of raising a GSI, as `KVM_IRQ_LINE_STATUS` reports them. Positive ones count deliveries.
+/// Results of raising a GSI, as `KVM_IRQ_LINE_STATUS` reports them. A positive result is the number
+/// of deliveries.
 pub(super) const IGNORED: c_int = -1;
 pub(super) const COALESCED: c_int = 0;
 
-/// A driver of GSIs. A pin is asserted while any source asserts it.
+/// A source that can assert GSIs. A pin is asserted while any source asserts it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum IrqSource {
     Vmm,
@@ -38,7 +39,7 @@ pub(super) struct Levels {
 }
 
 impl Irqchip {
-    /// Drives a GSI; returns the status of a rising edge.
+    /// Sets the level of a GSI. Returns the delivery status of a rising edge.
     pub(crate) fn set_gsi(&mut self, gsi: u32, source: IrqSource, level: bool) -> c_int {
         let combine = |sources: &mut u8| {
             *sources = *sources & !(1 << source as u8) | u8::from(level) << source as u8;
@@ -142,8 +143,8 @@ impl Irqchip {
         !self.resamplers.is_empty() || self.pit.as_ref().is_some_and(pit::Pit::has_backlog)
     }
 
-    /// Must come before a vCPU writes its EOI register, so that the I/O APIC finds resampled pins
-    /// deasserted.
+    /// Deasserts resampled pins. Call this before a vCPU writes its EOI register, so that the I/O
+    /// APIC does not deliver them again.
     pub(super) fn before_eoi(&mut self, id: usize) {
         if !self.awaits_acknowledgement() {
             return;

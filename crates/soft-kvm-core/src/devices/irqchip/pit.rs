@@ -23,10 +23,10 @@ pub(super) struct Pit {
     timer: I8254,
     /// If false, the VMM emulates the speaker port.
     has_speaker: bool,
-    /// The VMM's HPET drives the GSI.
+    /// Whether the VMM's HPET has replaced the PIT as the source of the GSI (legacy mode).
     is_replaced: bool,
     reinjects: bool,
-    /// Ticks that came while the previous one was still pending.
+    /// The number of ticks that occurred while an earlier one was still pending.
     backlog: u32,
     /// When each count was loaded, by `CLOCK_MONOTONIC`. VMMs compute the outputs from that.
     loaded: [i64; 3],
@@ -45,7 +45,7 @@ impl Pit {
         self.timer.next_deadline().filter(|_| !self.is_replaced)
     }
 
-    /// Advances to the next rising edge of the output; `false` if there is none until `now`.
+    /// Advances to the next rising edge of the output; returns `false` if there is none by `now`.
     fn advance_to_tick(&mut self, now: u64) -> bool {
         while let Some(due) = self.deadline().filter(|due| *due <= now) {
             let ticks = self.timer.interrupts();
@@ -147,7 +147,7 @@ impl Irqchip {
         }
     }
 
-    /// Must follow the guest's acknowledgement of a tick.
+    /// Injects one missed tick, if there is any. Call this after the guest has acknowledged a tick.
     pub(super) fn reinject_tick(&mut self) {
         if let Some(pit) = self.pit.as_mut().filter(|pit| pit.has_backlog()) {
             pit.backlog -= 1;

@@ -22,7 +22,7 @@ const LDR: usize = 0x0d;
 const SVR: usize = 0x0f;
 const INITIAL_COUNT: usize = 0x38;
 const CURRENT_COUNT: usize = 0x39;
-/// In an entry of the I/O APIC.
+/// The trigger mode bit of an I/O APIC redirection entry.
 const LEVEL_TRIGGERED: u64 = 1 << 15;
 
 /// The PIC state that the VMM wrote, and its normalized form without the low bits of the vector

@@ -117,7 +117,7 @@ impl VcpuFile {
             blocking.nmi_blocked = true;
             cpu.vmm_mut().set_interruptibility(blocking);
         }
-        // Last, so that its handler runs first.
+        // Inject the exception last, so that its handler runs first.
         if let Some(InjectedException { vector, error }) = platform.context.exception.take() {
             cpu.vmm_mut()
                 .inject_exception(&mut platform, vector, error.map(|error| error as u16));

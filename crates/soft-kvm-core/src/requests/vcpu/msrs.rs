@@ -47,7 +47,7 @@ impl VcpuFile {
             .cpu
             .vmm_mut()
             .read_msr(&mut self.platform(&mut vcpu.context), index);
-        // VMMs save all listed MSRs, also those that their model lacks.
+        // VMMs save all listed MSRs, including those that their model lacks.
         value.or_else(|| (index == TSC_ADJUST).then_some(0))
     }
 

@@ -1,5 +1,5 @@
-//! General, system and debug registers. A VMM may make changes that the guest may not, so only
-//! the new values are checked.
+//! General, system and debug registers. A VMM may make state transitions that the guest may not, so
+//! only the new values are checked.
 
 use kvm_bindings::*;
 use kvm_state::processor::{general, registers, system, take_system};

@@ -22,15 +22,15 @@ use crate::vm::delay_loop;
 use crate::vm::vcpu::Vcpu;
 use crate::vm::vcpu_handle::ThreadPhase;
 
-/// Consecutive PAUSE exits after which the thread yields, since the guest may be spinning on a
-/// preempted vCPU.
+/// The number of consecutive PAUSE exits after which the thread yields, since the guest may be
+/// spinning on a preempted vCPU.
 const PAUSES_BEFORE_YIELD: u32 = 20;
 /// The longest sleep of a halted vCPU.
 const SLEEP_MAX_NS: u64 = 1_000_000_000;
 /// The longest sleep in nanoseconds with `KVM_SET_SIGNAL_MASK`, whose signals are polled.
 const SIGNAL_POLL: u64 = 2_000_000;
 
-/// A call of `KVM_RUN`.
+/// The state of one `KVM_RUN` call.
 struct RunCall<'a> {
     /// The vCPU has executed guest code during this call.
     has_run: bool,
@@ -99,7 +99,7 @@ impl VcpuFile {
     ) -> Result<Option<IoctlResult>, c_int> {
         self.refresh(vcpu)?;
         if has_seccomp() {
-            // The filter may forbid the store's system calls.
+            // The seccomp filter may forbid the translation store's system calls.
             vcpu.cpu.jit_mut().set_store(None);
         }
         if let Some(result) = self.try_return(vcpu, call) {
@@ -318,7 +318,7 @@ impl VcpuFile {
 struct Exits {
     /// The first debug event: KVM reports one `KVM_EXIT_DEBUG` for an instruction.
     debug: Option<StopReason>,
-    /// `Pause`, `Halt`, `Shutdown`, or else `Deadline`.
+    /// How the run ended: `Pause`, `Halt`, `Shutdown`, or else `Deadline`.
     last: ExitReason,
 }
 
