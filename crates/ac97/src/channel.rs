@@ -54,7 +54,7 @@ impl Channel {
         }
     }
 
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let numbers = [self.current, self.last, self.next];
         numbers.into_iter().all(|number| number < BUFFERS)
             && self.status & !(STATUS | HALTED | AT_END) == 0

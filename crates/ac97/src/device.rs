@@ -4,7 +4,7 @@ use vm_memory::{Bytes, GuestAddress, GuestMemory};
 
 use crate::channel::{Channel, Piece};
 use crate::mixer::{ADC_RATE, DAC_RATE, MICROPHONE_RATE, Mixer};
-use crate::played::{Played, hear};
+use crate::played::{Played, append_played};
 
 /// An 82801AA with a codec, without a bus, a clock or a loudspeaker.
 ///
@@ -102,7 +102,7 @@ impl Ac97 {
             let channel = &mut self.core.channels[index];
             channel.advance(now, (rate, width), memory, |piece| match played {
                 _ if index != OUT => silence(piece, memory),
-                Some(played) => hear(
+                Some(played) => append_played(
                     played,
                     Played {
                         at: piece.at,

@@ -15,7 +15,7 @@ impl Mixer {
     }
 
     /// Returns whether a restored mixer has the right number of registers, with valid values.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let mut all = self.values.iter().zip(REGISTERS);
         self.values.len() == REGISTERS.len()
             && all.all(|(&value, (_, reset, writable))| (value ^ reset) & !writable == 0)

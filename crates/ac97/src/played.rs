@@ -17,7 +17,7 @@ pub struct Played {
 }
 
 /// Appends a part to the recorded output. One that `continues` is merged with the previous part.
-pub(crate) fn hear(played: &mut Vec<Played>, piece: Played) {
+pub(crate) fn append_played(played: &mut Vec<Played>, piece: Played) {
     match played.last_mut() {
         Some(last) if piece.continues && last.rate == piece.rate => {
             last.frames.extend(piece.frames);

@@ -33,10 +33,10 @@ impl Ac97 {
     /// Returns what is wrong with the state; the controller is then unchanged.
     pub fn restore(&mut self, state: Ac97State) -> Result<(), InvalidState> {
         let Ac97State(core) = state;
-        if !core.mixer.is_sound() {
+        if !core.mixer.is_valid() {
             return Err(InvalidState::Codec);
         }
-        if !core.channels.iter().all(Channel::is_sound) {
+        if !core.channels.iter().all(Channel::is_valid) {
             return Err(InvalidState::Engine);
         }
         self.core = core;

@@ -47,7 +47,7 @@ mod tests {
     use crate::lapic::LocalApicConfig;
     use crate::message::{Destination, Trigger};
 
-    fn four() -> Vec<LocalApic> {
+    fn four_apics() -> Vec<LocalApic> {
         (0..4)
             .map(|id| {
                 let mut lapic = LocalApic::new(LocalApicConfig {
@@ -75,7 +75,7 @@ mod tests {
         }
     }
 
-    fn who(lapics: &[LocalApic]) -> Vec<usize> {
+    fn apics_with_pending(lapics: &[LocalApic]) -> Vec<usize> {
         (0..lapics.len())
             .filter(|&i| lapics[i].pending().is_some())
             .collect()
@@ -83,12 +83,12 @@ mod tests {
 
     #[test]
     fn physical_destinations_reach_one_and_broadcast_all() {
-        let mut lapics = four();
+        let mut lapics = four_apics();
         assert_eq!(
             deliver(&message(Destination::Physical(2)), &mut lapics, None),
             1
         );
-        assert_eq!(who(&lapics), [2]);
+        assert_eq!(apics_with_pending(&lapics), [2]);
         assert_eq!(
             deliver(&message(Destination::Broadcast), &mut lapics, None),
             4
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn flat_logical_destinations_are_a_mask() {
-        let mut lapics = four();
+        let mut lapics = four_apics();
         for (i, lapic) in lapics.iter_mut().enumerate() {
             let _ = lapic.write(0xd0, &(1u32 << (24 + i)).to_le_bytes());
         }
@@ -109,20 +109,20 @@ mod tests {
             deliver(&message(Destination::Logical(0b1010)), &mut lapics, None),
             2
         );
-        assert_eq!(who(&lapics), [1, 3]);
+        assert_eq!(apics_with_pending(&lapics), [1, 3]);
     }
 
     #[test]
     fn cluster_logical_destinations_name_cluster_and_members() {
-        let mut lapics = four();
+        let mut lapics = four_apics();
         for (i, lapic) in (0u32..).zip(&mut lapics) {
             let _ = lapic.write(0xe0, &0x0fff_ffffu32.to_le_bytes());
             let id = (i / 2) << 4 | 1 << (i % 2);
             let _ = lapic.write(0xd0, &(id << 24).to_le_bytes());
         }
         deliver(&message(Destination::Logical(0x13)), &mut lapics, None);
-        assert_eq!(who(&lapics), [2, 3]);
-        let mut lapics = four();
+        assert_eq!(apics_with_pending(&lapics), [2, 3]);
+        let mut lapics = four_apics();
         for lapic in &mut lapics {
             let _ = lapic.write(0xe0, &0x0fff_ffffu32.to_le_bytes());
             let _ = lapic.write(0xd0, &0x2100_0000u32.to_le_bytes());
@@ -137,37 +137,37 @@ mod tests {
 
     #[test]
     fn shorthands_are_relative_to_sender() {
-        let mut lapics = four();
+        let mut lapics = four_apics();
         let mut shout = message(Destination::Physical(0));
         shout.shorthand = Shorthand::AllExcludingSelf;
         assert_eq!(deliver(&shout, &mut lapics, Some(1)), 3);
-        assert_eq!(who(&lapics), [0, 2, 3]);
+        assert_eq!(apics_with_pending(&lapics), [0, 2, 3]);
         shout.shorthand = Shorthand::OnlySelf;
         assert_eq!(deliver(&shout, &mut lapics, Some(1)), 1);
-        assert_eq!(who(&lapics), [0, 1, 2, 3]);
+        assert_eq!(apics_with_pending(&lapics), [0, 1, 2, 3]);
     }
 
     #[test]
-    fn lowest_priority_picks_the_idlest() {
-        let mut lapics = four();
+    fn lowest_priority_delivery_picks_the_lowest_processor_priority() {
+        let mut lapics = four_apics();
         for (lapic, class) in lapics.iter_mut().zip([3, 2, 1, 2]) {
             lapic.set_task_priority(class);
         }
         let mut any = message(Destination::Broadcast);
         any.delivery = DeliveryMode::LowestPriority;
         assert_eq!(deliver(&any, &mut lapics, None), 1);
-        assert_eq!(who(&lapics), [2]);
+        assert_eq!(apics_with_pending(&lapics), [2]);
     }
 
     #[test]
     fn x2apic_logical_destinations_follow_the_id() {
-        let mut lapics = four();
+        let mut lapics = four_apics();
         for lapic in &mut lapics {
             let base = lapic.read_msr(0x1b).unwrap();
             lapic.write_msr(0x1b, base | 1 << 10).unwrap();
         }
         assert_eq!(lapics[3].read_msr(0x80d), Ok(1 << 3));
         deliver(&message(Destination::Logical(0b1001)), &mut lapics, None);
-        assert_eq!(who(&lapics), [0, 3]);
+        assert_eq!(apics_with_pending(&lapics), [0, 3]);
     }
 }

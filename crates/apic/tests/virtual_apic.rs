@@ -235,7 +235,7 @@ fn count(taken: &mut [u32; 2], requests: [u64; 4]) {
 }
 
 /// An interrupt of a device while the guest is running, and its EOI.
-fn life(level: bool) -> [ApicEvent; 3] {
+fn device_interrupt_events(level: bool) -> [ApicEvent; 3] {
     [
         ApicEvent::Request {
             vector: 0x41,
@@ -255,10 +255,12 @@ fn life(level: bool) -> [ApicEvent; 3] {
 }
 
 #[test]
-fn exit_counts_per_delivery_design() {
+fn each_delivery_design_has_its_expected_exit_count() {
     let exits = |design, level| {
         let mut model = DeliveryModel::new(design);
-        life(level).into_iter().for_each(|event| model.step(event));
+        device_interrupt_events(level)
+            .into_iter()
+            .for_each(|event| model.step(event));
         assert_eq!(model.counters().disagreements, 0);
         (model.counters().exits(), model.counters().host_interrupts)
     };
@@ -274,7 +276,9 @@ fn exit_counts_per_delivery_design() {
     assert_eq!(edge, [(2, 1), (2, 1), (1, 1), (0, 1), (0, 0)]);
     // The EOI is a port access here, not a write to the page.
     let mut pic = DeliveryModel::new(D::Pic);
-    life(false)[..2].iter().for_each(|&event| pic.step(event));
+    device_interrupt_events(false)[..2]
+        .iter()
+        .for_each(|&event| pic.step(event));
     pic.step(ApicEvent::Port { end: true });
     assert_eq!(
         (pic.counters().exits(), pic.counters().end_of_interrupt),

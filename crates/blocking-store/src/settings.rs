@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_store_gets_its_own_settings_and_no_others() {
+    fn store_reads_only_variables_with_its_prefix() {
         let variables = [
             ("TOKEN", "of a CI job"),
             ("REGION", "another"),

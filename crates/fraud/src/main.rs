@@ -71,7 +71,7 @@ fn main() -> ExitCode {
     let done = match (&args.action, &args.run_in) {
         (Some(Action::Savepoint(savepoint)), _) => savepoint.run(),
         (None, Some(folder)) => run(&args, folder),
-        (None, None) => watch(&args),
+        (None, None) => run_with_kills(&args),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -133,7 +133,7 @@ fn job(payments: u64, folder: &Path) -> Job {
 }
 
 /// Runs the job in child processes, kills one of them at a time, and checks their output.
-fn watch(args: &Args) -> Result<()> {
+fn run_with_kills(args: &Args) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let program = std::env::current_exe()?;
     let began = Instant::now();
@@ -158,7 +158,7 @@ fn watch(args: &Args) -> Result<()> {
         killed += 1;
     }
     let seconds = began.elapsed().as_secs_f64();
-    let expected = by_hand(args.payments);
+    let expected = expected_result(args.payments);
     for (task, expected) in (0..).zip(&expected.files) {
         let path = refusals(folder.path(), task);
         let written = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
@@ -227,7 +227,7 @@ struct Expected {
     stolen: u64,
 }
 
-fn by_hand(payments: u64) -> Expected {
+fn expected_result(payments: u64) -> Expected {
     let mut expected = Expected::default();
     let mut cards: HashMap<u32, Recent> = HashMap::new();
     for payment in (0..payments).map(cards::payment) {

@@ -118,7 +118,7 @@ fn unclear_times_and_topics_are_reported() {
 }
 
 #[test]
-fn sender_two_hours_ahead_costs_no_answers() {
+fn sender_two_hours_ahead_does_not_suppress_answers() {
     let now = UNIX_EPOCH.elapsed().unwrap().as_secs() / 60 * 60;
     for (start, burst) in [(now - 3_600, 3), (now - 86_400, 1), (now - 86_400, 300)] {
         let mut times: Vec<_> = (start..start + 3_600).step_by(10).collect();

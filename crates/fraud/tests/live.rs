@@ -95,7 +95,7 @@ fn timestamp_formats_are_parsed() {
 }
 
 #[test]
-fn a_car_that_waits_counts_once() {
+fn repeatedly_reported_car_counts_once() {
     let folder = tempfile::tempdir().expect("a folder");
     let reports = [
         "2026-12-21T10:00:01Z A7/B12 car-1",

@@ -81,7 +81,7 @@ impl Widening {
             watch.file = watch.add(host::path(file));
         }
         let old = host::status(file).ok().filter(|old| {
-            wider(old) != host::mode(old) && host::set_mode(file, wider(old)).is_ok()
+            widened_mode(old) != host::mode(old) && host::set_mode(file, widened_mode(old)).is_ok()
         });
         let mut own_changes = 2;
         // A watch needs read permission.
@@ -94,7 +94,7 @@ impl Widening {
             let now = host::status(file).unwrap_or(*old);
             own_changes += usize::from(now.stx_nlink < old.stx_nlink);
             // Keep a mode that another process has set. The kernel itself may clear set-ID bits.
-            if (host::mode(&now) ^ wider(old)) & !SET_ID == 0 {
+            if (host::mode(&now) ^ widened_mode(old)) & !SET_ID == 0 {
                 result = host::set_mode(file, host::mode(old)).and(result);
             }
         }
@@ -108,7 +108,7 @@ impl Widening {
     }
 }
 
-fn wider(status: &Statx) -> u32 {
+fn widened_mode(status: &Statx) -> u32 {
     host::mode(status)
         | if host::kind(status).is_dir() {
             0o700

@@ -114,7 +114,8 @@ impl Request {
         let versioned = VersionedRegister {
             initial: register.initial.clone(),
         };
-        let why = |found: &Counterexample, history: &_| why(&register, found, history);
+        let why =
+            |found: &Counterexample, history: &_| explain_counterexample(&register, found, history);
         match form {
             Form::Register => {
                 let history = nullable_register_history(&text)?;
@@ -124,12 +125,14 @@ impl Request {
                 let history = versioned_register_history(&text)?;
                 verdict(&versioned, &history, page, |_, _| None, out)
             }
-            Form::Registers => each(nullable_registers(&text)?, out, |history, out| {
+            Form::Registers => check_each_key(nullable_registers(&text)?, out, |history, out| {
                 verdict(&register, history, None, why, out)
             }),
-            Form::VersionedRegisters => each(versioned_registers(&text)?, out, |history, out| {
-                verdict(&versioned, history, None, |_, _| None, out)
-            }),
+            Form::VersionedRegisters => {
+                check_each_key(versioned_registers(&text)?, out, |history, out| {
+                    verdict(&versioned, history, None, |_, _| None, out)
+                })
+            }
             Form::KeyValue if self.initial.is_some() => {
                 Err("--initial is for registers: keys hold the empty string at first".into())
             }
@@ -164,7 +167,7 @@ impl Request {
 }
 
 /// Checks each key's register. A single violation makes the whole history non-linearizable.
-fn each<H, W: Write>(
+fn check_each_key<H, W: Write>(
     histories: BTreeMap<String, H>,
     out: &mut W,
     judge: impl Fn(&H, &mut W) -> Result<u8, Box<dyn Error>>,
@@ -245,7 +248,7 @@ where
 }
 
 /// Explains a register's counterexample, if possible; see [`Counterexample::cycle`].
-fn why(
+fn explain_counterexample(
     register: &Register<String>,
     found: &Counterexample,
     history: &TextRegisterHistory,

@@ -140,7 +140,7 @@ impl<'t> Reader<'t> {
             Some('{') => Value::Map(self.pairs(depth)?),
             Some('"') => Value::Text(self.string()?),
             Some('\\') => self.character(),
-            Some('#') => self.dispatched(depth)?,
+            Some('#') => self.dispatch_form(depth)?,
             _ => match self.word() {
                 "" => return Err(self.expected("a value")),
                 word => self.named(word),
@@ -155,7 +155,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Parses a `#` form: a set, a tagged value, or an unreadable Clojure object.
-    fn dispatched(&mut self, depth: usize) -> Result<Value<'t>, ReadError> {
+    fn dispatch_form(&mut self, depth: usize) -> Result<Value<'t>, ReadError> {
         self.bump();
         match self.peek() {
             Some('{') => self.sequence('}', depth).map(|_| Value::Set),
@@ -241,13 +241,13 @@ impl<'t> Reader<'t> {
             Some('b') => Ok('\u{8}'),
             Some('f') => Ok('\u{c}'),
             Some('u') => {
-                let first = self.unit().ok_or(error)?;
+                let first = self.utf16_code_unit().ok_or(error)?;
                 let mut units = vec![first];
                 // A high surrogate is followed by its low surrogate.
                 if (0xd800..0xdc00).contains(&first) && self.text[self.at..].starts_with("\\u") {
                     self.bump();
                     self.bump();
-                    units.push(self.unit().ok_or(error)?);
+                    units.push(self.utf16_code_unit().ok_or(error)?);
                 }
                 let text = String::from_utf16_lossy(&units);
                 Ok(text.chars().next().unwrap_or(char::REPLACEMENT_CHARACTER))
@@ -257,7 +257,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Parses the four hexadecimal digits of a UTF-16 code unit.
-    fn unit(&mut self) -> Option<u16> {
+    fn utf16_code_unit(&mut self) -> Option<u16> {
         let digits = self.text.get(self.at..self.at + 4)?;
         let unit = u16::from_str_radix(digits, 16).ok()?;
         (0..4).for_each(|_| {
@@ -364,7 +364,7 @@ mod tests {
         (error.line, error.column, error.problem)
     }
 
-    fn only(text: &str) -> Value<'_> {
+    fn parse_single(text: &str) -> Value<'_> {
         let mut values = read(text).unwrap();
         assert_eq!(values.len(), 1, "{text}");
         values.remove(0).value
@@ -408,18 +408,22 @@ mod tests {
             "a.b/C",
             "#<E a b>",
         ] {
-            assert_eq!(only(word), Value::Word, "{word}");
+            assert_eq!(parse_single(word), Value::Word, "{word}");
         }
-        assert_eq!(only("#{\"n1\" :a #{}}"), Value::Set);
-        assert_eq!(only("#inst \"2026\""), Value::Text("2026".into()));
-        assert_eq!(only("#_ {:a 1} #_#_ 1 2 :b #_c"), Value::Keyword("b"));
+        assert_eq!(parse_single("#{\"n1\" :a #{}}"), Value::Set);
+        assert_eq!(parse_single("#inst \"2026\""), Value::Text("2026".into()));
+        assert_eq!(
+            parse_single("#_ {:a 1} #_#_ 1 2 :b #_c"),
+            Value::Keyword("b")
+        );
         let tagged = read("#jepsen.history.Op{:a nil} #:x{:a nil}").unwrap();
         assert!(
             tagged
                 .iter()
                 .all(|map| map.field("a").unwrap().value == Value::Nil)
         );
-        let error = only("(throw #error{:via [{:at [java.net.Socket read \"Socket.java\" 9]}]})");
+        let error =
+            parse_single("(throw #error{:via [{:at [java.net.Socket read \"Socket.java\" 9]}]})");
         assert!(matches!(error, Value::Vector(items) if items.len() == 2));
     }
 

@@ -33,7 +33,7 @@ impl<'a, M: Model> Race<'a, M> {
 
     /// Runs each engine for its share of `slice`, charged to `steps`. Returns `None` if neither
     /// finishes.
-    pub(crate) fn turn(
+    pub(crate) fn run_slice(
         &mut self,
         slice: u64,
         steps: &mut u64,
@@ -140,7 +140,7 @@ pub(crate) fn race<'a, M: Model>(
     while !open.is_empty() {
         let mut still_open = Vec::new();
         for (part, mut race) in open {
-            match race.turn(slice, steps, budget.configurations) {
+            match race.run_slice(slice, steps, budget.configurations) {
                 Some(Ok(Decision::Yes(order))) => orders.push(order),
                 Some(Ok(Decision::No(until))) => return Ok(RaceResult::No { part, until }),
                 Some(Err(reason)) => full = Some(reason),

@@ -62,13 +62,13 @@ impl<M: Model> Shrinker<'_, M> {
         let (mut low, mut high) = (0, returns.len() - 1);
         while low < high {
             let middle = low.midpoint(high);
-            if self.fails(&cut(part, returns[middle]), LAST_ATTEMPT) == Some(true) {
+            if self.is_violation(&truncate_at(part, returns[middle]), LAST_ATTEMPT) == Some(true) {
                 high = middle;
             } else {
                 low = middle + 1;
             }
         }
-        cut(part, returns[high])
+        truncate_at(part, returns[high])
     }
 
     /// Drops responses in ever smaller batches while the violation persists.
@@ -94,7 +94,7 @@ impl<M: Model> Shrinker<'_, M> {
         while first < entries.len() {
             let weaker = self.drop_responses(entries, first, size);
             if response_count(&weaker) < response_count(entries) {
-                let fails = self.fails(&weaker, steps);
+                let fails = self.is_violation(&weaker, steps);
                 all_known &= fails.is_some();
                 if fails == Some(true) {
                     *entries = weaker;
@@ -129,7 +129,7 @@ impl<M: Model> Shrinker<'_, M> {
     }
 
     /// Whether `entries` are non-linearizable; `None` if undecided within `steps`.
-    fn fails(&mut self, entries: &[Entry<'_, M>], steps: u64) -> Option<bool> {
+    fn is_violation(&mut self, entries: &[Entry<'_, M>], steps: u64) -> Option<bool> {
         let mut steps = steps.min(self.budget.steps);
         let granted = steps;
         let raced = race(
@@ -157,11 +157,11 @@ fn prefix_with_responses<'e, M: Model>(
 ) -> Vec<Entry<'e, M>> {
     let begun = |e: &&Entry<'e, M>| time.is_none_or(|time| e.invoked <= time);
     let last = part.iter().filter(begun).filter_map(|e| e.returned).max();
-    last.map_or_else(|| part.to_vec(), |last| cut(part, last))
+    last.map_or_else(|| part.to_vec(), |last| truncate_at(part, last))
 }
 
 /// The history as of `time`, in which operations that return later are pending.
-fn cut<'e, M: Model>(part: &[Entry<'e, M>], time: u64) -> Vec<Entry<'e, M>> {
+fn truncate_at<'e, M: Model>(part: &[Entry<'e, M>], time: u64) -> Vec<Entry<'e, M>> {
     let begun = part.iter().filter(|e| e.invoked <= time).cloned();
     let cut = begun.map(|mut entry| {
         if entry.returned.is_some_and(|returned| returned > time) {

@@ -7,7 +7,7 @@ use linearizability::{
 use proptest::prelude::*;
 
 #[test]
-fn a_stale_read_is_a_cycle() {
+fn stale_read_is_explained_by_a_cycle() {
     let mut clients = Recorder::default();
     for (process, ask, answer) in [
         (1, Ask::Write(1), Answer::Written),

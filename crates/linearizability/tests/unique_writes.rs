@@ -208,7 +208,7 @@ fn a_string_that_was_put_again_may_be_read_again() {
 }
 
 #[test]
-fn a_value_written_twice_is_not_decided() {
+fn shortcut_does_not_apply_to_duplicate_values() {
     let write = Operation {
         process: 0,
         input: Input::Write(1),

@@ -39,7 +39,7 @@ fn verdict(order: &[usize]) -> Result<(), WitnessError> {
 }
 
 #[test]
-fn pending_operations_may_happen_or_not() {
+fn witness_may_include_or_omit_pending_operations() {
     assert_eq!(verdict(&[0, 1]), Ok(()));
     assert_eq!(verdict(&[0, 1, 2]), Ok(()));
 }

@@ -319,7 +319,7 @@ impl World {
         ]));
         let machine = Machine {
             moved: (0..u64::from(FRAMES))
-                .map(|gfn| Some(first_place(gfn)))
+                .map(|gfn| Some(initial_host_frame(gfn)))
                 .collect(),
             large: true,
             read_only: 20,
@@ -615,9 +615,9 @@ impl World {
         *slot = match (&slot, next()? % 4) {
             (Some(_), 0) => None,
             (_, 1) => Some(0x20_0000 + next()? % 16 * 0x1000 + frame as u64),
-            _ => Some(first_place(frame as u64)),
+            _ => Some(initial_host_frame(frame as u64)),
         };
-        self.machine.large = self.machine.moved[700] == Some(first_place(700));
+        self.machine.large = self.machine.moved[700] == Some(initial_host_frame(700));
         let gpa = |frame: usize| Gpa((frame as u64) << 12);
         self.shadow.invalidate_gpa_range(gpa(frame)..gpa(frame + 1));
         Some(())
@@ -756,7 +756,7 @@ fn is_within(a: &Lookup, b: &Lookup) -> bool {
 }
 
 /// The initial address of a frame.
-fn first_place(gfn: u64) -> u64 {
+fn initial_host_frame(gfn: u64) -> u64 {
     gfn + 0x10_0000 + (gfn / 512) * 0x200
 }
 

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_top_bit_raises_sci_when_enabled() {
+    fn timer_top_bit_change_raises_sci_when_enabled() {
         let mut pm = AcpiPm::new(0x600, TimerWidth::Bits24);
         outw(&mut pm, 2, 1);
         let deadline = pm.next_deadline().unwrap();
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn slp_en_hands_out_the_sleep_type() {
+    fn slp_en_reports_the_sleep_type() {
         let mut pm = AcpiPm::new(0x600, TimerWidth::Bits24);
         outw(&mut pm, 4, 5 << 10);
         assert_eq!(pm.take_sleep(), None);

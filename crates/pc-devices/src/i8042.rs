@@ -242,19 +242,19 @@ impl I8042 {
         self.s.last_was_command = true;
         self.s.awaiting = None;
         match command {
-            0x20 => self.put(self.s.command_byte, false),
+            0x20 => self.set_output_buffer(self.s.command_byte, false),
             0x60 | 0xd1..=0xd4 => self.s.awaiting = Some(command),
             0xa7 => self.s.command_byte |= MOUSE_DISABLED,
             0xa8 => self.s.command_byte &= !MOUSE_DISABLED,
-            0xa9 | 0xab => self.put(0, false),
+            0xa9 | 0xab => self.set_output_buffer(0, false),
             0xaa => {
                 self.s.command_byte |= SYSTEM_FLAG;
-                self.put(0x55, false);
+                self.set_output_buffer(0x55, false);
             }
             0xad => self.s.command_byte |= KEYBOARD_DISABLED,
             0xae => self.s.command_byte &= !KEYBOARD_DISABLED,
-            0xc0 => self.put(INPUT_PORT, false),
-            0xd0 => self.put(self.s.output_port, false),
+            0xc0 => self.set_output_buffer(INPUT_PORT, false),
+            0xd0 => self.set_output_buffer(self.s.output_port, false),
             // Pulses the output port bits that are 0 in the command: bit 0 is the reset line.
             0xf0..=0xff => self.s.reset_requested |= command & 1 == 0,
             _ => {}
@@ -269,22 +269,22 @@ impl I8042 {
                 self.s.output_port = value;
                 self.s.reset_requested |= value & OUTPUT_PORT_RUN == 0;
             }
-            Some(0xd2) => self.put(value, false),
-            Some(0xd3) => self.put(value, true),
+            Some(0xd2) => self.set_output_buffer(value, false),
+            Some(0xd3) => self.set_output_buffer(value, true),
             Some(_) => {
                 self.s.command_byte &= !MOUSE_DISABLED;
                 self.mouse.receive(value);
-                self.hold_wire();
+                self.delay_next_byte();
             }
             None => {
                 self.s.command_byte &= !KEYBOARD_DISABLED;
                 self.keyboard.receive(value);
-                self.hold_wire();
+                self.delay_next_byte();
             }
         }
     }
 
-    fn hold_wire(&mut self) {
+    fn delay_next_byte(&mut self) {
         self.s.wire_free_at = self
             .s
             .wire_free_at
@@ -292,7 +292,7 @@ impl I8042 {
     }
 
     /// Writes a byte of the controller itself to the output buffer, replacing its content.
-    fn put(&mut self, byte: u8, aux: bool) {
+    fn set_output_buffer(&mut self, byte: u8, aux: bool) {
         self.s.output = Some(byte);
         self.s.output_is_aux = aux;
         self.interrupts[0] += u64::from(self.keyboard_irq());
@@ -311,13 +311,13 @@ impl I8042 {
         if self.keyboard_waits() {
             let byte = self.keyboard.s.queue.remove(0);
             match self.translate(byte) {
-                Some(byte) => self.put(byte, false),
+                Some(byte) => self.set_output_buffer(byte, false),
                 // A prefix alone has no meaning for the guest: continue with the next byte.
                 None => self.take_from_device(),
             }
         } else if self.mouse_waits() {
             let byte = self.mouse.s.queue.remove(0);
-            self.put(byte, true);
+            self.set_output_buffer(byte, true);
         }
     }
 
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_byte_makes_an_edge_and_is_translated() {
+    fn each_key_byte_is_translated_and_causes_an_irq_edge() {
         let mut kbc = I8042::new();
         assert!(kbc.key(&[0x1c]), "A");
         assert!(kbc.key(&[0xf0, 0x1c]));
@@ -492,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn resets_by_pulse_and_by_output_port() {
+    fn pulse_command_and_output_port_request_a_reset() {
         let mut kbc = I8042::new();
         kbc.write(0x64, &[0xff]);
         assert!(!kbc.take_reset());

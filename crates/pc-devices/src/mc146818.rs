@@ -90,11 +90,11 @@ impl Mc146818 {
         const MIB: u64 = 1 << 20;
         let extended = size.below_4g.saturating_sub(MIB) / KIB;
         let above_16m = size.below_4g.saturating_sub(16 * MIB) / (64 * KIB);
-        self.put(0x15, size.below_4g.min(640 * KIB) / KIB, 2);
-        self.put(0x17, extended.min(0xffff), 2);
-        self.put(0x30, extended.min(0xffff), 2);
-        self.put(0x34, above_16m.min(0xffff), 2);
-        self.put(0x5b, (size.above_4g / (64 * KIB)).min(0xff_ffff), 3);
+        self.write_cmos_le(0x15, size.below_4g.min(640 * KIB) / KIB, 2);
+        self.write_cmos_le(0x17, extended.min(0xffff), 2);
+        self.write_cmos_le(0x30, extended.min(0xffff), 2);
+        self.write_cmos_le(0x34, above_16m.min(0xffff), 2);
+        self.write_cmos_le(0x5b, (size.above_4g / (64 * KIB)).min(0xff_ffff), 3);
         let sum = self.s.ram[0x10..=0x2d]
             .iter()
             .map(|&byte| u64::from(byte))
@@ -104,7 +104,7 @@ impl Mc146818 {
         self.s.ram[0x2f] = low;
     }
 
-    fn put(&mut self, at: usize, value: u64, bytes: usize) {
+    fn write_cmos_le(&mut self, at: usize, value: u64, bytes: usize) {
         self.s.ram[at..at + bytes].copy_from_slice(&value.to_le_bytes()[..bytes]);
     }
 
@@ -205,7 +205,14 @@ impl Mc146818 {
     fn read_register(&mut self) -> u8 {
         let index = usize::from(self.s.index);
         match index {
-            REGISTER_A => self.s.ram[REGISTER_A] | if self.updates() { A_UIP } else { 0 },
+            REGISTER_A => {
+                self.s.ram[REGISTER_A]
+                    | if self.is_update_in_progress() {
+                        A_UIP
+                    } else {
+                        0
+                    }
+            }
             REGISTER_C => {
                 let irqf = if self.irq() { 0x80 } else { 0 };
                 irqf | std::mem::take(&mut self.s.flags)
@@ -351,7 +358,7 @@ impl Mc146818 {
     }
 
     /// Returns the update-in-progress bit: set 244 us before the update and for 1984 us during it.
-    fn updates(&self) -> bool {
+    fn is_update_in_progress(&self) -> bool {
         let phase = signed(self.s.now) - self.s.second_began;
         self.divider_runs() && !self.is_set() && phase >= SECOND - UPDATE_NS
     }

@@ -33,7 +33,7 @@ impl Format {
     ///
     /// A compressed file, UTF-32, and UTF-16 without a byte-order mark.
     pub fn of(head: &[u8]) -> Result<Self, TextError> {
-        Self::so_far(head).map(|format| match format.kind {
+        Self::detect_encoding(head).map(|format| match format.kind {
             Kind::Utf8 if ends_in_carriage_returns(head) => Self {
                 kind: Kind::CarriageReturns,
                 ..format
@@ -50,13 +50,13 @@ impl Format {
     /// As for [`of`](Self::of).
     pub fn of_growing(head: &[u8]) -> Result<Self, TextError> {
         if head.len() < HEAD_BYTES {
-            Self::so_far(head)
+            Self::detect_encoding(head)
         } else {
             Self::of(head)
         }
     }
 
-    fn so_far(head: &[u8]) -> Result<Self, TextError> {
+    fn detect_encoding(head: &[u8]) -> Result<Self, TextError> {
         refuse_binary(head)?;
         let (mark, kind) = match crate::utf16_or_32(head) {
             Some((_, Some(_))) if head[0] == 0xff => (2, Kind::Utf16Little),

@@ -187,7 +187,7 @@ fn ends_in_carriage_returns(head: &[u8]) -> bool {
 }
 
 fn refuse_binary(head: &[u8]) -> Result<(), TextError> {
-    if let Some(why) = other_files(head) {
+    if let Some(why) = detect_binary_file(head) {
         return Err(why);
     }
     let unpack = match head {
@@ -203,7 +203,7 @@ fn refuse_binary(head: &[u8]) -> Result<(), TextError> {
 }
 
 /// Detects files that are neither text nor compressed text, such as archives and spreadsheets.
-fn other_files(head: &[u8]) -> Option<TextError> {
+fn detect_binary_file(head: &[u8]) -> Option<TextError> {
     const SPREADSHEET: TextError = TextError::Binary {
         kind: "a spreadsheet",
         export: "save it as CSV",

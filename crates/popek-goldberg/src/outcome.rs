@@ -56,20 +56,20 @@ impl Entry {
             Guard::Ports => trap_unless(mode != Mode::Virtual8086 && cpl <= iopl),
             Guard::TimeStamp => trap_unless(!environment.tsd || cpl == 0),
             Guard::Umip if environment.umip && cpl > 0 => Outcome::GeneralProtection,
-            Guard::Umip => shown(cpl),
+            Guard::Umip => reveals_state(cpl),
             Guard::UmipProtected if !environment.is_protected() => Outcome::InvalidOpcode,
             Guard::UmipProtected if environment.umip && cpl > 0 => Outcome::GeneralProtection,
-            Guard::UmipProtected => shown(cpl),
+            Guard::UmipProtected => reveals_state(cpl),
             Guard::FlagImage => flag_image(environment),
             Guard::FlagShown => match flag_image(environment) {
-                Outcome::Differs(Difference::FlagsKept) => shown(cpl),
+                Outcome::Differs(Difference::FlagsKept) => reveals_state(cpl),
                 other => other,
             },
             Guard::Selector if !environment.is_protected() => Outcome::InvalidOpcode,
-            Guard::Selector | Guard::Segment => checked(environment),
+            Guard::Selector | Guard::Segment => checks_real_cpl(environment),
             Guard::SoftwareInterrupt => match mode {
                 Mode::Virtual8086 => trap_unless(iopl == 3 || environment.vme),
-                _ => checked(environment),
+                _ => checks_real_cpl(environment),
             },
         }
     }
@@ -88,7 +88,7 @@ impl Entry {
     }
 }
 
-fn shown(cpl: u8) -> Outcome {
+fn reveals_state(cpl: u8) -> Outcome {
     if cpl == 0 {
         Outcome::Executes
     } else {
@@ -96,7 +96,7 @@ fn shown(cpl: u8) -> Outcome {
     }
 }
 
-fn checked(environment: Environment) -> Outcome {
+fn checks_real_cpl(environment: Environment) -> Outcome {
     if environment.cpl == 0 || !environment.is_protected() {
         Outcome::Executes
     } else {
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn privileged_means_that_ring_3_always_traps() {
+    fn privileged_instructions_always_trap_in_ring_3() {
         for environment in Environment::all().filter(|e| e.cpl > 0) {
             for entry in TABLE.iter().filter(|entry| entry.guard == Guard::Ring0) {
                 assert_eq!(entry.outcome(environment), Outcome::GeneralProtection);

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn every_entry_outside_the_privileged_group_breaks_the_condition() {
+    fn every_unprivileged_entry_violates_the_popek_goldberg_condition() {
         for entry in TABLE
             .iter()
             .filter(|entry| entry.group != Group::Privileged)

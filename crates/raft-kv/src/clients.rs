@@ -86,7 +86,7 @@ impl HistoryClient<'_> {
         print_event(format_args!("{} :invoke write {key} {new}", self.number));
         let (key, value) = (key.to_string(), new.as_bytes());
         let key = key.as_bytes();
-        answer(&self.client.write(Operation::Put { key, value }))
+        completion_event(&self.client.write(Operation::Put { key, value }))
     }
 
     fn swap(&mut self, key: u64, old: &str, new: &str) -> String {
@@ -94,7 +94,7 @@ impl HistoryClient<'_> {
             "{} :invoke cas {key} {old} {new}",
             self.number
         ));
-        answer(&self.client.write(Operation::CompareAndSet {
+        completion_event(&self.client.write(Operation::CompareAndSet {
             key: key.to_string().as_bytes(),
             expected: Some(old.as_bytes()),
             value: new.as_bytes(),
@@ -128,7 +128,7 @@ impl HistoryClient<'_> {
 }
 
 /// The event that completes a write. After an error, the outcome is unknown.
-fn answer(effect: &Result<Effect, ClientError>) -> String {
+fn completion_event(effect: &Result<Effect, ClientError>) -> String {
     let answer = match effect {
         Ok(Effect::Swapped(false)) => ":ok false",
         Ok(_) => ":ok",

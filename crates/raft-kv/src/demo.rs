@@ -113,7 +113,7 @@ impl Demo {
             self.servers.start(id, self.first)?;
         }
         self.until("a leader", |all| leader(all).is_some())?;
-        let load = Load::start(&self.to(), self.stale)?;
+        let load = Load::start(&self.client_args(), self.stale)?;
         self.run_load(&load)?;
         self.kill_and_corrupt(&load)?;
         self.partition_leader(&load)?;
@@ -194,13 +194,13 @@ impl Demo {
         let new = self.first + 1;
         self.servers.start(new, self.first)?;
         let (id, address) = (new, self.servers.address(new));
-        let to = self.to();
+        let to = self.client_args();
         admin::run(&admin::Admin::Add { id, address, to })?;
         self.members.insert(new);
         self.log_event(&format!("server {new} has joined"));
         self.run_load(load)?;
         let old = self.leader()?;
-        let to = self.to();
+        let to = self.client_args();
         admin::run(&admin::Admin::Remove { id: old, to })?;
         self.members.remove(&old);
         self.servers.kill(old)?;
@@ -273,7 +273,7 @@ impl Demo {
         self.screen.log_event(what);
     }
 
-    fn to(&self) -> ClientArgs {
+    fn client_args(&self) -> ClientArgs {
         ClientArgs {
             addresses: self.addresses(),
             cluster: self.servers.cluster.clone(),
@@ -283,7 +283,8 @@ impl Demo {
     }
 
     fn client_of(&self, id: u64, timeout: Duration) -> Result<Client> {
-        self.to().client_of(&[self.servers.address(id)], timeout)
+        self.client_args()
+            .client_of(&[self.servers.address(id)], timeout)
     }
 
     /// The addresses of the current members.
@@ -342,7 +343,7 @@ impl Demo {
     }
 
     fn put(&self, value: &str) -> Result<()> {
-        let mut client = self.to().client()?;
+        let mut client = self.client_args().client()?;
         client.write(Operation::Put {
             key: b"probe",
             value: value.as_bytes(),

@@ -201,9 +201,9 @@ impl Store {
             others: Availability::default(),
         };
         for client in 0..CLIENTS {
-            store.after(1, 10, Event::Invoke(client));
+            store.schedule_after(1, 10, Event::Invoke(client));
         }
-        store.after(GOSSIP_INTERVAL, 1, Event::Gossip);
+        store.schedule_after(GOSSIP_INTERVAL, 1, Event::Gossip);
         store
     }
 
@@ -222,7 +222,7 @@ impl Store {
     }
 
     /// Schedules `event` after `least` ms plus a random delay below `more`.
-    fn after(&mut self, least: u64, more: u64, event: Event) {
+    fn schedule_after(&mut self, least: u64, more: u64, event: Event) {
         let at = self.now + least + self.random() % more;
         self.events.insert((at, self.rng_counter), event);
     }
@@ -253,20 +253,20 @@ impl Store {
                 version,
                 is_store,
                 request,
-            } => self.answered(version, is_store, request),
+            } => self.record_reply(version, is_store, request),
             Event::Timeout(request) => {
                 let request = &mut self.requests[request];
                 if std::mem::take(&mut request.is_open) {
                     let client = request.client;
                     self.clients.abandon(client as u64).expect("it has asked");
-                    self.after(PACE, PACE, Event::Invoke(client));
+                    self.schedule_after(PACE, PACE, Event::Invoke(client));
                 }
             }
             Event::Gossip => {
                 for from in 0..SERVERS {
                     self.broadcast(from, Some(self.replicas[from]), GOSSIP_ID);
                 }
-                self.after(GOSSIP_INTERVAL, 1, Event::Gossip);
+                self.schedule_after(GOSSIP_INTERVAL, 1, Event::Gossip);
             }
         }
     }
@@ -296,12 +296,12 @@ impl Store {
         });
         self.availability(server).asked += u64::from(during_partition);
         self.broadcast(server, writes.then_some(own), number);
-        self.after(TIMEOUT, 1, Event::Timeout(number));
-        self.answered(own, writes, number);
+        self.schedule_after(TIMEOUT, 1, Event::Timeout(number));
+        self.record_reply(own, writes, number);
     }
 
     /// Counts a replica's reply, or the coordinator's own, towards a request's quorum.
-    fn answered(&mut self, version: Version, is_store: bool, number: usize) {
+    fn record_reply(&mut self, version: Version, is_store: bool, number: usize) {
         let request = self.requests.get_mut(number);
         let Some(request) = request.filter(|one| one.is_open && one.is_store == is_store) else {
             return;
@@ -323,7 +323,7 @@ impl Store {
             (request.is_store, request.done) = (true, 0);
             self.replicas[server] = self.replicas[server].max(latest);
             self.broadcast(server, Some(latest), number);
-            return self.answered(latest, true, number);
+            return self.record_reply(latest, true, number);
         }
         request.is_open = false;
         let output = match request.input {
@@ -333,7 +333,7 @@ impl Store {
         let answered = self.clients.respond(client as u64, output);
         answered.expect("it has asked");
         self.availability(server).answered += u64::from(during_partition);
-        self.after(PACE, PACE, Event::Invoke(client));
+        self.schedule_after(PACE, PACE, Event::Invoke(client));
     }
 
     fn broadcast(&mut self, from: usize, version: Option<Version>, request: usize) {
@@ -353,7 +353,7 @@ impl Store {
         if !(PARTITION.contains(&self.now) && [from, to].contains(&ISOLATED)) {
             // Occasional long delays reorder messages.
             let slow = self.random().is_multiple_of(SLOW);
-            self.after(1, if slow { TIMEOUT / 2 } else { PACE / 2 }, event);
+            self.schedule_after(1, if slow { TIMEOUT / 2 } else { PACE / 2 }, event);
         }
     }
 
@@ -404,7 +404,7 @@ mod tests {
     use super::*;
 
     /// Returns how many of 50 runs are linearizable, and the first run.
-    fn right(quorums: Quorums) -> (usize, Run) {
+    fn count_linearizable_runs(quorums: Quorums) -> (usize, Run) {
         let run = |seed| Store::new(quorums, seed).run();
         let is_right = |run: &Run| {
             let decided = decide(&REGISTER, &run.history, Budget::default(), Engines::Race);
@@ -416,13 +416,13 @@ mod tests {
 
     #[test]
     fn quorum_of_one_is_available_but_not_linearizable() {
-        let (right, run) = right(QUORUMS[0]);
+        let (right, run) = count_linearizable_runs(QUORUMS[0]);
         assert_eq!((right, run.cut_off.to_string()), (0, "100 %".to_owned()));
     }
 
     #[test]
     fn majority_with_write_back_is_linearizable() {
-        let (right, run) = right(QUORUMS[3]);
+        let (right, run) = count_linearizable_runs(QUORUMS[3]);
         assert_eq!((right, run.cut_off.to_string()), (50, "0 %".to_owned()));
         let Availability { asked, answered } = run.others;
         assert!(10 * answered > 9 * asked, "{answered} of {asked}");

@@ -262,11 +262,11 @@ fn run(action: Action) -> Result<ExitCode> {
                     value.push(b'\n');
                 }
                 if let Err(error) = Stdout.write_all(&value).and_then(|()| Stdout.flush()) {
-                    return Ok(unanswered(&error.into()));
+                    return Ok(report_failed_request(&error.into()));
                 }
             }
             Ok(None) => return Ok(ExitCode::FAILURE),
-            Err(error) => return Ok(unanswered(&error)),
+            Err(error) => return Ok(report_failed_request(&error)),
         },
         Action::Put { key, value, to } => {
             let (key, value) = (key.as_bytes(), &value_of(value)?);
@@ -294,7 +294,7 @@ fn run(action: Action) -> Result<ExitCode> {
             match write(&to, operation) {
                 Ok(Effect::Swapped(true)) => {}
                 Ok(_) => return Ok(ExitCode::FAILURE),
-                Err(error) => return Ok(unanswered(&error)),
+                Err(error) => return Ok(report_failed_request(&error)),
             }
         }
         Action::Admin { action } => admin::run(&action)?,
@@ -320,7 +320,7 @@ fn run(action: Action) -> Result<ExitCode> {
 }
 
 /// Reports a failed `get` or `cas`. They exit with 3, because 1 is a negative result.
-fn unanswered(error: &anyhow::Error) -> ExitCode {
+fn report_failed_request(error: &anyhow::Error) -> ExitCode {
     eprintln!("raft-kv: {error:#}");
     ExitCode::from(3)
 }
@@ -349,14 +349,14 @@ fn serve(args: &ServerArgs) -> Result<ExitCode> {
     match started {
         Ok(server) => match server.run() {
             Err(error) if !error.is::<Misplaced>() => Err(error),
-            Err(error) => Ok(refused(&error)),
+            Err(error) => Ok(report_refusal(&error)),
             Ok(()) => Ok(ExitCode::SUCCESS),
         },
-        Err(error) => Ok(refused(&error)),
+        Err(error) => Ok(report_refusal(&error)),
     }
 }
 
-fn refused(error: &anyhow::Error) -> ExitCode {
+fn report_refusal(error: &anyhow::Error) -> ExitCode {
     eprintln!("raft-kv: {error:#}");
     ExitCode::from(2)
 }

@@ -40,7 +40,7 @@ pub(crate) enum Change {
 }
 
 /// A position in the log: a commit's number, and the bytes written before it.
-type Place = (u64, u64);
+type LogPosition = (u64, u64);
 
 /// The state that results from replaying the log.
 #[derive(Default)]
@@ -51,14 +51,14 @@ pub(crate) struct Contents {
     pub(crate) progress: u64,
     pub(crate) is_damaged: bool,
     /// The position of each group's latest image. The key `None` stands for the node's own record.
-    images: BTreeMap<Option<GroupId>, Place>,
-    next: Place,
+    images: BTreeMap<Option<GroupId>, LogPosition>,
+    next: LogPosition,
 }
 
 pub(crate) struct SharedLog {
     wal: Wal<Prefixed>,
     pub(crate) contents: Contents,
-    images_by_age: BTreeSet<(Place, Option<GroupId>)>,
+    images_by_age: BTreeSet<(LogPosition, Option<GroupId>)>,
     first_needed: u64,
     live_bytes: u64,
     segment_bytes: u64,

@@ -134,7 +134,7 @@ fn wiped_or_restored_directory_is_refused() {
 }
 
 #[test]
-fn only_replica_reports_a_lost_state() {
+fn sole_replica_reports_a_lost_state() {
     let mut sim = Sim::new(0, 1);
     sim.start(1);
     sim.create(1, 1, &[1]).unwrap();
@@ -159,7 +159,7 @@ fn with_transient_fault(id: u64, prepare: impl Fn(&mut Sim)) -> Sim {
 }
 
 #[test]
-fn wrong_state_reaches_no_member_and_no_backup() {
+fn diverged_state_spreads_to_no_member_or_backup() {
     let mut sim = with_transient_fault(1, |_| {});
     sim.call(2, 1, Request::move_member(3, 4, "node-4"))
         .unwrap();
@@ -295,7 +295,7 @@ fn diverged_engine_is_rebuilt_after_a_restart() {
 }
 
 #[test]
-fn undecided_difference_is_named_with_its_remedy() {
+fn undecided_divergence_error_suggests_a_remedy() {
     let mut sim = Sim::with_group(0, 4, |_| {});
     sim.kill(3);
     sim.engine(2).extra_fee = 5;

@@ -91,7 +91,7 @@ fn deleted_group_is_destroyed_everywhere_and_stays_deleted() {
 }
 
 #[test]
-fn groups_with_one_id_do_not_merge() {
+fn different_groups_with_the_same_id_do_not_merge() {
     let mut sim = Sim::with_group(0, 3, |_| {});
     sim.create(2, 1, &[1, 2, 3]).unwrap();
     assert_error(sim.create(2, 1, &[1, 2]), "other members");
@@ -174,7 +174,7 @@ fn backup_restored_under_a_running_groups_id_does_not_serve() {
 }
 
 #[test]
-fn survivor_yields_a_backup_with_writes_that_it_had_not_applied() {
+fn backup_recovered_from_a_survivor_includes_unapplied_writes() {
     let (mut sim, file) = (
         Sim::with_group(0, 3, |_| {}),
         tempfile::NamedTempFile::new().unwrap(),
@@ -197,7 +197,7 @@ fn survivor_yields_a_backup_with_writes_that_it_had_not_applied() {
 }
 
 #[test]
-fn growing_by_a_longer_list_of_members_is_refused() {
+fn create_group_cannot_add_members_to_an_existing_group() {
     let mut sim = Sim::with_group(0, 4, |_| {});
     sim.create(1, 0, &[1]).unwrap();
     sim.call(1, 0, propose(&Command::Swap(7))).unwrap();

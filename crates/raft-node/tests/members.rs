@@ -6,7 +6,7 @@ use raft_node::host::Request;
 use crate::sim::{SECOND, Sim, assert_error};
 
 #[test]
-fn every_member_is_replaced_by_its_own_call() {
+fn each_member_can_request_its_own_replacement() {
     let mut sim = Sim::with_group(0, 6, |_| {});
     for old in 1..=3 {
         sim.swap(old, old);

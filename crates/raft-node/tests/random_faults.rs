@@ -291,6 +291,6 @@ fn histories_are_linearizable_under_all_faults() {
 }
 
 #[test]
-fn a_seed_repeats_its_run() {
+fn same_seed_gives_the_same_run() {
     assert_eq!(simulate(1), simulate(1));
 }

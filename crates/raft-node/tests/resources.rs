@@ -24,7 +24,7 @@ fn deleting_frees_a_full_disk() {
 }
 
 #[test]
-fn deleted_data_leaves_snapshots_and_the_log_of_an_idle_group_moves_on() {
+fn deleted_data_is_reclaimed_despite_an_idle_group() {
     let mut sim = Sim::with_group(0, 3, |node| node.config.snapshot_bytes = 500_000);
     sim.create(1, 2, &[1, 2, 3]).unwrap();
     sim.call(1, 2, propose(&Command::Swap(7))).unwrap();

@@ -171,7 +171,7 @@ async fn concurrent_commands_are_applied_once_across_a_crash_of_the_leader() {
 }
 
 #[tokio::test]
-async fn strangers_are_refused_with_the_cause() {
+async fn wrong_tls_or_cluster_name_is_refused_with_the_cause() {
     let [root, theirs] = [(); 2].map(|()| TempDir::new().unwrap());
     let tls = credentials(&root);
     let (_nodes, members) = cluster(root.path(), 1, Some(&tls)).await;
@@ -189,7 +189,7 @@ async fn strangers_are_refused_with_the_cause() {
 
 /// A node on another host of an NFS server holds only the lock on the file.
 #[test]
-fn node_on_another_host_excludes_and_is_excluded() {
+fn data_dir_lock_works_across_nfs_hosts() {
     let root = tempfile::tempdir().unwrap();
     let other_host = || FileLock::try_acquire(&root.path().join("log/raft-node.lock"));
     let disk = DataDir::open(&root).unwrap();
@@ -200,7 +200,7 @@ fn node_on_another_host_excludes_and_is_excluded() {
 }
 
 #[tokio::test]
-async fn blocked_or_panicking_query_spares_the_rest() {
+async fn blocked_or_panicking_query_does_not_stall_other_requests() {
     let root = tempfile::tempdir().unwrap();
     let (nodes, members) = cluster(root.path(), 1, None).await;
     let (slow, other) = (

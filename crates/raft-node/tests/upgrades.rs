@@ -114,7 +114,7 @@ fn new_command_is_refused_until_all_members_have_it() {
 }
 
 #[test]
-fn time_follows_neither_an_earlier_nor_a_far_later_clock() {
+fn command_time_ignores_clocks_that_are_behind_or_far_ahead() {
     let mut sim = Latest::<u64, 0>::cluster();
     let before = Latest::<u64, 0>::write(&mut sim, &1).unwrap();
     sim.call(1, 1, Request::transfer_leadership(3)).unwrap();
@@ -148,7 +148,7 @@ fn behaviour_changes_once_all_members_have_the_version() {
 }
 
 #[test]
-fn changed_behaviour_without_a_version_never_rewrites_the_past() {
+fn unversioned_behaviour_change_is_detected_on_replay() {
     let mut sim = Sim::with_group(0, 4, |_| {});
     sim.swap(1, 7);
     sim.run_for(13 * SECOND);

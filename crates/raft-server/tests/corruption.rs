@@ -19,7 +19,7 @@ fn value(key: u8) -> Vec<u8> {
 }
 
 /// Creates one server whose data consists of a base snapshot, deltas and later entries.
-fn filled(host: &'static str) -> Cluster {
+fn populated_server(host: &'static str) -> Cluster {
     let cluster = Cluster::new(host, 1, 8_000);
     let mut client = cluster.client(1);
     for key in 0..KEYS {
@@ -81,7 +81,7 @@ fn used_pages(bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
 
 #[test]
 fn corrupt_database_is_rebuilt() {
-    let mut cluster = filled("127.0.93.1");
+    let mut cluster = populated_server("127.0.93.1");
     cluster.stop(1);
     flip_balances(&cluster.data(1).join("state.redb"));
     cluster.start(1);
@@ -90,7 +90,7 @@ fn corrupt_database_is_rebuilt() {
 
 #[test]
 fn corruption_while_running_reaches_neither_clients_nor_snapshots() {
-    let mut cluster = filled("127.0.93.2");
+    let mut cluster = populated_server("127.0.93.2");
     cluster.snapshot(1);
     let database = cluster.data(1).join("state.redb");
     let incarnations = || fs::read(cluster.data(1).join("lives")).unwrap();
@@ -146,7 +146,7 @@ fn corrupt_snapshot_is_replaced_without_a_quorum() {
 #[test]
 fn recovery_uses_the_intact_copy() {
     for extension in ["redb", "snap", "log"] {
-        let mut cluster = filled("127.0.93.3");
+        let mut cluster = populated_server("127.0.93.3");
         cluster.stop(1);
         let old = cluster.data(0);
         fs::rename(cluster.data(1), &old).unwrap();
@@ -165,7 +165,7 @@ fn recovery_uses_the_intact_copy() {
 /// Damages a file of the data directory. The server has no peer, so nothing can hide a wrong
 /// answer.
 fn damage_any_file(host: &'static str, seeds: Range<u64>) {
-    let mut cluster = filled(host);
+    let mut cluster = populated_server(host);
     cluster.stop(1);
     let dir = cluster.data(1);
     let originals: Vec<_> = files(&dir)

@@ -86,7 +86,7 @@ fn change_from_outdated_members_is_declined() {
 /// While a follower installs a snapshot, its keepalives combine a current commit index with the
 /// data directory that the leader has replaced.
 #[test]
-fn lagging_followers_keepalive_does_not_depose_a_replacement() {
+fn keepalive_of_a_lagging_follower_does_not_depose_a_replaced_leader() {
     let cluster = Cluster::new("127.0.96.4", 1, 1 << 20);
     put(&cluster, b"a");
     let follower = TcpListener::bind("127.0.96.4:0").unwrap();

@@ -65,7 +65,7 @@ impl<const FEE: u64, const VERSION: u32> StateMachine for Account<FEE, VERSION> 
 }
 
 #[test]
-fn snapshots_hold_results() {
+fn snapshots_store_results_instead_of_commands() {
     let mut cluster = Cluster::<Bank<0>>::new("127.0.94.1", 1, 5_000);
     let mut client = cluster.client(1);
     for deposit in 1..=14 {
@@ -239,7 +239,7 @@ fn new_command_is_refused_until_all_members_have_it() {
 }
 
 #[test]
-fn alias_does_not_pass_for_a_new_command() {
+fn serde_alias_is_not_counted_as_a_new_command() {
     #[derive(Default, Serialize, Deserialize)]
     enum RenamedCommand {
         #[default]
@@ -263,7 +263,7 @@ fn alias_does_not_pass_for_a_new_command() {
 
 /// A nested variant is not recognized before it is logged.
 #[test]
-fn server_outlives_a_command_that_it_cannot_decode() {
+fn server_survives_an_undecodable_command() {
     let mut cluster = Cluster::<List<Option<NewCommand>>>::new("127.0.94.6", 3, 1 << 20);
     let mut client = cluster.client(1);
     client.execute(&None).unwrap();

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_stay_inside_and_alternatives_lead_forward() {
+    fn schema_with_dangling_references_or_cyclic_alternatives_is_invalid() {
         for (member, alternative, expected) in
             [(1, 1, true), (2, 1, false), (1, 0, false), (1, 2, false)]
         {

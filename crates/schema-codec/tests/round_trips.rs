@@ -56,7 +56,7 @@ fn equal_hash_tables_give_equal_bytes() {
 }
 
 #[test]
-fn late_branch_may_need_a_schema() {
+fn later_value_may_need_a_schema() {
     types! {
         struct Sparse { #[serde(skip_serializing_if = "Option::is_none")] a: Option<u8>, b: u8 }
     }

@@ -62,8 +62,8 @@ impl Extents {
             return Some(self.within.start);
         }
         let start = self
-            .room(self.next, blocks)
-            .or_else(|| self.room(self.within.start, blocks))?;
+            .find_free(self.next, blocks)
+            .or_else(|| self.find_free(self.within.start, blocks))?;
         self.used.insert(start, (blocks, 1));
         self.next = start + blocks;
         Some(start)
@@ -81,7 +81,7 @@ impl Extents {
     }
 
     /// Returns the start of `blocks` free blocks at `from` or later.
-    fn room(&self, from: u64, blocks: u64) -> Option<u64> {
+    fn find_free(&self, from: u64, blocks: u64) -> Option<u64> {
         let before = self.used.range(..from).next_back();
         let mut at = before.map_or(from, |(&start, &(blocks, _))| from.max(start + blocks));
         for (&start, &(length, _)) in self.used.range(from..) {

@@ -175,7 +175,7 @@ impl Writer {
             length: space.length,
             digest,
         };
-        self.enter(key, &file, bucket)
+        self.write_entry(key, &file, bucket)
             .map_err(|error| (error, space))
     }
 
@@ -190,7 +190,7 @@ impl Writer {
         file: &File,
         bucket: &[u8; BLOCK],
     ) -> Result<Change, WriteError> {
-        let change = self.enter(key, file, bucket)?;
+        let change = self.write_entry(key, file, bucket)?;
         self.extents.insert(file.start, file.blocks());
         Ok(change)
     }
@@ -229,7 +229,12 @@ impl Writer {
         }
     }
 
-    fn enter(&self, key: Key<'_>, file: &File, bucket: &[u8; BLOCK]) -> Result<Change, WriteError> {
+    fn write_entry(
+        &self,
+        key: Key<'_>,
+        file: &File,
+        bucket: &[u8; BLOCK],
+    ) -> Result<Change, WriteError> {
         key.check().map_err(WriteError::Key)?;
         let number = self.volume.bucket(key);
         let versions = self.versions(key, bucket)?;

@@ -48,7 +48,7 @@ proptest! {
 }
 
 #[test]
-fn a_file_is_found_by_its_digest_too() {
+fn file_can_be_found_by_its_digest() {
     let mut store = store(20);
     let file = store.put("name", b"contents").unwrap();
     store.link(Key::Digest(&file.digest), &file).unwrap();

@@ -84,7 +84,7 @@ fn long_linux_6_1_agrees() {
 /// Together with the comparisons above, this compares the server with Linux.
 #[test]
 #[ignore = "system test"]
-fn server_agrees() {
+fn server_trace_matches_the_library() {
     test_support::require!("kvm-server", server::probe());
     let trace = tempfile::NamedTempFile::new().unwrap();
     fs::write(&trace, sequences::trace(seeds())).unwrap();

@@ -250,7 +250,7 @@ const IRQ_AUTOMASKED: u32 = 1 << 2;
 mod tests {
     use super::*;
 
-    fn back(asked: &Request, reply: &Reply) -> Result<Reply, ReplyError> {
+    fn round_trip(asked: &Request, reply: &Reply) -> Result<Reply, ReplyError> {
         let message = reply.encode(3, asked);
         let header = Header::decode(*message.first_chunk().unwrap()).unwrap();
         Reply::decode(asked, &header, &message[Header::LENGTH..])
@@ -305,7 +305,7 @@ mod tests {
             (Request::Reset, Reply::Done),
         ];
         for (asked, reply) in pairs {
-            assert_eq!(back(&asked, &reply), Ok(reply));
+            assert_eq!(round_trip(&asked, &reply), Ok(reply));
         }
     }
 
@@ -317,7 +317,7 @@ mod tests {
             count: 2,
         };
         let asked = Request::RegionRead(access);
-        back(&asked, &Reply::Data(vec![1])).expect_err("shorter than asked for");
+        round_trip(&asked, &Reply::Data(vec![1])).expect_err("shorter than asked for");
         let elsewhere = Request::RegionRead(Access {
             offset: 8,
             ..access

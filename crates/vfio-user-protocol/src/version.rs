@@ -107,7 +107,7 @@ const MAJOR: u16 = 0;
 mod tests {
     use super::*;
 
-    fn said(text: &[u8]) -> Option<Capabilities> {
+    fn decode_capabilities(text: &[u8]) -> Option<Capabilities> {
         let payload = [&[0, 0, 1, 0], text].concat();
         Version::decode(&payload).map(|version| version.capabilities)
     }
@@ -115,26 +115,29 @@ mod tests {
     #[test]
     fn missing_fields_use_defaults() {
         let default = Capabilities::default();
-        assert_eq!(said(b""), Some(default));
-        assert_eq!(said(b"{}\0"), Some(default));
-        assert_eq!(said(b"{\"capabilities\":{}}\0"), Some(default));
+        assert_eq!(decode_capabilities(b""), Some(default));
+        assert_eq!(decode_capabilities(b"{}\0"), Some(default));
+        assert_eq!(
+            decode_capabilities(b"{\"capabilities\":{}}\0"),
+            Some(default)
+        );
         let more =
             b"{\"capabilities\":{\"max_msg_fds\":8,\"migration\":{\"pgsize\":4096}},\"x\":1}\0";
         let capabilities = Capabilities {
             max_msg_fds: 8,
             ..default
         };
-        assert_eq!(said(more), Some(capabilities));
+        assert_eq!(decode_capabilities(more), Some(capabilities));
     }
 
     #[test]
     fn invalid_json_is_rejected() {
         for text in [&b"{}"[..], b"\0", b"{\0", b"[]\0x", b"\xff\0"] {
-            assert_eq!(said(text), None, "{text:?}");
+            assert_eq!(decode_capabilities(text), None, "{text:?}");
         }
         assert_eq!(Version::decode(&[0, 0, 1]), None);
         let negative = b"{\"capabilities\":{\"max_msg_fds\":-1}}\0";
-        assert_eq!(said(negative), None);
+        assert_eq!(decode_capabilities(negative), None);
     }
 
     #[test]

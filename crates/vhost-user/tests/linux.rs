@@ -72,7 +72,7 @@ fn invalid_messages_end_the_session_with_their_reason() {
 }
 
 #[test]
-fn memory_must_be_as_large_as_the_front_end_says() {
+fn memory_file_shorter_than_its_region_is_rejected() {
     let (mut front_end, device) = served();
     let (_, file) = shared(4096).unwrap();
     let region = Region {

@@ -80,7 +80,7 @@ fn kick_fd_starts_configured_ring() {
 }
 
 #[test]
-fn rings_wait_to_be_enabled_where_that_was_negotiated() {
+fn rings_start_disabled_with_protocol_features() {
     let mut session = configured(VERSION_1);
     ask(&mut session, kick(0)).unwrap();
     assert!(session.is_enabled(0));

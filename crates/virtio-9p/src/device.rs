@@ -215,7 +215,7 @@ impl Virtio9p {
         let [a, b, c, d, kind, ..] = header;
         let mut size = u32::from_le_bytes([a, b, c, d]);
         if kind == TWRITE && size == WRITE_HEADER {
-            size = with_data(chain, memory);
+            size = twrite_size_with_data(chain, memory);
         }
         let length = usize::try_from(size).unwrap_or(usize::MAX);
         if !(HEADER..=there.min(MSIZE_MAX)).contains(&length) {
@@ -234,7 +234,7 @@ impl Virtio9p {
 
 /// Returns the size of a Twrite that claims to have no data. Linux before 4.19 excludes data that
 /// it does not copy itself from the size, and gives its length only in the message.
-fn with_data<M: GuestMemory + ?Sized>(chain: &Chain, memory: &M) -> u32 {
+fn twrite_size_with_data<M: GuestMemory + ?Sized>(chain: &Chain, memory: &M) -> u32 {
     let mut count = [0; 4];
     match chain.read(memory, u64::from(WRITE_HEADER) - 4, &mut count) {
         Ok(4) => WRITE_HEADER.saturating_add(u32::from_le_bytes(count)),

@@ -61,7 +61,7 @@ fn path_traversal_is_rejected() {
 }
 
 #[test]
-fn the_server_follows_no_link() {
+fn server_never_follows_symlinks() {
     let (outside, mut client) = beside_a_secret();
     symlink(outside.path(), client.path("out")).unwrap();
     symlink("../secret", client.path("inner/secret")).unwrap();

@@ -105,7 +105,7 @@ fn unknown_messages_are_refused() {
 }
 
 #[test]
-fn changed_file_in_a_loose_cache_is_a_failure_once_it_is_opened() {
+fn opening_a_changed_file_under_loose_cache_is_reported_as_an_error() {
     for written in ["file", "replacement"] {
         let mut client = Client::new();
         client.server = client.server.with_loose_cache();

@@ -67,7 +67,7 @@ fn caching_guest_chooses_the_offsets_of_cached_appends_only() {
 }
 
 #[test]
-fn host_appends_for_a_32_bit_program_on_6_1() {
+fn append_of_a_32_bit_program_on_linux_6_1_goes_to_the_end() {
     let (mut client, [_]) = opened("old", [LARGEFILE]);
     client.server = client.server.with_caching_guest();
     let fid = client.fid("file");
@@ -88,7 +88,7 @@ fn write_back_through_an_appending_fid_stays_in_place_after_a_restore() {
 }
 
 #[test]
-fn a_stale_page_does_not_undo_a_write_but_a_fresh_one_replaces_it() {
+fn write_back_of_a_stale_page_keeps_a_write_but_a_fresh_page_replaces_it() {
     let (mut client, [program, pages]) = opened("...", [RDWR | LARGEFILE, RDWR]);
     client.write(program, 1, b"B").unwrap();
     client.write(pages, 0, b"A.C").unwrap();

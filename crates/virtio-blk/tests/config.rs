@@ -138,7 +138,7 @@ fn only_writeback_field_is_writable() {
 }
 
 #[test]
-fn a_disk_may_change_its_size() {
+fn disk_can_be_resized() {
     let mut blk = VirtioBlk::new(BlkConfig::new(8));
     assert!(!blk.set_sectors(8));
     assert!(blk.set_sectors(16));
@@ -147,7 +147,7 @@ fn a_disk_may_change_its_size() {
 
 #[test]
 #[should_panic(expected = "a power of two of at least 512 bytes")]
-fn a_block_is_at_least_a_sector() {
+fn block_size_must_be_at_least_one_sector() {
     let mut config = BlkConfig::new(8);
     config.block_size = 256;
     let _ = VirtioBlk::new(config);

@@ -15,7 +15,7 @@ fn assert_unharmed(machine: &mut Machine) {
 }
 
 #[test]
-fn sectors_past_the_end() {
+fn sectors_past_the_end_are_rejected() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     for kind in [IN, OUT] {
@@ -28,7 +28,7 @@ fn sectors_past_the_end() {
 }
 
 #[test]
-fn sectors_beyond_shrunk_disk() {
+fn sectors_beyond_a_shrunk_disk_are_rejected() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(2 * SECTORS));
     assert_eq!(machine.request(IN, 64, 512).0, ERROR);
@@ -36,7 +36,7 @@ fn sectors_beyond_shrunk_disk() {
 }
 
 #[test]
-fn data_that_is_not_whole_sectors() {
+fn partial_sectors_are_rejected() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     for length in [1, 511, 513] {
@@ -47,7 +47,7 @@ fn data_that_is_not_whole_sectors() {
 }
 
 #[test]
-fn wrong_data_direction() {
+fn wrong_data_direction_is_rejected() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     let header = segment(HEADER, 16);
@@ -61,7 +61,7 @@ fn wrong_data_direction() {
 }
 
 #[test]
-fn a_header_that_is_too_short_or_missing() {
+fn short_or_missing_header_is_rejected() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     let status = segment(STATUS, 1);
@@ -72,7 +72,7 @@ fn a_header_that_is_too_short_or_missing() {
 }
 
 #[test]
-fn a_missing_status_byte() {
+fn request_without_a_status_byte_is_rejected() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     let parts = [segment(HEADER, 16), segment(DATA, 512)];
@@ -82,7 +82,7 @@ fn a_missing_status_byte() {
 }
 
 #[test]
-fn buffers_outside_memory() {
+fn buffers_outside_memory_are_rejected() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     let (header, status) = (segment(HEADER, 16), segment(STATUS, 1));
@@ -106,7 +106,7 @@ fn buffers_outside_memory() {
 }
 
 #[test]
-fn more_buffers_than_announced() {
+fn more_buffers_than_seg_max_are_rejected() {
     let memory = memory();
     let mut config = BlkConfig::new(SECTORS);
     config.segments_max = 2;
@@ -128,7 +128,7 @@ fn more_buffers_than_announced() {
 }
 
 #[test]
-fn longer_buffers_than_announced() {
+fn buffers_longer_than_size_max_are_rejected() {
     let memory = memory();
     let mut config = BlkConfig::new(SECTORS);
     config.segment_bytes_max = Some(1024);
@@ -141,7 +141,7 @@ fn longer_buffers_than_announced() {
 
 /// 5.2.6.2: such requests must fail, without writing any data.
 #[test]
-fn any_change_of_a_read_only_disk() {
+fn read_only_disk_rejects_every_change() {
     let memory = memory();
     let mut config = BlkConfig::new(SECTORS);
     config.read_only = true;
@@ -155,7 +155,7 @@ fn any_change_of_a_read_only_disk() {
 
 /// 5.2.6.2: `VIRTIO_BLK_S_UNSUPP`.
 #[test]
-fn unknown_flags() {
+fn unknown_flags_are_unsupported() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     assert_eq!(machine.ranges(DISCARD, &[(0, 1, 1)]), UNSUPPORTED);
@@ -167,7 +167,7 @@ fn unknown_flags() {
 }
 
 #[test]
-fn ranges_that_are_too_long_or_too_many() {
+fn too_long_or_too_many_ranges_are_rejected() {
     let memory = memory();
     let mut config = BlkConfig::new(SECTORS);
     config.range_sectors_max = 8;
@@ -188,7 +188,7 @@ fn ranges_that_are_too_long_or_too_many() {
 }
 
 #[test]
-fn requests_that_are_not_known_or_were_not_negotiated() {
+fn unknown_or_unnegotiated_requests_are_unsupported() {
     let memory = memory();
     let config = BlkConfig::new(SECTORS);
     let mut machine = Machine::with_features(&memory, config, BlkFeatures::FLUSH);
@@ -212,7 +212,7 @@ fn requests_that_are_not_known_or_were_not_negotiated() {
 }
 
 #[test]
-fn wrong_serial_buffer_length() {
+fn wrong_serial_buffer_length_is_rejected() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     for length in [0, 19, 21, 512] {
@@ -222,7 +222,7 @@ fn wrong_serial_buffer_length() {
 }
 
 #[test]
-fn disk_io_errors() {
+fn disk_io_errors_fail_the_request() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     machine.disk.fails = true;

@@ -135,7 +135,7 @@ impl VirtioSerial {
     }
 
     /// Returns the number of port IDs: one more than the highest in use.
-    fn numbers(&self) -> u16 {
+    fn port_id_count(&self) -> u16 {
         let numbers = self.ends.iter().map(|end| end.port.number + 1);
         numbers.max().unwrap_or(1)
     }

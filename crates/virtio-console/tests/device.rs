@@ -73,7 +73,7 @@ impl<'m> Machine<'m> {
     }
 
     /// Returns the next input received by the driver.
-    fn typed(&mut self, at: u64) -> Vec<u8> {
+    fn take_input(&mut self, at: u64) -> Vec<u8> {
         let used = self.driver.take_used().unwrap().unwrap();
         let mut bytes = vec![0; usize::try_from(used.written).unwrap()];
         self.memory
@@ -194,15 +194,15 @@ fn input_waits_for_buffers_and_the_driver_is_asked_for_a_kick() {
         assert_eq!(machine.receive(), Notify::Idle);
         assert_eq!(machine.add_room(0, 5), Notify::Send);
         assert_eq!(machine.receive(), Notify::Send);
-        assert_eq!(machine.typed(0), b"root\n");
+        assert_eq!(machine.take_input(0), b"root\n");
         assert_eq!(machine.add_room(0x100, 100), Notify::Send);
         let _ = machine.receive();
-        assert_eq!(machine.typed(0x100), b"ls");
+        assert_eq!(machine.take_input(0x100), b"ls");
         // There is no input, so no kick is needed for the buffer.
         assert!(!machine.add_room(0, 5).is_due());
         assert_eq!(machine.console.push_input(b"!"), 1);
         let _ = machine.receive();
-        assert_eq!(machine.typed(0), b"!");
+        assert_eq!(machine.take_input(0), b"!");
         assert_eq!(machine.console.counts().input_bytes, 8);
     }
 }
@@ -225,7 +225,7 @@ fn pending_input_is_bounded() {
     );
     let _ = machine.add_room(0, 0x2_0000);
     let _ = machine.receive();
-    let typed = machine.typed(0);
+    let typed = machine.take_input(0);
     assert_eq!((typed.len(), typed[INPUT_MAX - 1]), (INPUT_MAX, b'y'));
     assert_eq!(machine.console.input_room(), INPUT_MAX);
 }
@@ -320,7 +320,7 @@ fn restore_keeps_pending_input() {
     assert_eq!(machine.console.state(), state);
     let _ = machine.add_room(0, 100);
     let _ = machine.receive();
-    assert_eq!(machine.typed(0), b"typed");
+    assert_eq!(machine.take_input(0), b"typed");
     let input = vec![0; INPUT_MAX + 1];
     let refused = machine.console.restore(ConsoleState {
         input,
@@ -348,7 +348,7 @@ fn empty_buffers_lose_neither_input_nor_output() {
     assert_eq!(machine.console.push_input(b"kept"), 4);
     let _ = machine.receive();
     assert_eq!(
-        (machine.typed(0), machine.typed(0x100)),
+        (machine.take_input(0), machine.take_input(0x100)),
         (vec![], b"kept".to_vec())
     );
     machine.add_output(0, b"gone");

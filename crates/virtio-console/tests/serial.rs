@@ -86,7 +86,7 @@ impl<'m> Machine<'m> {
         GuestAddress(0x10_0000 + 0x1_0000 * queue as u64 + at)
     }
 
-    fn say(&mut self, queue: usize, at: u64, bytes: &[u8]) {
+    fn send_bytes(&mut self, queue: usize, at: u64, bytes: &[u8]) {
         let address = Self::place(queue, at);
         self.memory.write_slice(bytes, address).unwrap();
         let length = u32::try_from(bytes.len()).unwrap();
@@ -97,10 +97,10 @@ impl<'m> Machine<'m> {
     }
 
     /// Sends the device a control message about a port: 5.3.6.2.
-    fn tell(&mut self, port: u32, event: u16, value: u16) {
+    fn send_control(&mut self, port: u32, event: u16, value: u16) {
         let mut message = port.to_le_bytes().to_vec();
         message.extend([event, value].map(u16::to_le_bytes).as_flattened());
-        self.say(3, 0, &message);
+        self.send_bytes(3, 0, &message);
     }
 
     fn add_room(&mut self, queue: usize, count: u64) {
@@ -123,7 +123,7 @@ impl<'m> Machine<'m> {
     }
 
     /// Processes all queues that the device wants to process.
-    fn go_on(&mut self) {
+    fn serve_wanted_queues(&mut self) {
         for queue in 0..QUEUES {
             if self.device.wants(&self.peers) >> queue & 1 == 1 {
                 self.serve(queue);
@@ -132,7 +132,7 @@ impl<'m> Machine<'m> {
     }
 
     /// Returns the data received in buffers from [`add_room`](Self::add_room).
-    fn heard(&mut self, queue: usize) -> Vec<Vec<u8>> {
+    fn take_received(&mut self, queue: usize) -> Vec<Vec<u8>> {
         let mut heard = Vec::new();
         while let Some(used) = self.queues[queue].0.take_used().unwrap() {
             let mut bytes = vec![0; usize::try_from(used.written).unwrap()];
@@ -158,19 +158,19 @@ fn control_queue_announces_ports_names_and_open_state() {
     let identity = Serve::<Vec<Peer>>::identity(&machine.device);
     assert_eq!(usize::from(identity.queues), QUEUES);
     machine.add_room(2, 3);
-    machine.go_on();
-    assert!(machine.heard(2).is_empty(), "nobody has asked");
-    machine.tell(0, 0, 1);
-    machine.go_on();
+    machine.serve_wanted_queues();
+    assert!(machine.take_received(2).is_empty(), "nobody has asked");
+    machine.send_control(0, 0, 1);
+    machine.serve_wanted_queues();
     let added = [message(0, 1, 1), message(1, 1, 1), message(3, 1, 1)];
-    assert_eq!(machine.heard(2), added);
+    assert_eq!(machine.take_received(2), added);
     // No buffers are left, so messages must wait.
     machine.peers[2].is_away = true;
     for port in [0, 1, 3] {
-        machine.tell(port, 3, 1);
+        machine.send_control(port, 3, 1);
     }
-    machine.go_on();
-    assert!(machine.heard(2).is_empty());
+    machine.serve_wanted_queues();
+    assert!(machine.take_received(2).is_empty());
     machine.add_room(2, 6);
     machine.serve(2);
     let name = |port, name: &[u8]| [&message(port, 7, 1), name].concat();
@@ -181,13 +181,13 @@ fn control_queue_announces_ports_names_and_open_state() {
         message(1, 6, 1),
         name(3, b"out"),
     ];
-    assert_eq!(machine.heard(2), told);
+    assert_eq!(machine.take_received(2), told);
     machine.peers[1].is_away = true;
-    machine.go_on();
-    assert_eq!(machine.heard(2), [message(1, 6, 0)]);
+    machine.serve_wanted_queues();
+    assert_eq!(machine.take_received(2), [message(1, 6, 0)]);
     assert_eq!(machine.device.counts().malformed, 0);
-    machine.tell(2, 3, 1);
-    machine.say(3, 0, b"short");
+    machine.send_control(2, 3, 1);
+    machine.send_bytes(3, 0, b"short");
     assert_eq!(machine.device.counts().malformed, 2);
 }
 
@@ -195,19 +195,19 @@ fn control_queue_announces_ports_names_and_open_state() {
 fn ports_carry_bytes_both_ways_once_they_are_open() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
-    machine.tell(0, 0, 1);
-    machine.tell(1, 3, 1);
+    machine.send_control(0, 0, 1);
+    machine.send_control(1, 3, 1);
     // Port 3 has queues 8 and 9.
-    machine.say(9, 0, b"to 3");
-    machine.say(1, 0, b"to 0");
+    machine.send_bytes(9, 0, b"to 3");
+    machine.send_bytes(1, 0, b"to 0");
     machine.peers[1].typed.extend(b"from 1");
     machine.add_room(4, 1);
-    machine.go_on();
-    assert!(machine.heard(4).is_empty(), "nobody listens yet");
-    machine.tell(1, 6, 1);
-    machine.go_on();
-    assert_eq!(machine.heard(4), [b"from 1"]);
-    machine.tell(1, 6, 0);
+    machine.serve_wanted_queues();
+    assert!(machine.take_received(4).is_empty(), "nobody listens yet");
+    machine.send_control(1, 6, 1);
+    machine.serve_wanted_queues();
+    assert_eq!(machine.take_received(4), [b"from 1"]);
+    machine.send_control(1, 6, 0);
     assert_eq!(machine.peers[1].opened, [true, false]);
     assert_eq!(machine.peers[0].heard, b"to 0");
     assert_eq!(machine.peers[2].heard, b"to 3");
@@ -218,14 +218,14 @@ fn output_waits_for_a_slow_reader() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     machine.peers[2].is_slow = true;
-    machine.say(9, 0, b"one ");
-    machine.say(9, 0x100, b"two");
-    machine.go_on();
+    machine.send_bytes(9, 0, b"one ");
+    machine.send_bytes(9, 0x100, b"two");
+    machine.serve_wanted_queues();
     assert!(
         machine.peers[2].heard.is_empty() && machine.queues[9].0.take_used().unwrap().is_none()
     );
     machine.peers[2].is_slow = false;
-    machine.go_on();
+    machine.serve_wanted_queues();
     assert_eq!(machine.peers[2].heard, b"one two");
     assert_eq!(machine.device.wants(&machine.peers), 0);
 }
@@ -234,11 +234,11 @@ fn output_waits_for_a_slow_reader() {
 fn restore_keeps_control_state() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
-    machine.tell(0, 0, 1);
-    machine.tell(1, 3, 1);
-    machine.tell(1, 6, 1);
+    machine.send_control(0, 0, 1);
+    machine.send_control(1, 3, 1);
+    machine.send_control(1, 6, 1);
     machine.peers[1].typed.extend(b"typed");
-    machine.go_on();
+    machine.serve_wanted_queues();
     let state = machine.device.state();
     let saved = serde_json::to_string(&state).unwrap();
     machine.device.reset();
@@ -248,7 +248,7 @@ fn restore_keeps_control_state() {
     assert_eq!(machine.device.state(), state);
     machine.add_room(4, 1);
     machine.serve(4);
-    assert_eq!(machine.heard(4), [b"typed"]);
+    assert_eq!(machine.take_received(4), [b"typed"]);
     let mut other = VirtioSerial::new([Port::named(1, "x")]).unwrap();
     let refused = InvalidSerialState::Ports { saved: 3, here: 1 };
     assert_eq!(other.restore(state), Err(refused));
@@ -269,7 +269,7 @@ fn empty_buffer_loses_no_control_message() {
     machine.add_room(2, 2);
     let table = machine.queues[2].1.config().config().descriptors;
     testing::write_descriptors(&memory, table, &[[0; 2]]);
-    machine.tell(0, 0, 1);
-    machine.go_on();
-    assert_eq!(machine.heard(2), [vec![], message(0, 1, 1)]);
+    machine.send_control(0, 0, 1);
+    machine.serve_wanted_queues();
+    assert_eq!(machine.take_received(2), [vec![], message(0, 1, 1)]);
 }

@@ -101,7 +101,7 @@ impl Share {
 }
 
 #[test]
-fn appends_follow_the_hosts_but_mapped_pages_keep_their_offset() {
+fn appends_go_after_host_data_but_write_back_keeps_its_offset() {
     let mut share = Share::new(false);
     let node = share.find("a");
     let handle = share.open(node, O_RDWR | O_APPEND).unwrap();
@@ -291,7 +291,7 @@ fn flock_waits_for_the_host_until_it_is_interrupted() {
 }
 
 #[test]
-fn only_the_hosts_writes_outdate_an_open_file() {
+fn only_host_writes_make_an_open_file_outdated() {
     let mut share = Share::new(false);
     let node = share.find("a");
     let write = [share.open(node, O_RDWR).unwrap(), 0, 4, 0, 0];
@@ -401,7 +401,7 @@ fn second_user_of_a_databases_shared_memory_waits() {
 }
 
 #[test]
-fn torn_append_is_a_failure() {
+fn torn_append_is_reported_as_an_error() {
     for (size, host_appends, fails) in [(4094, false, false), (9, true, false), (4094, true, true)]
     {
         let mut share = Share::new(false);
@@ -421,7 +421,7 @@ fn torn_append_is_a_failure() {
 }
 
 #[test]
-fn lock_without_the_agents_response_is_a_failure() {
+fn lock_is_granted_but_reported_if_the_agent_does_not_respond() {
     let mut share = Share::new(false);
     share.server = share.server.with_refresh_agent();
     let node = share.find("a");
@@ -493,7 +493,7 @@ fn sqlite_lock_waits_for_pages_in_another_share_but_not_for_its_database() {
 }
 
 #[test]
-fn change_in_a_static_tree_delays_all_replies_once() {
+fn host_change_in_a_static_tree_delays_all_replies_once() {
     let (mut share, top) = (Share::new(false), tempfile::tempdir().unwrap());
     fs::create_dir(top.path().join("etc")).unwrap();
     let mut root = ReadOnlyFolder::open(&top)
@@ -594,7 +594,7 @@ fn unlock_and_append_wait_for_a_mapping_of_pages_that_were_read() {
 }
 
 #[test]
-fn parent_waits_while_a_leased_name_is_outdated() {
+fn parent_getattr_is_postponed_while_a_leased_name_is_outdated() {
     for is_restored in [false, true] {
         let mut share = Share::new(false);
         share.server = share.server.with_refresh_agent();

@@ -251,7 +251,7 @@ impl Card {
     }
 
     /// Returns the name of the first invalid field in a restored card.
-    pub(crate) fn fault(&self) -> Option<&'static str> {
+    pub(crate) fn invalid_field(&self) -> Option<&'static str> {
         let (width, height) = self.monitor;
         let shown = self.shown.is_none_or(|(id, area)| {
             let resource = self.resources.get(&id);

@@ -52,7 +52,7 @@ impl VirtioGpu {
             let features = state.features.0;
             return Err(InvalidState::Features { features });
         };
-        if let Some(field) = state.card.fault() {
+        if let Some(field) = state.card.invalid_field() {
             return Err(InvalidState::Field { field });
         }
         (self.features, self.card) = (features, state.card);

@@ -259,7 +259,7 @@ fn response_echoes_fence() {
 }
 
 #[test]
-fn display_describes_itself() {
+fn display_info_and_edid_describe_the_monitor() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     let info = machine.ask(&[GET_DISPLAY_INFO, 0, 0, 0, 0, 0]);

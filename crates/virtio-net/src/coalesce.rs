@@ -101,7 +101,7 @@ impl Joiner {
             };
             if joined.count == 1 {
                 self.packet.clear();
-                self.packet.extend_from_slice(segment.whole());
+                self.packet.extend_from_slice(segment.without_padding());
             }
             self.packet.extend_from_slice(next.data());
             run.add(&next);
@@ -163,7 +163,7 @@ impl<'a> Segment<'a> {
     }
 
     /// The segment without padding.
-    fn whole(&self) -> &'a [u8] {
+    fn without_padding(&self) -> &'a [u8] {
         &self.frame[..self.end]
     }
 
@@ -180,7 +180,7 @@ impl<'a> Segment<'a> {
 
     /// The header fields that must be equal in all segments of a packet: everything except lengths,
     /// identification, checksums, sequence number and flags.
-    fn common(&self) -> [Range<usize>; 7] {
+    fn invariant_fields(&self) -> [Range<usize>; 7] {
         let (ip, tcp) = (self.ip, self.tcp);
         let [first, second] = if self.is_v4 {
             [0..ip + 2, ip + 6..ip + 10]
@@ -241,7 +241,7 @@ impl<'a> Run<'a> {
             && next.data == first.data
             && next.sequence() == first.sequence().wrapping_add(length)
             && first
-                .common()
+                .invariant_fields()
                 .into_iter()
                 .all(|part| next.frame[part.clone()] == first.frame[part])
     }
@@ -265,13 +265,13 @@ impl<'a> Run<'a> {
         let length = |from| u16::try_from(packet.len() - from).unwrap_or(u16::MAX);
         let (whole, transport) = (length(ip), length(tcp));
         let (segmentation, addresses) = if is_v4 {
-            put(packet, ip + 2, whole);
-            put(packet, ip + 10, 0);
+            put_u16(packet, ip + 2, whole);
+            put_u16(packet, ip + 10, 0);
             let sum = !ones_complement_sum(&packet[ip..tcp]);
-            put(packet, ip + 10, sum);
+            put_u16(packet, ip + 10, sum);
             (GSO_TCPV4, ip + 12..tcp)
         } else {
-            put(packet, ip + 4, transport);
+            put_u16(packet, ip + 4, transport);
             (GSO_TCPV6, ip + 8..tcp)
         };
         packet[tcp + 13] = self.flags;
@@ -281,7 +281,7 @@ impl<'a> Run<'a> {
             transport,
         ];
         let sum = folded(parts.map(u32::from).iter().sum());
-        put(packet, tcp + usize::from(TCP_CHECKSUM), sum);
+        put_u16(packet, tcp + usize::from(TCP_CHECKSUM), sum);
         let place = |at| u16::try_from(at).unwrap_or(u16::MAX);
         Offload(Header {
             flags: NEEDS_CSUM,
@@ -294,7 +294,7 @@ impl<'a> Run<'a> {
     }
 }
 
-fn put(packet: &mut [u8], at: usize, value: u16) {
+fn put_u16(packet: &mut [u8], at: usize, value: u16) {
     packet[at..at + 2].copy_from_slice(&value.to_be_bytes());
 }
 

@@ -35,8 +35,8 @@ fn bucket(frame: &[u8]) -> usize {
     let (Some(a), Some(b)) = endpoints(frame) else {
         return 0;
     };
-    let [a, b] = [a, b].map(mixed);
-    let sum = mixed_word(a.wrapping_add(b));
+    let [a, b] = [a, b].map(hash_endpoint);
+    let sum = hash_word(a.wrapping_add(b));
     usize::try_from(sum >> (64 - BUCKETS.trailing_zeros())).unwrap_or(0)
 }
 
@@ -68,14 +68,14 @@ fn endpoints(frame: &[u8]) -> (Option<Endpoint<'_>>, Option<Endpoint<'_>>) {
 
 type Endpoint<'a> = (&'a [u8], &'a [u8]);
 
-fn mixed((address, port): Endpoint<'_>) -> u64 {
+fn hash_endpoint((address, port): Endpoint<'_>) -> u64 {
     let bytes = address.iter().chain(port);
-    bytes.fold(0, |word, byte| mixed_word(word ^ u64::from(*byte)))
+    bytes.fold(0, |word, byte| hash_word(word ^ u64::from(*byte)))
 }
 
 /// Multiplies by an odd number near 2^64 divided by the golden ratio, and mixes the high bits into
 /// the low ones.
-fn mixed_word(word: u64) -> u64 {
+fn hash_word(word: u64) -> u64 {
     let word = word.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     word ^ word >> 32
 }

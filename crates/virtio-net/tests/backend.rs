@@ -10,14 +10,14 @@ use crate::coalesce::{LARGE, segments};
 use crate::common::{BUFFERS, Machine, assert_checksums, frame, header, memory, tcp4};
 
 #[derive(Default)]
-struct Ends {
+struct TestCable {
     sent: Vec<(usize, u64)>,
     last_sent: Vec<u8>,
     accepts_large_tcp: bool,
     waiting: VecDeque<Vec<u8>>,
 }
 
-impl Cable for Ends {
+impl Cable for TestCable {
     fn send(&mut self, frame: &[u8], now: u64) {
         self.sent.push((frame.len(), now));
         self.last_sent = frame.to_vec();
@@ -36,7 +36,7 @@ impl Cable for Ends {
     }
 }
 
-fn serve(machine: &mut Machine<'_>, index: u16, cable: &mut Ends) -> Notify {
+fn serve(machine: &mut Machine<'_>, index: u16, cable: &mut TestCable) -> Notify {
     let Machine {
         net, queue, memory, ..
     } = machine;
@@ -47,15 +47,15 @@ fn serve(machine: &mut Machine<'_>, index: u16, cable: &mut Ends) -> Notify {
 fn backend_holds_frames_until_buffers_arrive() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[]);
-    let mut cable = Ends::default();
+    let mut cable = TestCable::default();
     assert_eq!(machine.net.wants(&cable), 0);
     cable.waiting.extend([frame(60), frame(61)]);
     assert_eq!(machine.net.wants(&cable), 1, "the first queue receives");
-    machine.give(&[2000]);
+    machine.add_receive_buffers(&[2000]);
     assert_eq!(serve(&mut machine, 0, &mut cable), Notify::Send);
     assert_eq!(cable.waiting, [frame(61)]);
     assert_eq!(serve(&mut machine, 0, &mut cable), Notify::Idle);
-    machine.give(&[2000]);
+    machine.add_receive_buffers(&[2000]);
     assert_eq!(serve(&mut machine, 0, &mut cable), Notify::Send);
     assert!(cable.waiting.is_empty());
     let written = [(); 2].map(|()| machine.driver.take_used().unwrap().unwrap().written);
@@ -66,11 +66,11 @@ fn backend_holds_frames_until_buffers_arrive() {
 fn segments_that_waited_for_buffers_are_merged() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &LARGE);
-    let mut cable = Ends::default();
+    let mut cable = TestCable::default();
     cable.waiting.extend(segments(&tcp4(3000), 1000));
     assert_eq!(serve(&mut machine, 0, &mut cable), Notify::Idle);
     assert_eq!(cable.waiting.len(), 3);
-    machine.give(&[2000; 2]);
+    machine.add_receive_buffers(&[2000; 2]);
     assert_eq!(serve(&mut machine, 0, &mut cable), Notify::Send);
     assert!(cable.waiting.is_empty());
     let counts = machine.net.counts();
@@ -81,7 +81,7 @@ fn segments_that_waited_for_buffers_are_merged() {
 fn transmit_reaches_backend() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[]);
-    let mut cable = Ends::default();
+    let mut cable = TestCable::default();
     // A header of 12 bytes, followed by a frame.
     let buffer = Segment {
         address: GuestAddress(BUFFERS),
@@ -91,7 +91,7 @@ fn transmit_reaches_backend() {
     let _ = machine.driver.publish().unwrap();
     assert_eq!(serve(&mut machine, 1, &mut cable), Notify::Send);
     assert_eq!(cable.sent, [(60, 7)]);
-    let identity = Serve::<Ends>::identity(&machine.net);
+    let identity = Serve::<TestCable>::identity(&machine.net);
     assert_eq!(
         (identity.device_type, identity.queues),
         (VirtioNet::DEVICE_TYPE, 3)
@@ -108,9 +108,9 @@ fn large_tcp_packet_stays_whole_if_the_backend_accepts_it() {
     let (address, length) = (GuestAddress(BUFFERS), packet.len().try_into().unwrap());
     memory.write_slice(&packet, address).unwrap();
     for (accepts_large_tcp, frames, last_payload) in [(false, 61, 1), (true, 1, 60_001)] {
-        let mut cable = Ends {
+        let mut cable = TestCable {
             accepts_large_tcp,
-            ..Ends::default()
+            ..TestCable::default()
         };
         machine
             .driver

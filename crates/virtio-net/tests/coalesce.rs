@@ -3,7 +3,9 @@
 use virtio_net::virtqueue::vm_memory::{Bytes, GuestAddress};
 use virtio_net::{Joiner, NetFeatures, Offload, RxOutcome};
 
-use crate::common::{BUFFERS, Machine, assert_checksums, frame, header, memory, ones, tcp4};
+use crate::common::{
+    BUFFERS, Machine, assert_checksums, frame, header, memory, ones_complement_sum, tcp4,
+};
 
 pub(crate) const LARGE: [NetFeatures; 4] = [
     NetFeatures::GUEST_CSUM,
@@ -26,7 +28,7 @@ fn tcp6(payload: usize) -> Vec<u8> {
         4, 210, 0, 80, 1, 2, 3, 4, 0, 0, 0, 1, 0x80, 0x18, 255, 255, 0, 0, 0, 0, 1, 1, 8, 10, 1, 2,
         3, 4, 5, 6, 7, 8,
     ]);
-    let sum = ones(&[&packet[22..54], &[0, 6], &length].concat());
+    let sum = ones_complement_sum(&[&packet[22..54], &[0, 6], &length].concat());
     packet[70..72].copy_from_slice(&sum.to_be_bytes());
     packet
 }
@@ -74,7 +76,7 @@ fn coalescing_reverses_segmentation() {
             if packet[12] == 8 {
                 // Here the driver leaves out the checksum of the IP header.
                 expected[24..26].fill(0);
-                let sum = !ones(&expected[14..34]);
+                let sum = !ones_complement_sum(&expected[14..34]);
                 expected[24..26].copy_from_slice(&sum.to_be_bytes());
             }
             assert_eq!(joined.packet, expected);
@@ -93,10 +95,12 @@ fn changed(segment: &[u8], at: usize, value: u8) -> Vec<u8> {
     segment[at] = value;
     for (at, covered) in [(24, 14..34), (50, 34..segment.len())] {
         segment[at..at + 2].fill(0);
-        let mut sum = u32::from(ones(&segment[covered]));
+        let mut sum = u32::from(ones_complement_sum(&segment[covered]));
         if at == 50 {
             let length = u16::try_from(segment.len() - 34).unwrap().to_be_bytes();
-            sum += u32::from(ones(&[&segment[26..34], &[0, 6], &length].concat()));
+            sum += u32::from(ones_complement_sum(
+                &[&segment[26..34], &[0, 6], &length].concat(),
+            ));
         }
         let sum = !u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap();
         segment[at..at + 2].copy_from_slice(&sum.to_be_bytes());
@@ -171,10 +175,10 @@ fn coalescing_respects_ip_length_limit() {
 }
 
 #[test]
-fn a_driver_reads_one_packet_over_many_buffers() {
+fn coalesced_packet_spans_several_receive_buffers() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &LARGE);
-    machine.give(&[4096; 10]);
+    machine.add_receive_buffers(&[4096; 10]);
     let cut = segments(&tcp4(30_000), 1460);
     let mut joiner = Joiner::default();
     let joined = joiner.join(slices(&cut), machine.net.features());
@@ -205,7 +209,7 @@ fn tap_offload_header_is_honoured() {
     let received = |features: &[NetFeatures], packet: &[u8], offload| {
         let memory = memory();
         let mut machine = Machine::new(&memory, features);
-        machine.give(&[4096]);
+        machine.add_receive_buffers(&[4096]);
         let outcome = machine.receive_large(packet, offload);
         let mut bytes = vec![0; 12 + packet.len()];
         memory
@@ -226,7 +230,7 @@ fn tap_offload_header_is_honoured() {
     let (_, _, finished) = received(&[], &packet, partial);
     let length = u16::try_from(finished.len() - 34).unwrap().to_be_bytes();
     let covered = [&finished[26..34], &[0, 6], &length, &finished[34..]].concat();
-    assert_eq!(ones(&covered), 0xffff);
+    assert_eq!(ones_complement_sum(&covered), 0xffff);
     // Checksums verified by the host are not verified again.
     assert_eq!(received(&LARGE, &packet, checked).1, 2);
     assert_eq!(
@@ -240,7 +244,7 @@ fn tap_offload_header_is_honoured() {
 fn invalid_offload_headers_are_not_delivered() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &LARGE);
-    machine.give(&[4096; 4]);
+    machine.add_receive_buffers(&[4096; 4]);
     let headers = [
         [1, 0, 0, 0, 0, 0, 0xff, 0xff, 16, 0],
         [0, 1, 0, 0, 100, 0, 34, 0, 16, 0],
@@ -268,13 +272,13 @@ fn invalid_offload_headers_are_not_delivered() {
 fn packet_larger_than_ring_is_dropped() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &LARGE);
-    machine.give(&[1000; 15]);
+    machine.add_receive_buffers(&[1000; 15]);
     let offload = Offload::from_tap([1, 1, 54, 0, 0xe8, 3, 34, 0, 16, 0]);
     assert_eq!(
         machine.receive_large(&tcp4(20_000), offload),
         RxOutcome::NoBuffers
     );
-    machine.give(&[1000]);
+    machine.add_receive_buffers(&[1000]);
     assert_eq!(
         machine.receive_large(&tcp4(20_000), offload),
         RxOutcome::Dropped

@@ -5,7 +5,8 @@ use virtio_net::virtqueue::{ChainError, Notify, QueueError, Segment};
 use virtio_net::{HeldChains, InvalidState, NetFeatures, NetState, RxOutcome, VirtioNet};
 
 use crate::common::{
-    BUFFERS, MAC, Machine, assert_checksums, frame, header, memory, ones, tcp4, union,
+    BUFFERS, MAC, Machine, assert_checksums, frame, header, memory, ones_complement_sum, tcp4,
+    union,
 };
 
 #[test]
@@ -34,7 +35,7 @@ fn partial_checksums_are_finished() {
     let mut machine = Machine::new(&memory, &[NetFeatures::CSUM]);
     let mut packet = tcp4(100);
     packet[24..26].fill(0);
-    let sum = !ones(&packet[14..34]);
+    let sum = !ones_complement_sum(&packet[14..34]);
     packet[24..26].copy_from_slice(&sum.to_be_bytes());
     let frames = machine.send(header(1, 0, 0, 34, 16), &packet);
     assert_checksums(&frames[0]);
@@ -120,7 +121,7 @@ fn invalid_header_drops_packet() {
 fn a_frame_arrives_after_its_header() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[]);
-    machine.give(&[2048]);
+    machine.add_receive_buffers(&[2048]);
     assert_eq!(machine.receive(&frame(100)), RxOutcome::Delivered);
     let used = machine.driver.take_used().unwrap().unwrap();
     assert_eq!(used.written, 112);
@@ -138,7 +139,7 @@ fn chain_without_room_is_not_counted_as_a_merged_buffer() {
     let mut machine = Machine::new(&memory, &[NetFeatures::MRG_RXBUF]);
     let readable = virtqueue::testing::segment(BUFFERS, 1);
     machine.driver.add(&[readable], &[]).unwrap();
-    machine.give(&[400]);
+    machine.add_receive_buffers(&[400]);
     assert_eq!(machine.receive(&frame(60)), RxOutcome::Delivered);
     let used = std::iter::from_fn(|| machine.driver.take_used().unwrap());
     assert!(used.map(|used| used.written).eq([0, 72]));
@@ -151,7 +152,7 @@ fn a_frame_is_spread_over_merged_buffers() {
     for extra in [NetFeatures::IN_ORDER, NetFeatures::RING_PACKED] {
         let memory = memory();
         let mut machine = Machine::new(&memory, &[NetFeatures::MRG_RXBUF, extra]);
-        machine.give(&[400, 300, 700, 500]);
+        machine.add_receive_buffers(&[400, 300, 700, 500]);
         assert_eq!(machine.receive(&frame(1000)), RxOutcome::Delivered);
         let used = std::iter::from_fn(|| machine.driver.take_used().unwrap());
         let lengths: Vec<_> = used.map(|used| used.written).collect();
@@ -176,7 +177,7 @@ fn a_frame_waits_for_buffers_and_the_driver_is_asked_for_a_kick() {
     let memory = memory();
     let features = [NetFeatures::MRG_RXBUF, NetFeatures::EVENT_IDX];
     let mut machine = Machine::new(&memory, &features);
-    machine.give(&[500]);
+    machine.add_receive_buffers(&[500]);
     assert_eq!(machine.receive(&frame(900)), RxOutcome::NoBuffers);
     assert_eq!(machine.driver.take_used(), Ok(None));
     let address = GuestAddress(BUFFERS + 0x9000);
@@ -198,7 +199,7 @@ fn a_frame_waits_for_buffers_and_the_driver_is_asked_for_a_kick() {
 fn oversized_frame_is_dropped_without_mergeable_buffers() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[]);
-    machine.give(&[100, 2000]);
+    machine.add_receive_buffers(&[100, 2000]);
     assert_eq!(machine.receive(&frame(200)), RxOutcome::Dropped);
     assert_eq!(machine.driver.take_used().unwrap().unwrap().written, 0);
     assert_eq!(machine.receive(&frame(200)), RxOutcome::Delivered);
@@ -327,7 +328,7 @@ fn finished(payload: usize) -> Vec<u8> {
     let mut frames = machine.send(header(1, 0, 0, 34, 16), &tcp4(payload));
     let mut frame = frames.remove(0);
     frame[24..26].fill(0);
-    let sum = !ones(&frame[14..34]);
+    let sum = !ones_complement_sum(&frame[14..34]);
     frame[24..26].copy_from_slice(&sum.to_be_bytes());
     frame
 }
@@ -336,7 +337,7 @@ fn finished(payload: usize) -> Vec<u8> {
 fn flags_of(frame: &[u8], features: &[NetFeatures]) -> u8 {
     let memory = memory();
     let mut machine = Machine::new(&memory, features);
-    machine.give(&[2048]);
+    machine.add_receive_buffers(&[2048]);
     assert_eq!(machine.receive(frame), RxOutcome::Delivered);
     memory.read_obj(GuestAddress(BUFFERS)).unwrap()
 }
@@ -368,7 +369,7 @@ fn fragments_and_icmp_lack_data_valid() {
         let mut frame = finished(64);
         frame[at] = value;
         frame[24..26].fill(0);
-        let sum = !ones(&frame[14..34]);
+        let sum = !ones_complement_sum(&frame[14..34]);
         frame[24..26].copy_from_slice(&sum.to_be_bytes());
         flags_of(&frame, &guest_csum)
     };
@@ -422,14 +423,14 @@ fn a_forged_state_is_refused() {
 fn held_chains_cannot_be_saved() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[NetFeatures::MRG_RXBUF]);
-    machine.give(&[64]);
+    machine.add_receive_buffers(&[64]);
     assert_eq!(machine.receive(&frame(500)), RxOutcome::NoBuffers);
     assert_eq!(machine.net.state(), Err(HeldChains { count: 1 }));
 }
 
 /// The driver adds a command while the device serves the previous one.
 #[test]
-fn control_command_is_executed_or_kicks() {
+fn concurrent_control_command_is_executed_or_causes_a_new_kick() {
     use std::cell::{Cell, RefCell};
     use virtio_net::virtqueue::testing::{Interleaved, segment};
     use virtio_net::virtqueue::{DeviceQueue, HostRing};

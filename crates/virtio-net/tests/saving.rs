@@ -16,7 +16,7 @@ fn held_receive_chains_survive_save() {
     ] {
         let memory = memory();
         let mut machine = Machine::new(&memory, &[NetFeatures::MRG_RXBUF, extra]);
-        machine.give(&[300, 200]);
+        machine.add_receive_buffers(&[300, 200]);
         assert_eq!(machine.receive(&frame(900)), RxOutcome::NoBuffers);
         assert_eq!(machine.net.state(), Err(HeldChains { count: 2 }));
         assert!(machine.queue.state().is_err());

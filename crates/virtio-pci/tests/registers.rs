@@ -169,7 +169,7 @@ fn request(driver: &mut DriverQueue<HostRing<Memory>>) {
 }
 
 #[test]
-fn a_driver_starts_kicks_and_is_interrupted() {
+fn kick_leads_to_an_interrupt_that_reading_isr_clears() {
     let mut machine = Machine::new();
     assert!(machine.start(VERSION_1));
     let mut driver = driver(&machine);

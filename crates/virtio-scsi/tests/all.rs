@@ -508,7 +508,7 @@ fn disabled_cache_flushes_each_write() {
 }
 
 #[test]
-fn task_management_response_codes() {
+fn task_management_returns_the_specified_response_codes() {
     let memory = memory();
     let mut host = Host::new(&memory);
     for (subtype, target, answer) in [

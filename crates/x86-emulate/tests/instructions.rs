@@ -118,7 +118,7 @@ fn vector_registers_are_fetched_on_demand() {
 }
 
 #[test]
-fn an_emulator_moves_to_another_thread() {
+fn emulator_can_be_sent_to_another_thread() {
     let mut emulator = Emulator::new().unwrap();
     let work = move || {
         let mut memory = TwoPages::new();

@@ -119,7 +119,7 @@ fn merge(flags: &mut u64, ax: u64, mask: u64) {
 
 /// Sets all status flags from `ax`, and clears those that are undefined.
 #[inline(always)]
-fn settle(flags: &mut u64, ax: u64, undefined: u64) {
+fn set_status_flags(flags: &mut u64, ax: u64, undefined: u64) {
     *flags = (*flags & !STATUS) | (status(ax) & STATUS & !undefined);
 }
 
@@ -187,7 +187,7 @@ macro_rules! shift {
                 asm!("add al, 127", "sahf", $op, "lahf", "seto al", a = inout($class) self,
                      in("cl") count, inout("rax") image(*flags) => ax, options(pure, nomem, nostack));
             }
-            settle(flags, ax, ($undefined)(count & Self::COUNT_MASK));
+            set_status_flags(flags, ax, ($undefined)(count & Self::COUNT_MASK));
             self
         }
     };
@@ -212,7 +212,7 @@ macro_rules! double_shift {
                 asm!($op, "lahf", "seto al", a = inout(reg) self, b = in(reg) other,
                      in("cl") count, out("rax") ax, options(pure, nomem, nostack));
             }
-            settle(flags, ax, by_shift(count & Self::COUNT_MASK));
+            set_status_flags(flags, ax, by_shift(count & Self::COUNT_MASK));
             self
         }
     };
@@ -230,7 +230,7 @@ macro_rules! multiply {
                      b = in($class) other, f = out(reg) f, save = out(reg) _,
                      inout($lo) low, out($hi) high, options(pure, nomem, nostack));
             }
-            settle(flags, f, BY_PRODUCTS);
+            set_status_flags(flags, f, BY_PRODUCTS);
             (low, high)
         }
     };
@@ -246,7 +246,7 @@ macro_rules! scan {
                 asm!($op, "lahf", "seto al", a = inout(reg) old, b = in(reg) self, out("rax") ax,
                      options(pure, nomem, nostack));
             }
-            settle(flags, ax, BY_SCANS);
+            set_status_flags(flags, ax, BY_SCANS);
             // If the source is zero, the destination does not change (AMD APM 3; Intel processors
             // do the same).
             old
@@ -367,7 +367,7 @@ macro_rules! count {
                 asm!($op, "lahf", "seto al", a = inout(reg) count, b = in(reg) self, out("rax") ax,
                      options(pure, nomem, nostack));
             }
-            settle(flags, ax, BY_COUNTS);
+            set_status_flags(flags, ax, BY_COUNTS);
             count
         }
     };
@@ -470,7 +470,7 @@ fn multiply_bytes(al: u16, other: u8, flags: &mut u64, signed: bool) -> u16 {
                  options(pure, nomem, nostack));
         }
     }
-    settle(flags, f, BY_PRODUCTS);
+    set_status_flags(flags, f, BY_PRODUCTS);
     product
 }
 
@@ -498,14 +498,14 @@ mod tests {
     }
 
     #[test]
-    fn a_zero_count_leaves_the_flags() {
+    fn a_zero_shift_count_leaves_the_flags_unchanged() {
         let mut flags = STATUS;
         assert_eq!(5u32.shl(32, &mut flags), 5);
         assert_eq!(flags, STATUS);
     }
 
     #[test]
-    fn products_fill_both_halves() {
+    fn multiplication_returns_low_and_high_halves() {
         let mut flags = 0;
         assert_eq!(0xffu8.mul(0xff, &mut flags), (0x01, 0xfe));
         assert_eq!(u64::MAX.mul(2, &mut flags), (u64::MAX - 1, 1));

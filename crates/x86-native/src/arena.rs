@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_arena_refuses_and_a_flush_makes_room() {
+    fn full_arena_rejects_code_until_it_is_flushed() {
         let mut arena = Arena::new(1).unwrap();
         let code = [0xcc; 1000];
         let handles: Vec<_> = std::iter::from_fn(|| arena.push(&code)).collect();

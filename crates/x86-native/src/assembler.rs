@@ -4,13 +4,13 @@ use iced_x86::{Code, Encoder, IcedError, Instruction, MemoryOperand, Register};
 
 /// A memory operand: an offset from a register.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(super) struct MemoryLocation {
     pub(super) base: Register,
     pub(super) offset: usize,
 }
 
-impl From<Place> for MemoryOperand {
-    fn from(place: Place) -> Self {
+impl From<MemoryLocation> for MemoryOperand {
+    fn from(place: MemoryLocation) -> Self {
         let offset = i64::try_from(place.offset).expect("a place in a structure");
         Self::with_base_displ(place.base, offset)
     }
@@ -34,7 +34,7 @@ impl Assembler {
     }
 
     /// Adds an instruction whose only operand is in memory.
-    pub(super) fn at(&mut self, code: Code, place: Place) -> Result<(), IcedError> {
+    pub(super) fn at(&mut self, code: Code, place: MemoryLocation) -> Result<(), IcedError> {
         self.add(&Instruction::with1(code, MemoryOperand::from(place))?)
     }
 
@@ -42,7 +42,7 @@ impl Assembler {
         &mut self,
         code: Code,
         register: Register,
-        from: Place,
+        from: MemoryLocation,
     ) -> Result<(), IcedError> {
         self.add(&Instruction::with2(
             code,
@@ -54,7 +54,7 @@ impl Assembler {
     pub(super) fn store(
         &mut self,
         code: Code,
-        to: Place,
+        to: MemoryLocation,
         register: Register,
     ) -> Result<(), IcedError> {
         self.add(&Instruction::with2(
@@ -65,7 +65,7 @@ impl Assembler {
     }
 
     /// Adds an `and` of a word in memory with a sign-extended mask.
-    pub(super) fn and(&mut self, place: Place, mask: i32) -> Result<(), IcedError> {
+    pub(super) fn and(&mut self, place: MemoryLocation, mask: i32) -> Result<(), IcedError> {
         let place = MemoryOperand::from(place);
         self.add(&Instruction::with2(Code::And_rm64_imm32, place, mask)?)
     }

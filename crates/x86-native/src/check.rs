@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn x87_stub_needs_its_convention_and_every_restore() {
+    fn x87_stub_is_rejected_with_a_wrong_convention_or_a_missing_restore() {
         let fcomi = stub::fx_stub(&plan(b"\xdb\xf1")).unwrap();
         assert_eq!(verdict::<FxArgs>(&fcomi), Ok(()));
         assert_eq!(verdict::<XmmArgs>(&fcomi), Err(Violation::Memory));

@@ -32,7 +32,7 @@ impl NativeUnit {
             return NativeOutcome::Stale;
         };
         let flags = unmasked::correct_flags(op, call, &before, io, flags);
-        settle(op, flags, &before, state, io)
+        commit_or_raise(op, flags, &before, state, io)
     }
 
     pub(super) fn execute_mmx_simd(
@@ -56,7 +56,7 @@ impl NativeUnit {
         state.adopt_host_image(before.fop(), before.fip(), before.fdp());
         let accepted = state.set_mxcsr(before.mxcsr());
         debug_assert!(accepted, "it was the state's own");
-        settle(op, flags, &before, state, io)
+        commit_or_raise(op, flags, &before, state, io)
     }
 
     /// Runs the instruction masked, and returns its flags, with underflow as under `state`'s mask.
@@ -79,7 +79,7 @@ impl NativeUnit {
 
 /// Commits the result if no unmasked exception was raised, else restores everything except the
 /// flags.
-fn settle(
+fn commit_or_raise(
     op: &NativeOp,
     flags: u32,
     before: &FxState,

@@ -94,7 +94,7 @@ impl Pointer {
         (u32::from(self.selector) << 4).wrapping_add(self.offset)
     }
 
-    fn joined(offset: u32, selector: u16) -> u64 {
+    fn from_parts(offset: u32, selector: u16) -> u64 {
         u64::from(selector) << 32 | u64::from(offset)
     }
 }
@@ -324,7 +324,7 @@ fn load_environment(state: &mut FxState, io: &NativeIo, environment: Environment
     };
     let kept = |pointer| {
         let Pointer { offset, selector } = environment.pointer(pointer);
-        Pointer::joined(offset, selector)
+        Pointer::from_parts(offset, selector)
     };
     state.set_top(state_top(fsw));
     state.set_fcw(fcw);
@@ -339,7 +339,7 @@ fn pointers_32(io: &NativeIo) -> (u64, u64, u16) {
             |at| u64::from(read_u16(io, at)) | u64::from(read_u32(io, at + 4) & 0x0fff_f000) << 4;
         (linear(12), linear(20), read_u16(io, 16))
     } else {
-        let pointer = |at| Pointer::joined(read_u32(io, at), read_u16(io, at + 4));
+        let pointer = |at| Pointer::from_parts(read_u32(io, at), read_u16(io, at + 4));
         (pointer(12), pointer(20), read_u16(io, 18))
     }
 }
@@ -351,7 +351,7 @@ fn pointers_16(io: &NativeIo) -> (u64, u64, u16) {
             |at| u64::from(read_u16(io, at)) | (u64::from(read_u16(io, at + 2)) & 0xf000) << 4;
         (linear(6), linear(10), read_u16(io, 8))
     } else {
-        let pointer = |at| Pointer::joined(read_u16(io, at).into(), read_u16(io, at + 2));
+        let pointer = |at| Pointer::from_parts(read_u16(io, at).into(), read_u16(io, at + 2));
         (pointer(6), pointer(10), 0)
     }
 }

@@ -8,7 +8,7 @@ use core::mem::offset_of;
 
 use iced_x86::{Code, IcedError, Instruction, OpKind, Register};
 
-use super::assembler::{Assembler, Place};
+use super::assembler::{Assembler, MemoryLocation};
 use super::io::NativeIo;
 
 /// The parts of a stub that depend on the instruction.
@@ -141,19 +141,23 @@ fn store_flags(a: &mut Assembler, plan: &Plan) -> Result<(), IcedError> {
 }
 
 /// Stores MXCSR at one address, and loads it from another.
-pub(super) fn swap_mxcsr(a: &mut Assembler, kept: Place, taken: Place) -> Result<(), IcedError> {
+pub(super) fn swap_mxcsr(
+    a: &mut Assembler,
+    kept: MemoryLocation,
+    taken: MemoryLocation,
+) -> Result<(), IcedError> {
     a.at(Code::Stmxcsr_m32, kept)?;
     a.at(Code::Ldmxcsr_m32, taken)
 }
 
 /// A field of the [`NativeIo`].
-pub(super) fn field(offset: usize) -> Place {
-    Place {
+pub(super) fn field(offset: usize) -> MemoryLocation {
+    MemoryLocation {
         base: Register::RDI,
         offset,
     }
 }
 
-pub(super) fn at(base: Register) -> Place {
-    Place { base, offset: 0 }
+pub(super) fn at(base: Register) -> MemoryLocation {
+    MemoryLocation { base, offset: 0 }
 }

@@ -13,7 +13,7 @@ use iced_x86::{
     MemoryOperand, Mnemonic, OpAccess, OpKind, Register,
 };
 
-use super::assembler::{Assembler, Place};
+use super::assembler::{Assembler, MemoryLocation};
 use super::describe::{Shape, number};
 use super::fx_state::FxState;
 use super::io::{NativeClass, NativeIo, NativeMemory, NativeOp, Run};
@@ -292,8 +292,8 @@ fn store_ymm(a: &mut Assembler, base: Register, n: u32) -> Result<(), IcedError>
     a.add(&Instruction::with3(extract, upper, ymm, 1)?)
 }
 
-fn upper(base: Register) -> Place {
-    Place {
+fn upper(base: Register) -> MemoryLocation {
+    MemoryLocation {
         base,
         offset: UPPER,
     }

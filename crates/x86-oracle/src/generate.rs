@@ -62,7 +62,7 @@ impl Generator {
         }
         let accepted = self.is_harmless(&encoded.instruction, &state)
             && !is_model_specific(&encoded.instruction, &state)
-            && !leaves_a_short_stack(&encoded.instruction, &state);
+            && !switches_to_16_bit_stack(&encoded.instruction, &state);
         accepted.then_some(state)
     }
 
@@ -313,7 +313,7 @@ fn is_in_writable_page(address: u64, size: u64) -> bool {
 
 /// Whether the instruction switches to a 16-bit stack. When Linux returns to a 16-bit stack, the
 /// upper half of RSP contains part of a kernel address, which 64-bit code would see.
-fn leaves_a_short_stack(instruction: &Instruction, state: &State) -> bool {
+fn switches_to_16_bit_stack(instruction: &Instruction, state: &State) -> bool {
     let operand = instruction.code().op_code().operand_size() as u64 / 8;
     let selector = match instruction.mnemonic() {
         Mnemonic::Retf | Mnemonic::Iret | Mnemonic::Iretd | Mnemonic::Iretq => {

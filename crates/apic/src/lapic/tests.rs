@@ -69,7 +69,7 @@ fn reset_values_match_sdm() {
 }
 
 #[test]
-fn virtual_wire_lets_the_8259_through() {
+fn virtual_wire_mode_delivers_8259_interrupts() {
     let mut lapic = LocalApic::new(LocalApicConfig {
         virtual_wire: true,
         ..CONFIG
@@ -99,7 +99,7 @@ fn disabled_apic_forwards_lint_pins() {
 }
 
 #[test]
-fn the_highest_vector_goes_first_and_blocks_its_class() {
+fn highest_vector_is_delivered_first_and_blocks_its_priority_class() {
     let mut lapic = enabled();
     for vector in [0x31, 0x45, 0x42] {
         lapic.accept(&fixed(vector, Trigger::Edge));

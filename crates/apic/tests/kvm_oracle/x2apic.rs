@@ -87,7 +87,7 @@ fn step(tpr_mask: u8) -> impl Strategy<Value = Step> {
 /// The result of a step: `None` is #GP.
 type Answer = Option<u64>;
 
-fn take_model(lapics: &mut [LocalApic; 1], step: &Step) -> Answer {
+fn step_model(lapics: &mut [LocalApic; 1], step: &Step) -> Answer {
     match *step {
         Step::Read(index) => lapics[0].read_msr(index).ok(),
         Step::Write(index, value) => {
@@ -113,7 +113,7 @@ fn take_model(lapics: &mut [LocalApic; 1], step: &Step) -> Answer {
     }
 }
 
-fn take_oracle(oracle: &mut Oracle, step: &Step) -> Answer {
+fn step_oracle(oracle: &mut Oracle, step: &Step) -> Answer {
     match *step {
         Step::Read(index) => oracle.read_msr(index),
         Step::Write(index, value) => oracle.write_msr(index, value).then_some(0),
@@ -133,7 +133,7 @@ fn msi_data(vector: u32, level: bool) -> u32 {
 }
 
 /// TPR, SVR, ISR, TMR, IRR, the LVT and the divider.
-fn picture(page: &[u8; 1024]) -> Vec<(usize, u32)> {
+fn compared_registers(page: &[u8; 1024]) -> Vec<(usize, u32)> {
     let compared = [0x80, 0xf0, 0x3e0]
         .into_iter()
         .chain((0x100..0x280).step_by(16))
@@ -148,15 +148,15 @@ fn kvm_and_the_model_agree_in_x2apic_mode() {
         let (mut lapics, mut oracle) = ([LocalApic::new(CONFIG)], Oracle::new(&host));
         let enter = [Step::Write(0x1b, LAPIC | 0xd00), Step::Write(0x80f, 0x1ff)];
         for (index, step) in enter.iter().chain(steps).enumerate() {
-            let ours = take_model(&mut lapics, step);
-            let theirs = take_oracle(&mut oracle, step);
+            let ours = step_model(&mut lapics, step);
+            let theirs = step_oracle(&mut oracle, step);
             // KVM has no ESR, and its own version and time.
             if !matches!(step, Step::Read(0x803 | 0x828 | 0x839)) {
                 prop_assert_eq!(ours, theirs, "the answer to step {}: {:x?}", index, step);
             }
             prop_assert_eq!(
-                picture(&lapics[0].register_page()),
-                picture(&oracle.page()),
+                compared_registers(&lapics[0].register_page()),
+                compared_registers(&oracle.page()),
                 "after step {}: {:x?}",
                 index,
                 step
@@ -186,8 +186,8 @@ fn kvm_and_the_model_agree_on_changes_of_mode() {
     run(100, step, |steps| {
         let (mut lapics, mut oracle) = ([LocalApic::new(CONFIG)], Oracle::new(&host));
         for (index, step) in steps.iter().enumerate() {
-            let ours = take_model(&mut lapics, step);
-            let theirs = take_oracle(&mut oracle, step);
+            let ours = step_model(&mut lapics, step);
+            let theirs = step_oracle(&mut oracle, step);
             prop_assert_eq!(ours, theirs, "the answer to step {}: {:x?}", index, step);
         }
         Ok(())

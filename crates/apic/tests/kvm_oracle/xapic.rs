@@ -159,10 +159,10 @@ impl Model {
         ioapic.send_pending(|message| deliver(message, lapics, None) > 0);
     }
 
-    fn picture(&self) -> Picture {
+    fn compared_state(&self) -> ComparedState {
         let page = self.lapics[0].register_page();
         let entries = self.ioapic.state().redirection;
-        Picture::of(&page, self.lapics[0].processor_priority().into(), |pin| {
+        ComparedState::of(&page, self.lapics[0].processor_priority().into(), |pin| {
             entries[pin]
         })
     }
@@ -170,14 +170,14 @@ impl Model {
 
 /// The compared state.
 #[derive(Debug, PartialEq, Eq)]
-struct Picture {
+struct ComparedState {
     /// Register offset and value.
     registers: Vec<(usize, u32)>,
     ppr: u32,
     entries: Vec<u64>,
 }
 
-impl Picture {
+impl ComparedState {
     fn of(page: &[u8; 1024], ppr: u32, entry: impl Fn(usize) -> u64) -> Self {
         let compared = [0x80, 0xd0, 0xe0, 0xf0, 0x300, 0x310, 0x3e0]
             .into_iter()
@@ -205,10 +205,10 @@ fn take(oracle: &mut Oracle, step: &Step) {
     }
 }
 
-fn picture(oracle: &mut Oracle) -> Picture {
+fn compared_state(oracle: &mut Oracle) -> ComparedState {
     let ppr = oracle.read(LAPIC + 0xa0);
     let entries = oracle.redirection();
-    Picture::of(&oracle.page(), ppr, |pin| entries[pin])
+    ComparedState::of(&oracle.page(), ppr, |pin| entries[pin])
 }
 
 #[test]
@@ -221,8 +221,8 @@ fn kvm_and_the_model_agree_after_every_request() {
             model.take(step);
             take(&mut oracle, step);
             prop_assert_eq!(
-                model.picture(),
-                picture(&mut oracle),
+                model.compared_state(),
+                compared_state(&mut oracle),
                 "after step {}: {:?}",
                 index,
                 step

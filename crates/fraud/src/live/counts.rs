@@ -38,7 +38,7 @@ impl Counts {
     }
 
     /// The messages for lines in another format, lines from the future, jumps, and late lines.
-    fn notes(&self, lines: &Lines) -> [(u64, String); 4] {
+    fn messages(&self, lines: &Lines) -> [(u64, String); 4] {
         let others = self.others.load(Ordering::Relaxed);
         let example = self.example.get().map_or("", String::as_str);
         let (ahead, late) = (lines.ahead, lines.late);
@@ -79,7 +79,7 @@ impl Counts {
             let mut pause = Duration::from_secs(1);
             loop {
                 let is_over = ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
-                for ((count, text), said) in counts.notes(&lines).into_iter().zip(&mut said) {
+                for ((count, text), said) in counts.messages(&lines).into_iter().zip(&mut said) {
                     if count > std::mem::replace(said, count) {
                         eprintln!("live: {count} {text}");
                         pause = PAUSE;

@@ -187,7 +187,7 @@ impl Input {
                 let (path, lines) = (path.clone(), self.lines.clone());
                 program.source("lines", 1, 256, move |_| {
                     let log = FileLines::follow_since(&path);
-                    as_wanted(log.expect("this was possible a moment ago"), &lines)
+                    apply_options(log.expect("this was possible a moment ago"), &lines)
                 })
             }
         };
@@ -251,10 +251,10 @@ fn file(path: &Path, lines: &Lines) -> FileLines {
     } else {
         FileLines::of(path)
     };
-    as_wanted(file, lines)
+    apply_options(file, lines)
 }
 
-fn as_wanted(file: FileLines, lines: &Lines) -> FileLines {
+fn apply_options(file: FileLines, lines: &Lines) -> FileLines {
     let file = file.lossy().on_warning(|note| eprintln!("live: {note}"));
     if lines.restart_when_cut {
         file.restart_on_truncation()

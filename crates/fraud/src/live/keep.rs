@@ -15,7 +15,7 @@ pub(crate) struct Pauses(Option<PathBuf>);
 
 impl Pauses {
     /// Reads the marker, if the directory exists.
-    pub(crate) fn settle(lines: &mut Lines) -> Result<Self> {
+    pub(crate) fn read_marker(lines: &mut Lines) -> Result<Self> {
         let Some(folder) = &lines.keep else {
             return Ok(Self(None));
         };

@@ -50,7 +50,7 @@ fn run(mut question: Question) -> Result<()> {
         .as_deref()
         .map(keep::open_snapshots)
         .transpose()?;
-    let pauses = Pauses::settle(question.lines())?;
+    let pauses = Pauses::read_marker(question.lines())?;
     let groups = KeyGroups::new(128).context("128 is allowed")?;
     let program = Program::new(groups);
     let (lines, input, answers) = match question {

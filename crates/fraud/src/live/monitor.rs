@@ -112,7 +112,7 @@ fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stre
                 }
                 // When a file is read, the next report may arrive before this time has passed.
                 if *latest > 0 && time >= *latest + silent && !std::mem::replace(gone, true) {
-                    context.emit(alert(machine, *latest + silent, since(*latest)));
+                    context.emit(alert(machine, *latest + silent, silence_message(*latest)));
                 }
                 if std::mem::take(gone) {
                     let seconds = time.saturating_sub(*latest) / 1_000;
@@ -126,7 +126,7 @@ fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stre
                 // The end of a file does not mean that a machine has gone silent.
                 if context.watermark() < Time::MAX {
                     *gone = true;
-                    context.emit(alert(machine, time, since(*latest)));
+                    context.emit(alert(machine, time, silence_message(*latest)));
                 }
             },
         )
@@ -155,7 +155,7 @@ fn in_time_order(reports: Stream<(Time, Report)>) -> Stream<(Time, String)> {
     )
 }
 
-fn since(latest: Time) -> String {
+fn silence_message(latest: Time) -> String {
     format!("is silent since {}", clock(latest))
 }
 

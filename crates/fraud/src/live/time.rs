@@ -19,7 +19,7 @@ pub(crate) fn now() -> Time {
 /// second; the same with spaces between its parts; or a number since 1970.
 pub(crate) fn time(line: &str) -> Option<(Time, &str)> {
     let (first, rest) = word(line)?;
-    if let Some(time) = since_1970(first) {
+    if let Some(time) = parse_unix_time(first) {
         // A short number before a time is a line number or an identifier.
         let next = word(rest).map_or("", |(next, _)| next);
         let is_prefix = first.len() < 9 && next.len() >= 8 && next.starts_with(char::is_numeric);
@@ -106,7 +106,7 @@ fn date_time(text: &str) -> Option<Time> {
 
 /// Parses a Unix timestamp: seconds, with or without fractions, or milliseconds, microseconds or
 /// nanoseconds, depending on the number of digits.
-fn since_1970(text: &str) -> Option<Time> {
+fn parse_unix_time(text: &str) -> Option<Time> {
     let (whole, parts) = text.split_once(['.', ',']).unwrap_or((text, ""));
     let are_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     if whole.is_empty() || !are_digits(whole) || !are_digits(parts) {

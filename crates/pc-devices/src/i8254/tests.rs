@@ -143,7 +143,7 @@ fn zero_is_the_largest_count() {
 }
 
 #[test]
-fn stopping_where_the_largest_count_is_loaded_keeps_the_period() {
+fn advancing_to_the_reload_of_the_maximum_count_keeps_the_period() {
     for (mode, changes) in [(2, [1, 65_536, 65_537]), (3, [1, 32_769, 65_537])] {
         let mut channel = channel(mode, 0);
         let mut pulses = 0;
@@ -167,7 +167,7 @@ fn bcd_counts_in_decimal() {
 }
 
 #[test]
-fn a_latched_count_holds_still_until_read() {
+fn a_latched_count_is_unchanged_until_read() {
     let mut pit = I8254::new();
     for (port, value) in [(0x43, 0x34), (0x40, 0x00), (0x40, 0x80)] {
         out(&mut pit, port, value);
@@ -277,7 +277,7 @@ fn the_refresh_bit_toggles_every_15_microseconds() {
 }
 
 #[test]
-fn deadlines_meet_every_edge_of_irq_0() {
+fn every_edge_of_irq_0_has_a_deadline() {
     let mut pit = I8254::new();
     // 100 Hz, as Linux programs it for HZ=100: 11932.
     for (port, value) in [(0x43, 0x34), (0x40, 0x9c), (0x40, 0x2e)] {

@@ -70,7 +70,7 @@ fn a_level_is_delivered_again_after_eoi() {
 }
 
 #[test]
-fn elcr_keeps_the_edge_only_lines_edge() {
+fn elcr_cannot_make_edge_only_lines_level_triggered() {
     let mut pic = linux_pair();
     pic.write(0x4d0, &[0xff, 0xff]);
     let mut data = [0; 2];
@@ -100,7 +100,7 @@ fn only_higher_priority_irq_nests() {
 }
 
 #[test]
-fn the_slave_comes_through_line_2() {
+fn slave_interrupts_cascade_through_irq_2() {
     let mut pic = linux_pair();
     pic.set_line(8, true);
     assert_eq!(pic.acknowledge(), 0x38);

@@ -106,7 +106,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn splitting_and_joining_are_inverse(seconds in 0i64..=253_402_300_799) {
+        fn seconds_round_trip_through_calendar_fields(seconds in 0i64..=253_402_300_799) {
             prop_assert_eq!(Calendar::from_seconds(seconds).to_seconds(), seconds);
         }
 

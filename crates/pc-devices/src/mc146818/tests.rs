@@ -83,7 +83,7 @@ fn set_bit_lets_guest_write_time() {
 }
 
 #[test]
-fn uip_announces_the_update() {
+fn uip_is_set_before_the_update() {
     let mut rtc = Mc146818::new(LEAP);
     rtc.advance(S - 3 * MS);
     assert_eq!(get(&mut rtc, 0x0a), 0x26);
@@ -95,7 +95,7 @@ fn uip_announces_the_update() {
 }
 
 #[test]
-fn the_update_interrupt_waits_for_register_c() {
+fn update_interrupt_stays_high_until_register_c_is_read() {
     let mut rtc = Mc146818::new(LEAP);
     put(&mut rtc, 0x0b, 0x12);
     assert_eq!(rtc.next_deadline(), Some(S));

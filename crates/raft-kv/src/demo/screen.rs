@@ -27,7 +27,7 @@ impl Screen {
     }
 
     pub(crate) fn log_event(&mut self, what: &str) {
-        self.wipe();
+        self.clear_table();
         println!("{:6.2} s  {what}", self.began.elapsed().as_secs_f64());
     }
 
@@ -35,13 +35,13 @@ impl Screen {
         if !self.live {
             return;
         }
-        self.wipe();
+        self.clear_table();
         let table = admin::table(all).to_string();
         println!("{table}");
         self.lines = u16::try_from(table.lines().count()).unwrap_or(0);
     }
 
-    fn wipe(&mut self) {
+    fn clear_table(&mut self) {
         if self.lines > 0 {
             // A screen that cannot be written to shows nothing anyway.
             let _ = queue!(

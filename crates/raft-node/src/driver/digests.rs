@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quorum_decides_before_leader() {
+    fn quorum_digest_takes_precedence_over_the_leaders() {
         let members = Membership::of([1, 2, 3]);
         // The version and hash of each server that has reported. Server 1 leads.
         for (reports, expected) in [

@@ -82,7 +82,7 @@ impl<T> Batcher<T> {
 }
 
 #[test]
-fn cohorts_merge_but_a_stuck_one_delays_only_once() {
+fn client_cohorts_merge_and_a_stuck_cohort_delays_only_once() {
     let (now, delay) = (Instant::now(), Duration::from_millis(5));
     let mut batcher = Batcher::new(delay, now);
     let mut step = |answers, commands, now| {

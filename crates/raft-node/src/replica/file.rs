@@ -36,13 +36,13 @@ impl SnapshotStore {
         let writer = FileWriter::new(&mut files, id, last, BLOCK_BYTES);
         let mut output = BufWriter::with_capacity(
             BLOCK_BYTES,
-            Guarded {
+            SpaceCheckedWriter {
                 writer,
                 store: self,
             },
         );
         let written = write(&mut output).and_then(|()| output.flush());
-        let (Guarded { writer, .. }, _) = output.into_parts();
+        let (SpaceCheckedWriter { writer, .. }, _) = output.into_parts();
         let file = written.and_then(|()| writer.finish().map_err(io::Error::other));
         if file.is_err() {
             let _never_created = files.remove(&SnapshotFile::name_of(id));
@@ -57,12 +57,12 @@ pub(crate) fn file_of(data: &[u8]) -> Option<SnapshotFile> {
     Manifest::decode(data).ok()??.files.pop()
 }
 
-struct Guarded<'a> {
+struct SpaceCheckedWriter<'a> {
     writer: FileWriter<'a, Prefixed>,
     store: &'a SnapshotStore,
 }
 
-impl Write for Guarded<'_> {
+impl Write for SpaceCheckedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.store.disk.free_bytes() < self.store.reserve_bytes + bytes.len() as u64 {
             return Err(io::Error::new(

@@ -384,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_without_the_group_hides_no_other_error() {
+    fn no_group_error_does_not_hide_other_errors() {
         let after = |error| combine(&[Error::NoGroup(7), error, Error::NoGroup(7)]);
         for error in [Error::NoGroup(7), Error::Refused("too new".to_owned())] {
             assert_eq!(after(error.clone()), error);

@@ -306,7 +306,7 @@ impl Snapshots {
             let writer = SnapshotWriter::new(&mut storage, file_id, last, inline_max);
             let mut output = BufWriter::with_capacity(
                 CHECK_BYTES,
-                Guarded {
+                SpaceCheckedWriter {
                     writer,
                     disk,
                     reserve,
@@ -314,7 +314,7 @@ impl Snapshots {
                 },
             );
             let written = write(&mut output).and_then(|()| Ok(output.flush()?));
-            let (Guarded { writer, .. }, _) = output.into_parts();
+            let (SpaceCheckedWriter { writer, .. }, _) = output.into_parts();
             let data = written.and_then(|()| Ok(writer.finish()?));
             if data.is_err() && !cancelled.load(Ordering::Relaxed) {
                 // Free the space now. On a full disk, no compaction would trigger a cleanup.
@@ -418,14 +418,14 @@ fn deltas_exceed(files: &[SnapshotFile], factor: u64) -> bool {
 
 /// A writer that fails on cancellation, and before the snapshot takes the disk space that the WAL
 /// needs.
-struct Guarded<'a> {
+struct SpaceCheckedWriter<'a> {
     writer: SnapshotWriter<'a>,
     disk: Disk,
     reserve: Reserve,
     cancelled: &'a AtomicBool,
 }
 
-impl Write for Guarded<'_> {
+impl Write for SpaceCheckedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.cancelled.load(Ordering::Relaxed) {
             return Err(Errno::CANCELED.into());

@@ -60,7 +60,7 @@ enum Watched {
 impl GuestDebug {
     /// Returns the number, address, length and access type of each enabled hardware breakpoint.
     /// Intel SDM volume 3, 18.2.4.
-    fn enabled(&self) -> impl Iterator<Item = (usize, u64, u64, Watched)> {
+    fn enabled_breakpoints(&self) -> impl Iterator<Item = (usize, u64, u64, Watched)> {
         let all = self.registers.into_iter().enumerate();
         let enabled = all.filter(|(n, _)| self.control >> (2 * n) & 3 != 0);
         enabled.filter_map(|(n, address)| {
@@ -92,7 +92,7 @@ impl GuestDebug {
         if self.control == 0 {
             return None;
         }
-        let mut enabled = self.enabled();
+        let mut enabled = self.enabled_breakpoints();
         let here = |&(_, address, _, watched): &(_, u64, _, _)| {
             watched == Watched::Instruction && address == next_address(&cpu.state())
         };
@@ -113,7 +113,10 @@ impl GuestDebug {
                     let overlaps = address < linear + length && linear < address + size;
                     watched != Watched::Instruction && overlaps
                 };
-                let numbers = self.enabled().filter(touches).map(|(n, ..)| 1 << n);
+                let numbers = self
+                    .enabled_breakpoints()
+                    .filter(touches)
+                    .map(|(n, ..)| 1 << n);
                 (Vector::Debug, numbers.sum())
             }
             _ => return self.at_breakpoint(cpu),
@@ -127,7 +130,7 @@ impl GuestDebug {
         let detection = u32::from(self.control & DR7_DETECT != 0) << Vector::Debug as u32;
         cpu.debug_mut().catch_exceptions(breakpoints | detection);
         let (code, data): (Vec<_>, Vec<_>) = self
-            .enabled()
+            .enabled_breakpoints()
             .partition(|(.., watched)| *watched == Watched::Instruction);
         let code: Vec<_> = code.into_iter().map(|(_, address, ..)| address).collect();
         cpu.debug_mut().set_breakpoints(&code);

@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_repeated_lowering_is_answered() {
+    fn only_a_repeated_line_lowering_is_answered_from_the_cache() {
         let mut lines = LowLines::default();
         let answered = [[4_u32, 0], [4, 0], [4, 1], [4, 1], [4, 0], [5, 0]].map(|line| {
             let reply = lines.repeated(codes::IRQ_LINE, line.as_bytes());

@@ -182,7 +182,9 @@ impl Vmm {
             return Err(Error::unsupported("this mremap of shared guest memory"));
         }
         // The file cannot grow or move with the mapping.
-        self.moved.copy_out(call, &old).map_err(cannot_follow)?;
+        self.moved
+            .copy_out(call, &old)
+            .map_err(fatal_mirror_error)?;
         let result = call.execute();
         let mut changed = rangemap::RangeSet::from([old]);
         changed.extend(result.as_ref().map(|&start| pages(start, new_length)));
@@ -207,13 +209,13 @@ impl Vmm {
         self.vms
             .iter_mut()
             .try_for_each(|vm| vm.update(call, &mut self.moved, range))
-            .map_err(cannot_follow)
+            .map_err(fatal_mirror_error)
     }
 }
 
 /// Makes a failure to mirror a mapping change fatal. The VMM's mapping has already changed, so the
 /// guest would see other memory than the VMM.
-fn cannot_follow(error: Error) -> Error {
+fn fatal_mirror_error(error: Error) -> Error {
     match error {
         // The VMM is exiting.
         Error::Errno(libc::ESRCH | libc::ENOENT) => error,

@@ -16,7 +16,7 @@ fn duplicated(fd: c_int, result: c_long) -> c_int {
 /// # Safety
 ///
 /// As for `fcntl`.
-unsafe fn control(fd: c_int, command: c_int, argument: c_ulong) -> c_int {
+unsafe fn handle_fcntl(fd: c_int, command: c_int, argument: c_ulong) -> c_int {
     // SAFETY: the caller upholds this function's contract.
     let result = unsafe { libc::syscall(libc::SYS_fcntl, fd, command, argument) };
     match command {
@@ -52,7 +52,7 @@ replace! {
     [dup3](fd: c_int, to: c_int, flags: c_int)
         => duplicated(fd, libc::syscall(libc::SYS_dup3, fd, to, flags));
     [fcntl, fcntl64](fd: c_int, command: c_int, argument: c_ulong)
-        => control(fd, command, argument);
+        => handle_fcntl(fd, command, argument);
     [close](fd: c_int) => close_one(fd);
     [close_range](first: c_uint, last: c_uint, flags: c_uint) => close_many(first, last, flags);
 }

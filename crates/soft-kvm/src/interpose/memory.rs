@@ -43,7 +43,7 @@ fn to_pointer(result: Result<u64, c_int>) -> *mut c_void {
 }
 
 /// Makes a system call that replaces the mapping in `range` by one with `protection`.
-fn replacing(
+fn replace_mapping(
     range: &Range<u64>,
     protection: c_int,
     call: impl FnOnce() -> c_long,
@@ -86,11 +86,11 @@ unsafe extern "C" fn mmap(
         )
     };
     let result = if flags & libc::MAP_FIXED != 0 {
-        replacing(&pages(start as u64, length), protection, call)
+        replace_mapping(&pages(start as u64, length), protection, call)
     } else {
         // The kernel may place the mapping in an unmapped part of a slot.
         checked(call())
-            .and_then(|at| replacing(&pages(at, length), protection, || at.cast_signed()))
+            .and_then(|at| replace_mapping(&pages(at, length), protection, || at.cast_signed()))
     };
     if let Ok(start) = result
         && flags & (libc::MAP_TYPE | libc::MAP_ANONYMOUS) == libc::MAP_PRIVATE | libc::MAP_ANONYMOUS
@@ -186,7 +186,7 @@ unsafe extern "C" fn mremap(
 unsafe fn unmap(start: *mut c_void, length: usize) -> Result<u64, c_int> {
     // SAFETY: the caller upholds this function's contract.
     let call = || unsafe { libc::syscall(libc::SYS_munmap, start, length) };
-    replacing(&pages(start as u64, length), libc::PROT_NONE, call)
+    replace_mapping(&pages(start as u64, length), libc::PROT_NONE, call)
 }
 
 /// # Safety

@@ -23,7 +23,7 @@ fn device() -> Device {
     }
 }
 
-fn greeted() -> Server<u8> {
+fn negotiated_server() -> Server<u8> {
     let mut server = Server::new(device());
     let _ = call(&mut server, &Request::Version(Version::ours(1)), &[]).unwrap();
     server
@@ -102,7 +102,7 @@ fn set_irqs_without_fd_disables_irq() {
         flags: SetIrqs::EVENTFD | SetIrqs::TRIGGER,
         bools: vec![],
     });
-    let mut server = greeted();
+    let mut server = negotiated_server();
     let _ = call(&mut server, &irqs, &[7]).unwrap();
     assert!(server.interrupts_mut().is_enabled(0));
     let _ = call(&mut server, &irqs, &[]).unwrap();
@@ -123,7 +123,7 @@ fn another_major_version_is_refused() {
 
 #[test]
 fn accesses_stay_in_their_regions() {
-    let mut server = greeted();
+    let mut server = negotiated_server();
     let mut tried = |region, offset, count, write| {
         let access = Access {
             region,
@@ -153,7 +153,7 @@ fn accesses_stay_in_their_regions() {
 
 #[test]
 fn memory_is_mapped_when_the_effect_has_succeeded() {
-    let mut server = greeted();
+    let mut server = negotiated_server();
     let outcome = call(&mut server, &map(0x1000), &[9]).unwrap();
     let Effect::Map(region, Some(9)) = outcome.effect else {
         panic!("{:?}", outcome.effect);
@@ -184,7 +184,7 @@ fn memory_is_mapped_when_the_effect_has_succeeded() {
 
 #[test]
 fn no_reply_flag_is_honoured() {
-    let mut server = greeted();
+    let mut server = negotiated_server();
     for (request, right) in [(map(0x1000), true), (Request::Reset, false)] {
         let message = request.encode(1, false);
         let header = Header::decode(*message.first_chunk().unwrap()).unwrap();
@@ -198,7 +198,7 @@ fn no_reply_flag_is_honoured() {
 
 #[test]
 fn irqs_persist_until_disconnect() {
-    let mut server = greeted();
+    let mut server = negotiated_server();
     let irqs = Request::SetIrqs(SetIrqs {
         index: 0,
         start: 0,

@@ -289,7 +289,7 @@ mod tests {
 
     /// The driver adds a request at each possible point while the device serves a stale kick.
     #[test]
-    fn request_after_a_stale_kick_is_served_or_kicks() {
+    fn request_after_a_stale_kick_is_served_or_causes_a_new_kick() {
         let memory = testing::memory(0x1_0000);
         for layout in [0, features::RING_PACKED] {
             for moment in 0..5 {

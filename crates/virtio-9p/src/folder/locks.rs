@@ -63,7 +63,7 @@ impl Folder {
     pub fn restore_locks(&mut self, state: Option<LockState>) -> Result<(), InvalidFolderState> {
         self.locks = state.as_ref().map(|_| Locks::new());
         if self.locks.is_some() {
-            self.write_back = self.write_back.emptied();
+            self.write_back = self.write_back.without_open_files();
         }
         for (number, kind) in state.into_iter().flat_map(|state| state.0) {
             // The fids of removed files are not saved.

@@ -349,7 +349,7 @@ impl Server for Folder {
         self.audit.appenders.clear();
         self.audit.unlisted.clear();
         self.locks.iter_mut().for_each(Locks::clear);
-        self.write_back = self.write_back.emptied();
+        self.write_back = self.write_back.without_open_files();
         self.msize = MSIZE_MAX;
     }
 }

@@ -131,14 +131,14 @@ impl Folder {
             return Err(InvalidFolderState::MessageSize { msize });
         }
         let mut fids = Fids::default();
-        let mut write_back = self.write_back.emptied();
+        let mut write_back = self.write_back.without_open_files();
         for saved in state.fids {
             let number = saved.number;
             let free = fids.check_free(number);
             free.map_err(|_| InvalidFolderState::Number { number })?;
             let names = saved.path.iter().map(|name| OsStr::from_bytes(name));
             let path = names.collect();
-            let fid = self.reopened(saved).and_then(|fid| {
+            let fid = self.reopen_fid(saved).and_then(|fid| {
                 if let Open::File(file) = &fid.open {
                     write_back.restore(number, file).map_err(errno)?;
                 }
@@ -166,20 +166,20 @@ impl Folder {
         let names = path.iter();
         let names: Vec<_> = names.map(|name| name.to_owned().into_vec()).collect();
         // The host marks the paths of removed files, but another file may have such a name.
-        let found = self.walked(&names, fid.user).ok()?;
+        let found = self.walk_from_root(&names, fid.user).ok()?;
         let identity = |file: &File| file.metadata().map(|file| (file.dev(), file.ino())).ok();
         (identity(&found.path)? == identity(&fid.path)?).then_some(names)
     }
 
-    fn walked(&self, names: &[Vec<u8>], user: Option<u32>) -> Result<Fid, Errno> {
+    fn walk_from_root(&self, names: &[Vec<u8>], user: Option<u32>) -> Result<Fid, Errno> {
         let root = Fid::new(self.export.root().clone(), user);
         names
             .iter()
             .try_fold(root, |fid, name| self.look_up(&fid, checked(name)?))
     }
 
-    fn reopened(&self, saved: FidState) -> Result<Fid, Errno> {
-        let mut fid = self.walked(&saved.path, saved.user)?;
+    fn reopen_fid(&self, saved: FidState) -> Result<Fid, Errno> {
+        let mut fid = self.walk_from_root(&saved.path, saved.user)?;
         fid.open = match saved.open {
             OpenState::No => Open::No,
             OpenState::File {

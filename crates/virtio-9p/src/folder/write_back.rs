@@ -111,7 +111,7 @@ pub(super) enum Opened {
 
 impl WriteBack {
     /// Returns the same settings without open files.
-    pub(super) fn emptied(&self) -> Self {
+    pub(super) fn without_open_files(&self) -> Self {
         Self {
             is_mount_cached: self.is_mount_cached,
             ..Self::default()

@@ -19,7 +19,7 @@ impl VirtioDevice for VirtioSerial {
     /// Columns, rows, and the number of ports: 5.3.4.
     fn read_config(&self, offset: u64, data: &mut [u8]) {
         let mut config = [0; 8];
-        config[4..6].copy_from_slice(&self.numbers().to_le_bytes());
+        config[4..6].copy_from_slice(&self.port_id_count().to_le_bytes());
         let from = usize::try_from(offset).unwrap_or(usize::MAX);
         data.fill(0);
         for (byte, value) in data.iter_mut().zip(config.get(from..).unwrap_or_default()) {
@@ -44,7 +44,7 @@ impl<P: Ports> Serve<P> for VirtioSerial {
         Identity {
             device_type: VirtioConsole::DEVICE_TYPE,
             class: [0x07, 0x80, 0x00],
-            queues: 2 * self.numbers() + 2,
+            queues: 2 * self.port_id_count() + 2,
             queue_size: 128,
             config_length: 12,
         }

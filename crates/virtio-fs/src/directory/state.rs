@@ -92,7 +92,7 @@ impl Directory {
         let mut room = DELETED_MAX;
         let nodes = ids.into_iter().map(|id| {
             self.node_state(id, &mut room)
-                .map_err(|error| self.named(id, "save", &error))
+                .map_err(|error| self.open_file_error(id, "save", &error))
         });
         let nodes = nodes.collect::<io::Result<_>>()?;
         let mut handles = Vec::from_iter(self.handles.open.clone());
@@ -228,7 +228,9 @@ impl Directory {
         }
         for &(number, handle) in &state.handles {
             let opened = self.descriptor(number).map(drop);
-            opened.map_err(|error| self.named(handle.node, "reopen", &explained(error)))?;
+            opened.map_err(|error| {
+                self.open_file_error(handle.node, "reopen", &explain_errno(error))
+            })?;
         }
         for saved in &state.nodes {
             if let Some(old) = saved.fingerprint
@@ -237,17 +239,18 @@ impl Directory {
                 let error = io::Error::other(
                     "it was replaced; put back the original, or a copy with the same mtime",
                 );
-                return Err(self.named(saved.id, "reopen", &error));
+                return Err(self.open_file_error(saved.id, "reopen", &error));
             }
             let locked = self.restore_locks(saved.id, saved.is_reserved, &saved.locks);
-            locked.map_err(|error| self.named(saved.id, "lock", &explained(error)))?;
+            locked
+                .map_err(|error| self.open_file_error(saved.id, "lock", &explain_errno(error)))?;
             self.publish(saved.id);
         }
         let locked = self.restore_locks(ROOT, false, &state.root_locks);
-        locked.map_err(|error| self.named(ROOT, "lock", &explained(error)))
+        locked.map_err(|error| self.open_file_error(ROOT, "lock", &explain_errno(error)))
     }
 
-    fn named(&self, id: u64, action: &str, error: &io::Error) -> io::Error {
+    fn open_file_error(&self, id: u64, action: &str, error: &io::Error) -> io::Error {
         let path = self.nodes.path(id);
         io::Error::new(
             error.kind(),
@@ -286,7 +289,7 @@ impl NodeState {
     }
 }
 
-fn explained(error: Errno) -> io::Error {
+fn explain_errno(error: Errno) -> io::Error {
     match error {
         Errno::STALE => io::Error::new(
             ErrorKind::NotFound,

@@ -69,7 +69,7 @@ impl<'m> Machine<'m> {
     }
 
     /// Adds receive buffers of these lengths.
-    pub(crate) fn give(&mut self, lengths: &[u32]) {
+    pub(crate) fn add_receive_buffers(&mut self, lengths: &[u32]) {
         for (index, &length) in (0..).zip(lengths) {
             let address = GuestAddress(BUFFERS + 0x1000 * index);
             self.driver
@@ -135,7 +135,7 @@ pub(crate) fn header(flags: u8, kind: u8, segment: u16, start: u16, offset: u16)
 }
 
 /// The ones' complement sum of 16-bit words.
-pub(crate) fn ones(bytes: &[u8]) -> u16 {
+pub(crate) fn ones_complement_sum(bytes: &[u8]) -> u16 {
     let mut sum = 0_u32;
     for pair in bytes.chunks(2) {
         let low = pair.get(1).copied().unwrap_or(0);
@@ -159,14 +159,14 @@ pub(crate) fn tcp4(payload: usize) -> Vec<u8> {
         4, 210, 0, 80, 255, 255, 255, 0, 0, 0, 0, 1, 0x50, 0x19, 255, 255, 0, 0, 0, 0,
     ]);
     let tcp = u16::try_from(20 + payload).unwrap().to_be_bytes();
-    let sum = ones(&[10, 0, 2, 15, 10, 0, 2, 2, 0, 6, tcp[0], tcp[1]]);
+    let sum = ones_complement_sum(&[10, 0, 2, 15, 10, 0, 2, 2, 0, 6, tcp[0], tcp[1]]);
     packet[50..52].copy_from_slice(&sum.to_be_bytes());
     packet
 }
 
 pub(crate) fn assert_checksums(segment: &[u8]) {
-    assert_eq!(ones(&segment[14..34]), 0xffff, "IP");
+    assert_eq!(ones_complement_sum(&segment[14..34]), 0xffff, "IP");
     let length = u16::try_from(segment.len() - 34).unwrap().to_be_bytes();
     let covered = [&segment[26..34], &[0, 6], &length, &segment[34..]].concat();
-    assert_eq!(ones(&covered), 0xffff, "TCP");
+    assert_eq!(ones_complement_sum(&covered), 0xffff, "TCP");
 }

@@ -168,7 +168,7 @@ fn fxsave_pointer_width_follows_mode() {
 }
 
 #[test]
-fn images_outside_64_bit_code_leave_the_upper_registers() {
+fn images_outside_64_bit_code_omit_xmm8_to_xmm15() {
     let mut unit = NativeUnit::new().unwrap();
     let mut io = NativeIo::new();
     let mut fx = sample();
@@ -186,7 +186,7 @@ fn images_outside_64_bit_code_leave_the_upper_registers() {
 
 proptest! {
     #[test]
-    fn a_wide_image_restores_everything(
+    fn fxsave64_and_fxrstor64_round_trip_all_state(
         bytes in any::<[u8; 32]>(),
         st in any::<[[u8; 10]; 8]>(),
         xmm in any::<[u128; 16]>(),

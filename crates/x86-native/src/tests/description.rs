@@ -12,7 +12,7 @@ use crate::describe;
 use crate::{NativeClass, NativeMemory, NotNative, host_supports, x87_opcode};
 
 #[test]
-fn every_instruction_of_the_families_prepares() {
+fn every_supported_instruction_can_be_prepared() {
     let mut unit = NativeUnit::new().unwrap();
     let mut native = BTreeSet::new();
     let mut refused = BTreeSet::new();

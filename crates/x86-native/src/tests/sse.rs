@@ -138,7 +138,7 @@ fn a_masked_exception_only_sets_its_flag() {
 }
 
 #[test]
-fn an_unmasked_exception_leaves_the_destination() {
+fn an_unmasked_exception_leaves_the_destination_unchanged() {
     let mut m = Machine::new();
     m.fx.set_xmm(1, doubles(1.0, 9.0));
     assert!(m.fx.set_mxcsr(MXCSR_DEFAULT & !(ZE << 7)));
@@ -149,7 +149,7 @@ fn an_unmasked_exception_leaves_the_destination() {
 }
 
 #[test]
-fn an_unmasked_exception_leaves_the_flags() {
+fn an_unmasked_exception_leaves_rflags_unchanged() {
     let mut m = Machine::new();
     m.fx.set_xmm(1, doubles(f64::NAN, 0.0));
     m.io.eflags = 0x8d5;

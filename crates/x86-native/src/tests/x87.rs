@@ -42,7 +42,7 @@ fn constants_are_bit_exact() {
 }
 
 #[test]
-fn stack_overflow_gives_the_indefinite_and_c1() {
+fn stack_overflow_gives_the_indefinite_nan_and_sets_c1() {
     let mut m = Machine::new();
     for _ in 0..8 {
         m.run(|a| a.fldz());
@@ -65,7 +65,7 @@ fn integers_are_stored_by_the_rounding_mode() {
 }
 
 #[test]
-fn an_unmasked_exception_waits_for_the_next_waiting_instruction() {
+fn an_unmasked_exception_is_raised_at_the_next_waiting_instruction() {
     let mut m = Machine::new();
     m.fx.set_fcw(FCW_DEFAULT & !ZE);
     load(&mut m, 1.0);

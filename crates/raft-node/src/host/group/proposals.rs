@@ -49,7 +49,7 @@ impl Group {
                     ..
                 },
             ) => {
-                if let Some(obstacle) = self.obstacle(shared, proposal) {
+                if let Some(obstacle) = self.reason_to_reject(shared, proposal) {
                     return obstacle;
                 }
                 let builder = &mut shared.entries;
@@ -82,7 +82,7 @@ impl Group {
     }
 
     /// Returns the reason why the leader cannot accept a command, if there is one.
-    fn obstacle(&self, shared: &Shared, proposal: &Proposal) -> Option<Attempt> {
+    fn reason_to_reject(&self, shared: &Shared, proposal: &Proposal) -> Option<Attempt> {
         let followers = self
             .driver
             .raft()
