@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks the rules of this workspace that no cargo command checks.
 
-usage: check_workspace.py deprecations|edges|features|scripts|tests...
+usage: check_workspace.py deprecations|edges|features|scripts|tests|thin...
 """
 
 import json
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 TESTED_PACKAGES = ["--workspace", "--exclude=benches", "--exclude=fuzz"]
+VMM_CRATES_MAX = 18
 # No rule names their users: any program, any test, images outside the workspace, or none.
 WITHOUT_EDGE_RULE = {
     "cli-output",
@@ -101,6 +102,20 @@ def features() -> Iterator[str]:
             yield f"{core} rebuilds {others} as {build}: add the features to crates/workspace-hack"
 
 
+def thin() -> Iterator[str]:
+    """The example VMM compiles few of our crates, and `kvm-host` compiles no C."""
+
+    def compiled(package: str) -> set[str]:
+        tree = output("cargo", "tree", "--edges=no-dev", "--prefix=none", f"--package={package}")
+        return {line.split()[0] for line in tree.splitlines()} - {package}
+
+    ours = compiled("example-vmm") & {package["name"] for package in packages().values()}
+    if len(ours) > VMM_CRATES_MAX:
+        yield f"example-vmm compiles {sorted(ours)}: remove all but {VMM_CRATES_MAX} of them"
+    if "cc" in compiled("kvm-host"):
+        yield "kvm-host needs a C compiler: see `cargo tree -p kvm-host -i cc`"
+
+
 def scripts() -> Iterator[str]:
     """Shell and Python pass their linters, except for the files in .ci/unchecked-scripts."""
     unchecked = Path(".ci/unchecked-scripts").read_text().splitlines()
@@ -150,7 +165,8 @@ def tests() -> Iterator[str]:
 
 def main() -> None:
     os.chdir(Path(__file__).resolve().parents[1])
-    checks = {check.__name__: check for check in (deprecations, edges, features, scripts, tests)}
+    functions = (deprecations, edges, features, scripts, tests, thin)
+    checks = {check.__name__: check for check in functions}
     if not sys.argv[1:] or not checks.keys() >= set(sys.argv[1:]):
         sys.exit(__doc__)
     if errors := [error for name in sys.argv[1:] for error in checks[name]()]:
