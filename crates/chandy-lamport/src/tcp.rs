@@ -15,8 +15,11 @@
 //! fn run(config: &Config, listener: TcpListener) -> Result<u64, Error> {
 //!     let (mut peer, restored) = Peer::connect(config, listener, MemoryStorage::default())?;
 //!     let mut balance = restored.unwrap_or(10);
-//!     balance -= 3;
-//!     peer.send(1 - config.index, &3)?;
+//!     // Every snapshot is taken after the payment, so a restored process must not repeat it.
+//!     if restored.is_none() {
+//!         balance -= 3;
+//!         peer.send(1 - config.index, &3)?;
+//!     }
 //!     peer.start_snapshot(&balance)?;
 //!     peer.finish()?;
 //!     loop {
@@ -41,11 +44,16 @@
 //! - The connections are neither encrypted nor authenticated, so use a trusted network.
 //! - An encoded message has at most [`MESSAGE_MAX`] bytes. The state must fit in memory twice,
 //!   and the process waits while its part of a snapshot is written.
-//! - A process buffers 1,024 messages. Beyond that and the sockets' buffers, senders wait for it to
-//!   receive, and fail after [`Config::timeout`].
+//! - A process buffers 1,024 messages of any length. Beyond that and the sockets' buffers, senders
+//!   wait for it to receive, and fail after [`Config::timeout`]. Processes that send long bursts to
+//!   each other must therefore receive in between.
+//! - At most 16 snapshots are in progress at a process. See [`Event::Abandoned`].
+//! - Only the newest complete snapshot is kept, so a backup must copy the storages of all processes
+//!   while they are stopped.
 //! - The end is not agreed on. If a process fails after the others have ended, start all again.
 //! - There are no heartbeats. A host that vanishes without closing its connections is noticed only
-//!   when a write to it fails, so give [`Peer::receive`] a timeout.
+//!   when a write to it fails. To notice it sooner, take snapshots regularly, and connect again if
+//!   none has become [complete](Event::Complete) for too long.
 
 mod config;
 mod error;
@@ -100,7 +108,11 @@ pub enum Event<M> {
     },
     /// All processes have saved their parts, so none will return to an earlier snapshot.
     Complete(SnapshotId),
-    /// All other processes have called [`Peer::finish`], and all their messages were received.
+    /// This process has given up the snapshot, because too many were in progress. It will never be
+    /// complete.
+    Abandoned(SnapshotId),
+    /// All processes, including this one, have called [`Peer::finish`], and all messages to this
+    /// process were received.
     Ended,
     /// Nothing has happened within the timeout.
     TimedOut,
@@ -120,6 +132,8 @@ pub struct Peer<T, M> {
     parts: Parts,
     codec: MessageCodec<M>,
     restored: Option<SnapshotId>,
+    /// Marks the parts that are saved until the processes connect again.
+    run: u64,
     /// The highest ID that is known to be in use.
     last: SnapshotId,
     /// The newest snapshot that all processes have saved.
@@ -139,7 +153,7 @@ impl<T: Serialize + DeserializeOwned, M: Serialize + DeserializeOwned> Peer<T, M
     /// beginning. The messages that were in flight are received again.
     ///
     /// The others must reach `listener` at this process's address. It is closed before this
-    /// returns. Each process needs a `storage` of its own.
+    /// returns. Each process needs a `storage` of its own, which the peer locks.
     ///
     /// # Errors
     ///
@@ -176,6 +190,7 @@ impl<T: Serialize + DeserializeOwned, M: Serialize + DeserializeOwned> Peer<T, M
             parts,
             codec: MessageCodec::default(),
             restored,
+            run: agreed.run,
             last: agreed.last,
             complete: agreed.snapshot,
             recording: BTreeMap::new(),
@@ -249,33 +264,44 @@ impl<T: Serialize + DeserializeOwned, M: Serialize + DeserializeOwned> Peer<T, M
     /// # Errors
     ///
     /// If a connection is lost, a process violates the protocol, a value cannot be encoded or
-    /// decoded, or the storage fails.
+    /// decoded, or the storage fails. After [`Error::OthersFinished`], the peer remains usable.
     pub fn receive(&mut self, state: &T, timeout: Option<Duration>) -> Result<Event<M>, Error> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        self.guarded(|peer| {
-            loop {
-                // No input is processed while an event waits, so `state` reflects all deliveries.
-                if let Some(event) = peer.events.pop_front() {
-                    return Ok(event);
-                }
-                if let Some(from) = peer.config.channels().find(|&it| peer.process.is_ready(it)) {
-                    peer.step(Input::Next(from), state)?;
-                    continue;
-                }
-                if peer.process.all_ended() {
-                    return Ok(Event::Ended);
-                }
-                match peer.links.receive(deadline)? {
-                    Some((from, Arrival::Envelope(wire))) => {
-                        peer.step(Input::Arrive { from, wire }, state)?;
-                    }
-                    Some((from, Arrival::Saved(id))) => {
-                        peer.acknowledge(id, peer.config.process_of(from))?;
-                    }
-                    None => return Ok(Event::TimedOut),
-                }
+        match self.guarded(|peer| peer.next_event(state, deadline))? {
+            Event::TimedOut if deadline.is_none() => Err(Error::OthersFinished),
+            event => Ok(event),
+        }
+    }
+
+    fn next_event(&mut self, state: &T, deadline: Option<Instant>) -> Result<Event<M>, Error> {
+        loop {
+            // No input is processed while an event waits, so `state` reflects all deliveries.
+            if let Some(event) = self.events.pop_front() {
+                return Ok(event);
             }
-        })
+            if let Some(from) = self.config.channels().find(|&it| self.process.is_ready(it)) {
+                self.step(Input::Next(from), state)?;
+                continue;
+            }
+            let others_have_finished = self.process.all_ended();
+            if others_have_finished && self.is_finished {
+                return Ok(Event::Ended);
+            }
+            // Once the others have finished, they wait for this process, so it must not block.
+            let deadline = deadline.or_else(|| others_have_finished.then(Instant::now));
+            match self.links.receive(deadline)? {
+                Some((from, Arrival::Envelope(wire))) => {
+                    self.step(Input::Arrive { from, wire }, state)?;
+                }
+                Some((from, Arrival::Saved(id))) => {
+                    self.acknowledge(id, self.config.process_of(from))?;
+                }
+                // A process may exit only after all have finished.
+                Some((_, Arrival::Closed(_))) if self.is_finished => {}
+                Some((from, Arrival::Closed(source))) => return Err(self.links.lost(from, source)),
+                None => return Ok(Event::TimedOut),
+            }
+        }
     }
 
     /// An error may have lost a message, so no later call may succeed and save a wrong snapshot.
@@ -316,7 +342,10 @@ impl<T: Serialize + DeserializeOwned, M: Serialize + DeserializeOwned> Peer<T, M
                     part.in_flight.push((from, message));
                 }
                 Output::Complete(id) => self.save(id)?,
-                Output::Declined(id) => drop(self.recording.remove(&id)),
+                Output::Declined(id) => {
+                    self.recording.remove(&id);
+                    self.events.push_back(Event::Abandoned(id));
+                }
                 Output::Transmit { .. } | Output::Ended(_) => {}
             }
         }
@@ -344,7 +373,7 @@ impl<T: Serialize + DeserializeOwned, M: Serialize + DeserializeOwned> Peer<T, M
 
     fn save(&mut self, id: SnapshotId) -> Result<(), Error> {
         let part = self.recording.remove(&id).unwrap_or_default();
-        self.parts.write(id, &part)?;
+        self.parts.write(id, self.run, &part)?;
         self.links.announce_saved(id);
         let in_flight = part.in_flight.iter();
         let in_flight = in_flight

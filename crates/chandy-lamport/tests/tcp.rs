@@ -11,6 +11,9 @@ use chandy_lamport::{Directory, Manifest, MemoryStorage, SnapshotId};
 
 type Connected = Result<(Peer<u64, String>, Option<u64>), Error>;
 
+/// A timeout that only a hanging test reaches.
+const NEVER: Duration = Duration::from_secs(600);
+
 fn listen() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -158,9 +161,68 @@ fn lost_or_damaged_storage_is_refused() {
         fail_during_second_snapshot(&paths);
         damage(&paths[0]);
         for result in connect(&paths) {
-            assert!(matches!(result, Err(Error::NoCommonSnapshot)), "{result:?}");
+            let error = result.unwrap_err();
+            assert!(matches!(error, Error::NoCommonSnapshot(_)), "{error}");
+            let culprit = "process 0 has no intact snapshot, process 1 has snapshot 2";
+            assert!(error.to_string().contains(culprit), "{error}");
         }
     }
+}
+
+#[test]
+fn storages_of_different_jobs_with_the_same_snapshot_ids_are_refused() {
+    let roots = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let jobs = roots.each_ref().map(|root| directories(root.path()));
+    jobs.iter().for_each(fail_during_second_snapshot);
+    for result in connect(&[jobs[0][0].clone(), jobs[1][1].clone()]) {
+        assert!(
+            matches!(result, Err(Error::NoCommonSnapshot(_))),
+            "{result:?}"
+        );
+    }
+}
+
+#[test]
+fn last_running_process_completes_its_snapshots_before_it_ends() {
+    let root = tempfile::tempdir().unwrap();
+    let paths = directories(root.path());
+    let [mut a, mut b] = connect(&paths).map(|result| result.unwrap().0);
+    b.finish().unwrap();
+    assert!(matches!(a.receive(&0, None), Err(Error::OthersFinished)));
+    for _ in 0..3 {
+        let id = a.start_snapshot(&0).unwrap();
+        expect(&mut a, 0, &[Event::StateTaken(id), saved(id, &[])]);
+        expect(
+            &mut b,
+            0,
+            &[Event::StateTaken(id), saved(id, &[]), Event::Complete(id)],
+        );
+        assert_eq!(a.receive(&0, Some(NEVER)).unwrap(), Event::Complete(id));
+    }
+    assert!(!paths[0].join(Manifest::name(SnapshotId(2))).exists());
+    a.finish().unwrap();
+    expect(&mut a, 0, &[Event::Ended]);
+    expect(&mut b, 0, &[Event::Ended]);
+}
+
+#[test]
+fn finished_process_that_exits_before_the_others_is_lost() {
+    let root = tempfile::tempdir().unwrap();
+    let [mut a, mut b] = connect(&directories(root.path())).map(|result| result.unwrap().0);
+    b.finish().unwrap();
+    drop(b);
+    let error = a.receive(&0, Some(NEVER)).unwrap_err();
+    assert!(matches!(error, Error::Lost { process: 1, .. }), "{error}");
+}
+
+#[test]
+fn snapshot_beyond_the_limit_is_reported_as_abandoned() {
+    let root = tempfile::tempdir().unwrap();
+    let [mut a, _silent] = connect(&directories(root.path())).map(|result| result.unwrap().0);
+    let ids: Vec<_> = (0..17).map(|_| a.start_snapshot(&0).unwrap()).collect();
+    let events = std::iter::repeat_with(|| a.receive(&0, Some(Duration::ZERO)).unwrap());
+    let mut events = events.take_while(|event| *event != Event::TimedOut);
+    assert!(events.any(|event| matches!(event, Event::Abandoned(id) if ids.contains(&id))));
 }
 
 #[test]

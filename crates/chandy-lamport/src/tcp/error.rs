@@ -37,12 +37,16 @@ pub enum Error {
     /// Another process, or the storage, belongs to a different arrangement of processes.
     #[error("{0}")]
     Mismatch(String),
-    /// A storage has lost a snapshot that was complete.
+    /// A storage has lost a snapshot that was complete, or is from another run. The text lists the
+    /// snapshots of each process.
     #[error(
-        "the processes have no snapshot in common, so a storage is damaged or was replaced: \
-         restore it, or empty all storages to start from the beginning"
+        "the processes have no snapshot in common ({0}), so a storage is damaged or was replaced: \
+         restore all storages from one backup, or empty all to start from the beginning"
     )]
-    NoCommonSnapshot,
+    NoCommonSnapshot(String),
+    /// [`receive`](super::Peer::receive) would wait for ever.
+    #[error("all other processes have finished, so no message can arrive: call `finish`")]
+    OthersFinished,
     /// A message was addressed to this process itself, or to an index without an address.
     #[error("there is no other process with the index {0}")]
     NoProcess(usize),

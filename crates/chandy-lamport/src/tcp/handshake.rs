@@ -36,6 +36,8 @@ pub(super) struct Connected {
     pub(super) snapshot: SnapshotId,
     /// New snapshots get higher IDs, so that parts from different runs never form one snapshot.
     pub(super) last: SnapshotId,
+    /// A random number that is the same for all processes, and new each time that they connect.
+    pub(super) run: u64,
 }
 
 struct Incoming {
@@ -213,22 +215,27 @@ impl Handshake<'_> {
     }
 
     fn finish(self) -> Result<Connected, Error> {
-        let Inventory {
-            mut intact,
-            mut last,
-        } = self.inventory;
-        let mut inputs = Vec::new();
-        for Incoming { reader, hello, .. } in self.inputs.into_values() {
-            intact.retain(|id| hello.inventory.intact.contains(id));
-            last = last.max(hello.inventory.last);
+        let hellos = self.inputs.values().map(|input| &input.hello);
+        let mut inventories: Vec<_> = hellos.clone().map(|hello| &hello.inventory).collect();
+        inventories.insert(self.config.index, &self.inventory);
+        let is_common = |part: &&_| inventories.iter().all(|it| it.intact.contains(*part));
+        let Some(&(snapshot, _)) = self.inventory.intact.iter().rfind(is_common) else {
+            let lines = inventories.iter().enumerate();
+            let lines = lines.map(|(index, newest)| format!("process {index} has {newest}"));
+            return Err(Error::NoCommonSnapshot(Vec::from_iter(lines).join(", ")));
+        };
+        let last = inventories.iter().map(|it| it.last).max().unwrap_or(0);
+        let run = hellos.fold(self.incarnation, |run, hello| run ^ hello.incarnation);
+        let inputs: Vec<_> = self.inputs.into_values().map(|it| it.reader).collect();
+        for reader in &inputs {
             reader.stream.set_nonblocking(false)?;
-            inputs.push(reader);
         }
         Ok(Connected {
             inputs,
             outputs: self.outputs.into_values().map(|it| it.stream).collect(),
-            snapshot: SnapshotId(*intact.last().ok_or(Error::NoCommonSnapshot)?),
+            snapshot: SnapshotId(snapshot),
             last: SnapshotId(last),
+            run,
         })
     }
 }

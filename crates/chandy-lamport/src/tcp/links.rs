@@ -4,12 +4,13 @@
 //! therefore has no unread data on the connections that carry its last messages, which would reset
 //! them.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use alloc::format;
 use alloc::vec::Vec;
 
 use super::config::Config;
@@ -23,6 +24,8 @@ const ARRIVALS_MAX: usize = 1_024;
 pub(super) enum Arrival {
     Envelope(Envelope<Vec<u8>>),
     Saved(SnapshotId),
+    /// The connection has ended after the end of its channel.
+    Closed(io::Error),
 }
 
 pub(super) struct Links {
@@ -63,7 +66,17 @@ impl Links {
             }
             Envelope::End => write_frame(stream, &Envelope::End),
         };
-        written.map_err(|source| self.lost(to, source))
+        written.map_err(|source| match source.kind() {
+            ErrorKind::WouldBlock | ErrorKind::TimedOut => {
+                let cause = format!(
+                    "it has not received for {:?}: it has stopped, or both processes must receive \
+                     between their sends",
+                    self.config.timeout
+                );
+                self.lost(to, io::Error::new(ErrorKind::TimedOut, cause))
+            }
+            _ => self.lost(to, source),
+        })
     }
 
     pub(super) fn announce_saved(&self, id: SnapshotId) {
@@ -85,11 +98,12 @@ impl Links {
             Ok((from, Ok(arrival))) => Ok(Some((from, arrival))),
             Ok((from, Err(source))) => Err(self.lost(from, source)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
-            Err(RecvTimeoutError::Disconnected) => Err(Error::Failed),
+            // Every reader reports its end, so only a single process without channels gets here.
+            Err(RecvTimeoutError::Disconnected) => Ok(None),
         }
     }
 
-    fn lost(&self, channel: Channel, source: io::Error) -> Error {
+    pub(super) fn lost(&self, channel: Channel, source: io::Error) -> Error {
         let process = self.config.process_of(channel);
         Error::Lost { process, source }
     }
@@ -113,10 +127,10 @@ fn forward(
     loop {
         let arrival = reader.read().and_then(to_arrival);
         let is_last = arrival.is_err();
-        // After the end of its channel, the sender may exit.
-        if is_last && has_ended {
-            return;
-        }
+        let arrival = match arrival {
+            Err(error) if has_ended => Ok(Arrival::Closed(error)),
+            other => other,
+        };
         has_ended |= matches!(arrival, Ok(Arrival::Envelope(Envelope::End)));
         if sender.send((channel, arrival)).is_err() || is_last {
             return;

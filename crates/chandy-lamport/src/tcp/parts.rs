@@ -5,6 +5,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use core::fmt;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -39,10 +40,20 @@ pub(super) struct LocalPart {
 /// What a storage holds.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Inventory {
-    /// The snapshots whose parts are undamaged.
-    pub(super) intact: BTreeSet<u64>,
+    /// The snapshots whose parts are undamaged, each with the run that has taken it. Storages of
+    /// different jobs can have the same IDs, but not the same runs.
+    pub(super) intact: BTreeSet<(u64, u64)>,
     /// The highest ID in any file's name.
     pub(super) last: u64,
+}
+
+impl fmt::Display for Inventory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.intact.last() {
+            Some(&(id, run)) if id != BEGINNING.0 => write!(f, "snapshot {id} of run {run:x}"),
+            _ => f.write_str("no intact snapshot"),
+        }
+    }
 }
 
 pub(super) struct Parts {
@@ -67,7 +78,7 @@ impl Parts {
             Manifest::id_of(name).is_some() || snapshot_of(name).is_some_and(|id| id > BEGINNING)
         };
         if !names.iter().any(has_begun) {
-            parts.write_manifest(BEGINNING, Vec::new())?;
+            parts.write_manifest(BEGINNING, 0, Vec::new())?;
         }
         Ok(parts)
     }
@@ -77,8 +88,7 @@ impl Parts {
         let mut intact = BTreeSet::new();
         for id in names.iter().filter_map(|name| Manifest::id_of(name)) {
             if load(&*self.storage, &Schedule::every(0), id)?.is_ok() {
-                self.check_owner(id)?;
-                intact.insert(id.0);
+                intact.insert((id.0, self.run_of(id)?));
             }
         }
         let last = names.iter().filter_map(|name| snapshot_of(name)).max();
@@ -86,11 +96,14 @@ impl Parts {
         Ok(Inventory { intact, last })
     }
 
-    fn check_owner(&self, id: SnapshotId) -> Result<(), Error> {
+    /// Reads a manifest's notes, which are the run and then the owner, and checks the owner.
+    fn run_of(&self, id: SnapshotId) -> Result<u64, Error> {
         let bytes = self.storage.read(&Manifest::name(id))?.unwrap_or_default();
         let (_, notes) = Manifest::from_bytes_with_notes(&bytes).map_err(storage_error)?;
-        if notes == self.owner.as_bytes() {
-            return Ok(());
+        if let Some((run, owner)) = notes.split_first_chunk()
+            && owner == self.owner.as_bytes()
+        {
+            return Ok(u64::from_le_bytes(*run));
         }
         Err(Error::Mismatch(format!(
             "the storage does not belong to {}: check the index and the number of addresses",
@@ -103,13 +116,20 @@ impl Parts {
         &self,
         id: SnapshotId,
     ) -> Result<(T, InFlight), Error> {
-        let read = |name: String| self.storage.read(&name)?.ok_or(Error::NoCommonSnapshot);
+        let missing =
+            || Error::Mismatch(format!("snapshot {} has vanished from the storage", id.0));
+        let read = |name: String| self.storage.read(&name)?.ok_or_else(missing);
         let state = schema_codec::from_bytes(&read(File::state_name(TASK, id, 0))?)?.pop();
         let in_flight = schema_codec::from_bytes(&read(File::channels_name(TASK, id))?)?;
-        Ok((state.ok_or(Error::NoCommonSnapshot)?, in_flight))
+        Ok((state.ok_or_else(missing)?, in_flight))
     }
 
-    pub(super) fn write(&mut self, id: SnapshotId, part: &LocalPart) -> Result<(), Error> {
+    pub(super) fn write(
+        &mut self,
+        id: SnapshotId,
+        run: u64,
+        part: &LocalPart,
+    ) -> Result<(), Error> {
         let mut put = |name: String, bytes: &[u8]| {
             self.storage.put(&name, bytes)?;
             Ok::<_, Error>(vec![File::of(name, id, bytes)])
@@ -120,16 +140,22 @@ impl Parts {
             channels: put(File::channels_name(TASK, id), &in_flight)?,
             ..Part::default()
         };
-        self.write_manifest(id, vec![(TASK, part)])
+        self.write_manifest(id, run, vec![(TASK, part)])
     }
 
-    fn write_manifest(&mut self, id: SnapshotId, parts: Vec<(Task, Part)>) -> Result<(), Error> {
+    fn write_manifest(
+        &mut self,
+        id: SnapshotId,
+        run: u64,
+        parts: Vec<(Task, Part)>,
+    ) -> Result<(), Error> {
         let manifest = Manifest {
             id: id.0,
             key_groups: 1,
             parts,
         };
-        let bytes = manifest.to_bytes_with_notes(self.owner.as_bytes());
+        let notes = [&run.to_le_bytes(), self.owner.as_bytes()].concat();
+        let bytes = manifest.to_bytes_with_notes(&notes);
         self.storage.put(&Manifest::name(id), &bytes)
     }
 
