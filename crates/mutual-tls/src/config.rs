@@ -1,15 +1,16 @@
 //! Turns PEM files into configurations of `rustls`.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 
 use crate::pem_file::{PemFile, unusable};
 
@@ -21,6 +22,8 @@ pub(crate) struct Configs {
     /// Why the CA does not accept this endpoint's own certificate. That alone is no error, because
     /// servers and clients may have different CAs.
     pub(crate) rejection: Option<rustls::Error>,
+    /// The roles and names for which a peer with the same CAs accepts the certificate.
+    pub(crate) uses: BTreeSet<String>,
 }
 
 impl Configs {
@@ -36,7 +39,11 @@ impl Configs {
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
             .map_err(io::Error::other)?;
-        let rejection = verify(&chain, &roots, &*verifier, &provider).err();
+        let [as_client, as_server] = verify(&chain, &roots, &*verifier, &provider);
+        let mut uses = names(&chain[0]);
+        uses.extend(as_client.is_ok().then(|| "a TLS client".to_owned()));
+        uses.extend(as_server.is_ok().then(|| "a TLS server".to_owned()));
+        let rejection = as_client.or(as_server).err();
         let unusable_pair = |error| {
             let (certificate, key) = (certificate.path.display(), key.path.display());
             let cause = describe_error(&error);
@@ -59,27 +66,41 @@ impl Configs {
             client: Arc::new(client),
             server: Arc::new(server),
             rejection,
+            uses,
         })
     }
 }
 
-/// Checks that a peer with these roots would now accept `chain` from a client or from a server.
+/// Checks whether a peer with these roots would now accept `chain` from a client, and from a
+/// server. The chain must not be empty.
 fn verify(
     chain: &[CertificateDer<'_>],
     roots: &RootCertStore,
     clients: &dyn ClientCertVerifier,
     provider: &CryptoProvider,
-) -> Result<(), rustls::Error> {
-    let (own, issuers) = chain
-        .split_first()
-        .ok_or(rustls::Error::NoCertificatesPresented)?;
-    let now = UnixTime::now();
-    if clients.verify_client_cert(own, issuers, now).is_ok() {
-        return Ok(());
-    }
-    let own = ParsedCertificate::try_from(own)?;
+) -> [Result<(), rustls::Error>; 2] {
+    let (own, issuers, now) = (&chain[0], &chain[1..], UnixTime::now());
     let algorithms = provider.signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(&own, roots, issuers, now, algorithms)
+    let as_server = ParsedCertificate::try_from(own).and_then(|own| {
+        verify_server_cert_signed_by_trust_anchor(&own, roots, issuers, now, algorithms)
+    });
+    [
+        clients.verify_client_cert(own, issuers, now).map(drop),
+        as_server,
+    ]
+}
+
+/// Lists a certificate's subject alternative names. `rustls` reveals them only in the error for a
+/// name that does not match, and no certificate is issued for the reserved domain `invalid`.
+fn names(certificate: &CertificateDer<'_>) -> BTreeSet<String> {
+    let name = ServerName::try_from("invalid").expect("a valid DNS name");
+    match ParsedCertificate::try_from(certificate).and_then(|it| verify_server_name(&it, &name)) {
+        Err(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
+            presented,
+            ..
+        })) => presented.into_iter().collect(),
+        _ => BTreeSet::new(),
+    }
 }
 
 /// Returns the name that the certificate of the server at `address` (`HOST:PORT`) must contain.

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{self, Path, PathBuf};
 
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 /// A bundle of all public CAs has about 0.2 MiB.
@@ -47,7 +47,10 @@ impl PemFile {
     /// At least one certificate.
     pub(crate) fn certificates(&self) -> io::Result<Vec<CertificateDer<'static>>> {
         let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
-        let all = all.map_err(|error| unusable(&self.path, error))?;
+        let all = all.map_err(|error| match error {
+            pem::Error::MissingSectionEnd { .. } => unusable(&self.path, "the file is truncated"),
+            error => unusable(&self.path, error),
+        })?;
         match all.is_empty() {
             true => Err(unusable(&self.path, "no PEM certificate")),
             false => Ok(all),

@@ -94,7 +94,19 @@ impl State {
     /// Compares contents, because a renewal need not change a file's length or time.
     fn renew(&mut self) -> io::Result<()> {
         // The CAs change independently, so that a bad pair cannot prolong the trust in an old CA.
+        let before = self.configs.uses.clone();
         let (authority, pair) = (self.renew_authority(), self.renew_pair());
+        // A host may really have moved, and a CA may really be withdrawn, so this is no refusal.
+        let lost = Vec::from_iter(before.difference(&self.configs.uses).map(String::as_str));
+        if !lost.is_empty() {
+            let [authority, certificate, _] =
+                self.configs.files.each_ref().map(|it| it.path.display());
+            warn(&format!(
+                "renewed TLS credentials are in use, but {certificate} with the CAs in {authority} \
+                 is no longer valid for {}: if peers rely on that, correct the files",
+                lost.join(" and ")
+            ));
+        }
         authority.and(pair)
     }
 

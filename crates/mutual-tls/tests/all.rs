@@ -201,6 +201,26 @@ fn pair_of_another_authority_waits_for_that_authority() {
 }
 
 #[test]
+fn renewal_that_loses_a_name_or_the_own_authority_is_used_with_a_warning() {
+    let (authority, [client, server]) = cluster();
+    let moved = authority.issue("test", &["other.example".into()]).unwrap();
+    server.write("certificate", &moved.certificate);
+    server.write("key", &moved.key);
+    handshake(&client.tls, &server.tls).unwrap_err();
+    assert_one_warning("localhost");
+    server.renew(&authority);
+    handshake(&client.tls, &server.tls).unwrap();
+    assert_one_warning("other.example");
+
+    let stranger = Authority::new("another CA").unwrap();
+    server.write("ca", &stranger.certificate_pem().unwrap());
+    for _ in 0..2 {
+        handshake(&client.tls, &server.tls).unwrap_err();
+    }
+    assert_one_warning("no longer valid for a TLS client and a TLS server");
+}
+
+#[test]
 fn clients_and_servers_may_have_different_authorities() {
     let [of_clients, of_servers] = ["clients", "servers"].map(|name| Authority::new(name).unwrap());
     let client = Endpoint::new(&of_servers, &of_clients);
