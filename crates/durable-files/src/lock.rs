@@ -71,6 +71,19 @@ impl FileLock {
         Self::new(open(path)?, FlockOperation::LockExclusive)
     }
 
+    /// Whether the file has been deleted or replaced, so that another process can lock a new one.
+    /// Windows does not permit that.
+    #[must_use]
+    pub fn is_deleted(&self) -> bool {
+        #[cfg(unix)]
+        return self
+            .file
+            .as_ref()
+            .is_some_and(|file| rustix::fs::fstat(file).is_ok_and(|status| status.st_nlink == 0));
+        #[cfg(not(unix))]
+        false
+    }
+
     #[cfg(unix)]
     fn new(file: File, operation: FlockOperation) -> io::Result<Self> {
         rustix::io::retry_on_intr(|| flock(&file, operation))?;

@@ -87,6 +87,18 @@ fn reopening_in_one_process_ends_the_older_wal() {
     lock_as_other_process(directory.path()).unwrap();
 }
 
+#[cfg(unix)]
+#[test]
+fn writer_stops_when_its_lock_file_is_deleted() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = Files::new(directory.path());
+    let mut wal = Wal::create(files, 1 << 16, &PersistentState::joining()).unwrap();
+    let mut commit = || wal.append(Write::default()).and_then(|()| wal.sync());
+    commit().unwrap();
+    fs::remove_file(directory.path().join("raft-log.lock")).unwrap();
+    assert_eq!(commit(), Err(StorageError::IN_USE.into()));
+}
+
 #[test]
 fn inspect_reports_lost_data() {
     let directory = tempfile::tempdir().expect("a directory");

@@ -114,13 +114,14 @@ pub enum StorageError {
 const IN_USE_CODE: i32 = -16;
 
 impl StorageError {
-    /// Another process has opened the log, or this process has reopened it.
+    /// Another process has opened the log, this process has reopened it, or its lock file was
+    /// deleted.
     pub const IN_USE: Self = Self::Failed { code: IN_USE_CODE };
 }
 
 fn describe_failure(code: &i32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match *code {
-        IN_USE_CODE => f.write_str("another writer has opened this log: stop it first"),
+        IN_USE_CODE => f.write_str("another writer has opened this log, or its lock file was deleted: stop all other writers, and open it again"),
         code => write!(f, "the disk failed with error {code}"),
     }
 }

@@ -21,7 +21,7 @@ pub(super) const LOCK_FILE: &str = "raft-log.lock";
 struct Held {
     directory: PathBuf,
     /// It is `None` on a file system without locks, where only this process is checked.
-    _lock: Option<FileLock>,
+    lock: Option<Arc<FileLock>>,
     writers: usize,
     last_id: u64,
     newest_id: Arc<AtomicU64>,
@@ -35,6 +35,7 @@ fn held_locks() -> MutexGuard<'static, Vec<Held>> {
 /// A share in this process's lock on a directory.
 #[derive(Debug)]
 pub(super) struct Writer {
+    lock: Option<Arc<FileLock>>,
     /// Later writers have higher IDs.
     id: u64,
     /// The highest ID that has written.
@@ -47,7 +48,7 @@ impl Writer {
         let mut all = held_locks();
         // The file is tried first, because a directory that is held may have been replaced.
         let lock = match FileLock::try_acquire(&directory.join(LOCK_FILE)) {
-            Ok(lock) => Some(lock),
+            Ok(lock) => Some(Arc::new(lock)),
             Err(error) => {
                 let shared = all.iter_mut().rfind(|held| held.directory == directory);
                 match (error.kind(), shared) {
@@ -62,7 +63,7 @@ impl Writer {
         };
         let mut held = Held {
             directory,
-            _lock: lock,
+            lock,
             writers: 0,
             last_id: 0,
             newest_id: Arc::default(),
@@ -72,9 +73,11 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Announces a change. Fails if a later writer has made one.
+    /// Announces a change. Fails if a later writer has made one, or if the lock file is gone,
+    /// because another process may then have opened the log.
     pub(super) fn begin_change(&self) -> Result<(), StorageError> {
-        match self.newest_id.fetch_max(self.id, Ordering::Relaxed) > self.id {
+        let is_superseded = self.newest_id.fetch_max(self.id, Ordering::Relaxed) > self.id;
+        match is_superseded || self.lock.as_deref().is_some_and(FileLock::is_deleted) {
             true => Err(StorageError::IN_USE),
             false => Ok(()),
         }
@@ -86,6 +89,7 @@ impl Held {
         self.writers += 1;
         self.last_id += 1;
         Writer {
+            lock: self.lock.clone(),
             id: self.last_id,
             newest_id: self.newest_id.clone(),
         }
@@ -94,7 +98,10 @@ impl Held {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        held_locks().retain_mut(|held| {
+        // Unlock under the mutex, or a new writer could find the file locked and no share in it.
+        let mut all = held_locks();
+        self.lock = None;
+        all.retain_mut(|held| {
             held.writers -= usize::from(Arc::ptr_eq(&held.newest_id, &self.newest_id));
             held.writers > 0
         });
