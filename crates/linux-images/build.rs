@@ -16,7 +16,7 @@ fn main() {
         .args(["-Clink-args=-nostdlib -static", "-o"])
         .arg(PathBuf::from(variable("OUT_DIR")).join("share-agent"));
     if variable("CARGO_CFG_TARGET_ENV") == "musl" {
-        // rustc would add its own start files.
+        // Keep rustc from linking its own start files.
         rustc.arg("-Clink-self-contained=no");
     }
     if let Ok(linker) = env::var("RUSTC_LINKER") {

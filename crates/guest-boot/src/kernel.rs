@@ -76,9 +76,8 @@ pub fn allocate_shared_ram(size: u64) -> Result<Ram, LoadError> {
     })
 }
 
-/// Maps a file such that huge pages of the file are aligned to huge pages of the address space. A
-/// first mapping reveals the address that the host chooses, which the next mapping is very likely
-/// to get too.
+/// Maps a file at an address that is aligned for huge pages. A trial mapping first reveals which
+/// address the host would choose, since the real mapping is very likely to get the same one.
 fn map_aligned(
     start: GuestAddress,
     length: usize,

@@ -1,4 +1,5 @@
-//! An I/O APIC and MSIs behind an IOMMU, in front of KVM's local APICs.
+//! A user-space I/O APIC and MSI router that remap interrupts through an IOMMU and deliver them to
+//! KVM's local APICs.
 //!
 //! Locks are taken in this order: a device's, the IOMMU's, the router's.
 
@@ -37,11 +38,13 @@ struct Router {
     ioapic_source: SourceId,
     /// The PCI slots that assert INTA#, one bit each.
     intx: u32,
-    /// The slots that have set their level. A restored I/O APIC may assert the pins of others.
+    /// A bitmask of the slots that have set their INTA# level. After a restore, the I/O APIC may
+    /// have pins asserted for other slots too.
     known_intx: u32,
     /// In the order of their GSIs, which follow the I/O APIC's.
     irqfds: Vec<Irqfd>,
-    /// KVM's routing table. Replacing it waits for a grace period, so equal tables are skipped.
+    /// The routing table last given to KVM. Replacing it waits for an RCU grace period, so an
+    /// unchanged table is not set again.
     routes: Vec<(u32, MsiMessage)>,
     /// The first error, kept here because bus accesses cannot return one.
     error: Option<Error>,
@@ -92,20 +95,21 @@ impl SplitIrqchip {
         &self.iommu
     }
 
-    /// Sends a device's MSI, as the guest has programmed it. From its second use on, a message
-    /// costs a write to an irqfd, whose route follows the guest's interrupt entry.
+    /// Sends a device's MSI, as the guest has programmed it. From its second use on, a message is
+    /// sent through an irqfd, whose route is kept in sync with the guest's interrupt remapping
+    /// entry.
     pub fn send_msi(&self, source_id: SourceId, MsiMessage { address, data }: MsiMessage) {
         let message = Message { address, data };
         if lock(&self.router).write_irqfd((source_id, message)) {
             return;
         }
-        // Only the IOMMU can record a fault, or post the interrupt.
+        // Take the slow path through the IOMMU, which can record a fault or post the interrupt.
         self.iommu.with_unit(|unit, ram| {
             let mut router = lock(&self.router);
             if let Some(remapped) = unit.send_msi(ram, source_id, message) {
                 router.signal(remapped);
-                // Without an irqfd, as for lack of file descriptors, the message stays on this
-                // path.
+                // Try to add an irqfd for next time. If that fails, for example for lack of file
+                // descriptors, the message keeps using the slow path.
                 let _ = router.add_irqfd((source_id, message));
                 router.update_routes(unit, ram);
             }
@@ -248,7 +252,8 @@ struct IommuEvents(Arc<Mutex<Router>>);
 
 impl EventHandler<Ram> for IommuEvents {
     fn event(&mut self, _: &mut Unit, _: &Ram, event: Event) {
-        // The other events are for devices that copy translations; `DmaMemory` needs none.
+        // Handle only interrupt messages. The other events are for devices that cache translations,
+        // which `DmaMemory` does not.
         if let Event::Message(message) = event {
             lock(&self.0).signal(message);
         }

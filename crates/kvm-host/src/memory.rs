@@ -98,7 +98,8 @@ impl MemorySlots {
 impl Drop for MemorySlots {
     fn drop(&mut self) {
         if self.set_slots(0..self.count, 0, false).is_err() {
-            // The guest may still write there, so the addresses must never be reused.
+            // Leak the RAM, because the guest may still write to it and its addresses must never be
+            // reused.
             std::mem::forget(self.ram.clone());
         }
     }

@@ -63,7 +63,8 @@ impl E1000Function {
         Ok(Self { adapter, dma })
     }
 
-    /// Readable when [`poll`](Self::poll) is due, which clears it.
+    /// An eventfd that becomes readable when [`poll`](Self::poll) should be called. Polling clears
+    /// it.
     #[must_use]
     pub fn eventfd(&self) -> &EventFd {
         self.adapter.host().slot.eventfd()
@@ -119,7 +120,7 @@ impl PciDevice for E1000Function {
     }
 
     fn write_config(&self, offset: u16, data: &[u8]) {
-        // The adapter's lock comes before that of the configuration space.
+        // Lock the adapter before the configuration space, to follow the lock order.
         let is_bus_master = self.adapter.host().change_config(|config| {
             config.write(offset, data);
             config.is_bus_master()

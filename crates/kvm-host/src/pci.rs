@@ -169,7 +169,8 @@ impl Plugged {
             if old == new {
                 continue;
             }
-            // Without an ioeventfd the write exits, and reaches `write_bar`.
+            // Ignore ioeventfd errors. Without an ioeventfd, the guest's write causes an exit and
+            // is handled by `write_bar`.
             if let Some(address) = old.and_then(|bar| doorbell.address(bar)) {
                 let _ = self
                     .vm

@@ -66,19 +66,21 @@ pub fn set_msi_routes(vm: &VmFd, routes: &[(u32, MsiMessage)]) -> Result<(), Err
 ///
 /// If KVM has no local APICs. No message of a guest causes an error.
 pub fn signal_msi(vm: &VmFd, message: MsiMessage) -> Result<bool, Error> {
-    // KVM ignores these bits, and would deliver a write to memory as an interrupt.
+    // Drop messages outside the interrupt address range (`0xfee`). KVM does not check these address
+    // bits, and would deliver what is really a memory write as an interrupt.
     if message.address >> 20 & 0xfff != 0xfee {
         return Ok(false);
     }
     match vm.signal_msi(to_kvm(message)) {
-        // KVM's result for a destination that does not exist is -1.
+        // KVM returns -1 if the destination does not exist. Treat that as not accepted.
         Err(error) if error.errno() == libc::EPERM => Ok(false),
         result => result.map(|accepted| accepted > 0),
     }
 }
 
 fn to_kvm(message: MsiMessage) -> kvm_msi {
-    // KVM rejects address bits 39:32, which a guest can set in the IOMMU's own messages.
+    // Clear address bits 39:32. KVM rejects them, but a guest can set them in the IOMMU's own
+    // messages.
     let [a, b, c, d, _, f, g, h] = message.address.to_le_bytes();
     kvm_msi {
         address_lo: u32::from_le_bytes([a, b, c, d]),

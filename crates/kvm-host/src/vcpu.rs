@@ -208,13 +208,14 @@ pub fn inject_extint(
     acknowledge: impl FnOnce() -> Option<u8>,
 ) -> Result<bool, kvm_ioctls::Error> {
     let run = vcpu.get_kvm_run();
-    // Also after an injection: the PIC may have another interrupt by then.
+    // Request the interrupt window even after an injection, because the PIC may have another
+    // interrupt by then.
     run.request_interrupt_window = is_pending.into();
     let is_ready = run.ready_for_interrupt_injection != 0 && run.if_flag != 0;
     let Some(vector) = (is_pending && is_ready).then(acknowledge).flatten() else {
         return Ok(false);
     };
-    // KVM holds one vector, until the next entry.
+    // Clear the ready flag, because KVM can queue only one vector until the next guest entry.
     run.ready_for_interrupt_injection = 0;
     let interrupt = kvm_interrupt { irq: vector.into() };
     // SAFETY: `KVM_INTERRUPT` only reads the four bytes of a `kvm_interrupt`.

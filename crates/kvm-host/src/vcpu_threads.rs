@@ -103,11 +103,12 @@ fn run(
     irqchip: &SplitIrqchip,
     is_stopping: &AtomicBool,
 ) -> Result<(), Error> {
-    // A VMM that reads signals from a signalfd has blocked them, and threads inherit that.
+    // Unblock the kick signal. A VMM that uses a signalfd blocks signals, and this thread inherits
+    // its mask.
     unblock_signal(SIGRTMIN()).expect("it is a signal");
     loop {
-        // KVM completes the instruction of an I/O exit in the next `KVM_RUN`. With
-        // `immediate_exit`, it does only that.
+        // When stopping, enter `KVM_RUN` once more with `immediate_exit`. That completes the
+        // instruction of a pending I/O exit without running the guest any further.
         let is_last = is_stopping.load(Ordering::Acquire);
         vcpu.set_kvm_immediate_exit(is_last.into());
         let (exit, width) = match vcpu::run(vcpu) {

@@ -78,7 +78,8 @@ impl<D: Serve<B>, B> VirtioFunction<D, B> {
         })
     }
 
-    /// Readable when [`poll`](Self::poll) is due, which clears it.
+    /// An eventfd that becomes readable when [`poll`](Self::poll) should be called. Polling clears
+    /// it.
     pub fn eventfd(&self) -> &EventFd {
         self.slot.eventfd()
     }
@@ -91,7 +92,8 @@ impl<D: Serve<B>, B> VirtioFunction<D, B> {
             if !state.config.is_bus_master() {
                 return None;
             }
-            // A device may keep slices of guest memory during a request, as for `preadv`.
+            // Hold a DMA access guard, because a device may keep slices of guest memory during a
+            // request, for example for `preadv`.
             let _access = self.dma.begin_access();
             let (transport, WithBackend(device, backend)) =
                 (&mut state.transport, &mut state.device);
@@ -106,12 +108,14 @@ impl<D: Serve<B>, B> VirtioFunction<D, B> {
                         transport.after(index, served.ok());
                     }
                 }
-                // Discarding input pops no chain, but may move on to another queue.
+                // Also track which queues the device wants. Discarding input pops no chain, but is
+                // progress if the device moves on to another queue.
                 let wanted = device.wants(backend);
                 has_progressed |= pass > 0 && wanted != due;
                 due = wanted;
             }
-            // No kick follows for the requests that a device leaves in its ring.
+            // Schedule another poll if work remains, because the driver does not kick again for
+            // requests that are already in the ring.
             if due != 0 && has_progressed {
                 self.slot.wake();
             }

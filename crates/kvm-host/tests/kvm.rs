@@ -44,7 +44,7 @@ fn create_vm() -> (Arc<VmFd>, Ram, MemorySlots, SplitIrqchip, VcpuFd) {
 }
 
 #[test]
-fn irqfd_follows_the_interrupt_entry() {
+fn irqfd_route_follows_interrupt_remapping_entry() {
     let (_, ram, _slots, irqchip, mut vcpu) = create_vm();
     let mut lapic = vcpu.get_lapic().unwrap();
     lapic.regs[0xf1] = 1; // Software enable.
@@ -84,7 +84,7 @@ fn irqfd_follows_the_interrupt_entry() {
         );
     }
     send_with([0, 0]);
-    // The second interrupt took the irqfd, and only the third was a fault.
+    // Check that the second interrupt used the irqfd, and that only the third caused a fault.
     let counters = iommu.with_unit(|unit, _| unit.counters());
     assert_eq!(
         (counters.interrupts_remapped, counters.faults_recorded),
@@ -192,7 +192,7 @@ fn failed_mapping_preserves_existing_memory_slots() {
 }
 
 #[test]
-fn vcpus_stop_although_the_kick_signal_was_blocked() {
+fn vcpus_stop_even_if_kick_signal_was_blocked() {
     let (_, ram, _slots, irqchip, vcpu) = create_vm();
     // `inc byte [0x900]; hlt`
     let code = [0xfe, 0x06, 0x00, 0x09, 0xf4_u8];
@@ -301,7 +301,8 @@ fn device_is_polled_while_it_discards_input() {
     assert_eq!(function.with(|device, ()| device.0), 0);
 }
 
-/// `VirtioRng` serves only some requests in each call.
+/// `VirtioRng` serves only a few requests per call, so the function must keep polling it without
+/// further kicks.
 #[test]
 fn one_kick_serves_a_full_ring() {
     let (_, ram, _slots, irqchip, _) = create_vm();

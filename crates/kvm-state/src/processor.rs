@@ -55,7 +55,8 @@ pub const MSRS: [u32; 38] = [
     0x26e,
     0x26f,
 ];
-/// The number of MSRs taken from `State::msrs`, whose next and last element is the TSC offset.
+/// The number of MSRs that are copied from `State::msrs`. The one remaining element there is the
+/// TSC offset.
 const IN_STATE: usize = 10;
 const MTRR_DEFAULT: usize = IN_STATE;
 const MTRRS: usize = MTRR_DEFAULT + 1;

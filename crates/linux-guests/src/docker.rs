@@ -69,7 +69,8 @@ impl SharedFolder {
         if !resolved.is_dir() {
             return Err(invalid("it is not a directory"));
         }
-        // The guest lacks the directories that a path with `..` traverses.
+        // Use the resolved path if the given one is relative or contains `..`, because the guest
+        // lacks the directories that it traverses.
         let is_plain = path.is_absolute() && !path.iter().any(|name| name == "..");
         let at: PathBuf = if is_plain { path } else { &resolved }.iter().collect();
         if system::needs(&at) {
@@ -141,7 +142,8 @@ pub struct Daemon {
     shares: usize,
     servers: machine::devices::virtio_fs::Guest,
     disk: PathBuf,
-    /// The bytes that the guest may add to the disk, if space was low at the start.
+    /// The number of bytes that the guest may still add to the disk. Set only if host space was low
+    /// at startup.
     space_limit: Option<u64>,
 }
 
@@ -171,7 +173,7 @@ impl Daemon {
         };
         match daemon.prepare(settings) {
             Ok(()) => Ok(daemon),
-            // If the VM has crashed, that is the cause.
+            // If the VM has crashed, report that as the cause.
             Err(error) => {
                 let _ = daemon.guest.run("stop Docker's daemon", "stop_daemon");
                 Err(daemon.guest.wait().err().unwrap_or(error))
@@ -241,7 +243,8 @@ impl Daemon {
         let identity = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
         let at = Path::new(&folder.at);
         let mut mounted = self.folders.iter().rev();
-        // The most recent mount on an ancestor of the path hides the earlier ones.
+        // Skip the share if an existing mount already provides it. Only the most recent mount on an
+        // ancestor counts, because it hides earlier ones.
         if let Some((above, known)) = mounted.find(|(above, _)| at.starts_with(&above.at))
             && above.read_only == folder.read_only
             && identity(&above.path).is_ok_and(|now| now == *known)
@@ -252,9 +255,11 @@ impl Daemon {
         let found = identity(&folder.path).at(&folder.path)?;
         let action = format!("share {}", folder.at);
         let tag = format!("share{}", self.shares);
-        // As with Docker on the host, the user's files keep their owner, for `-u "$(id -u)"`.
+        // Keep the user's files owned by the user, as with Docker on the host, so that `-u "$(id
+        // -u)"` works.
         let (path, read_only, owner) = (&folder.path, folder.read_only, share::host_user());
-        // A snapshot from an earlier release has only the 9p driver.
+        // Check for the virtio-fs driver, because a snapshot from an earlier release supports only
+        // 9p.
         let drivers = guest::output(self.guest.ports(), &action, "cat /proc/filesystems")?;
         if drivers.contains("virtiofs") {
             let opened =

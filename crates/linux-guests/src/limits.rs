@@ -40,7 +40,7 @@ pub fn processes() -> Option<String> {
     Some(format!("{name} allows {limit} processes and threads"))
 }
 
-/// Adds the limit on processes to an error that it may have caused.
+/// Adds the process limit to an error message, if that limit may have caused the error.
 #[must_use]
 pub fn explained(error: io::Error) -> io::Error {
     match processes() {

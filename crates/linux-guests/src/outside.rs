@@ -204,7 +204,7 @@ impl Outside {
     fn host_address(&self, to: SocketAddrV4) -> Option<SocketAddr> {
         let addresses = self.nat.addresses();
         let is_host = *to.ip() == addresses.router();
-        // Images built for QEMU may hard-code its DNS address instead of using DHCP.
+        // Also accept QEMU's default DNS address, which images may hard-code instead of using DHCP.
         let usual = UserAddresses::of_network(addresses.router(), addresses.prefix());
         let usual = usual.map(|usual| usual.names());
         let is_names = *to.ip() == addresses.names() || Ok(*to.ip()) == usual;
@@ -246,7 +246,7 @@ impl Outside {
 
     /// Polls the sockets and relays all pending traffic.
     fn poll_sockets(&mut self, now: u64) {
-        // Without sockets, and after a signal, there are no events.
+        // Ignore errors, such as an interruption by a signal. There are then no events to handle.
         let _ = self.poll.poll(&mut self.events, Some(Duration::ZERO));
         let mut has_dns_event = false;
         for event in &self.events {
@@ -342,8 +342,8 @@ impl Wire for Outside {
     }
 }
 
-/// Whether the address belongs to the host. Only the host's own, broadcast and multicast addresses
-/// can be bound.
+/// Whether the address belongs to the host. This is tested by binding it, which succeeds only for
+/// the host's own, broadcast and multicast addresses.
 fn is_local(address: Ipv4Addr) -> bool {
     let is_remote = |error: io::Error| error.kind() == ErrorKind::AddrNotAvailable;
     address.is_loopback()
@@ -351,7 +351,8 @@ fn is_local(address: Ipv4Addr) -> bool {
         || !UdpSocket::bind((address, 0)).is_err_and(is_remote)
 }
 
-/// Links only read, write and shut down an open socket, so a Unix socket serves as well as TCP.
+/// Wraps a Unix socket as a `TcpStream`. This works because links only read, write and shut down
+/// their socket.
 fn as_link(socket: UnixStream) -> TcpStream {
     TcpStream::from_std(OwnedFd::from(socket).into())
 }

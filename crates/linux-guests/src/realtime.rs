@@ -88,7 +88,8 @@ impl RealtimeVm {
                 _ => self.pass(),
             }
             if slice_start.elapsed() > TIME_SLICE {
-                // The clock of a guest that is always busy would fall behind.
+                // Catch the guest clock up with the host's, or it would fall behind in a guest that
+                // is always busy.
                 let now = self.clock();
                 self.machine.board_mut().skip_idle_to(now);
                 self.due = Some(Instant::now());

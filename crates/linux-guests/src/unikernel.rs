@@ -394,5 +394,5 @@ fn quoted(word: &str) -> String {
 const HEADER: usize = 110;
 const PAGE: usize = 4096;
 const C_LIBRARY: &str = "libc.so.6";
-/// Not a declared dependency, but glibc loads it to cancel a thread.
+/// The library that glibc loads to cancel a thread. Programs do not declare it as a dependency.
 const UNWINDER: &str = "libgcc_s.so.1";

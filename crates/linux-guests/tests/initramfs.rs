@@ -91,7 +91,7 @@ fn default_initramfs_is_byte_stable() {
 }
 
 #[test]
-fn a_unikernel_gets_a_directory_without_its_dangling_links() {
+fn unikernel_archive_skips_dangling_symlinks() {
     let directory = tempfile::tempdir().unwrap();
     let link = directory.path().join(".#page");
     std::fs::write(directory.path().join("page"), "text").unwrap();

@@ -37,17 +37,20 @@ pub fn directory() -> Result<PathBuf> {
     ))
 }
 
-/// The directories that no guest may change, in each cache that a later run could choose.
+/// Returns the directories that guests must not modify. They cover every cache location that a
+/// later run might choose.
 #[must_use]
 pub fn protected_directories() -> Vec<PathBuf> {
     let target = build_directory();
     let below = |(place, _): (PathBuf, bool)| match Some(&place) == target.as_ref() {
-        // Nested VMs use the packages in a shared build directory, and need its lock file.
+        // In a build directory, protect only these subdirectories. Nested VMs use the packages
+        // there, and need to write the lock file.
         true => vec![place.join("guests/private"), place.join("guests/warm")],
         false => vec![place],
     };
     let mut all: Vec<_> = candidates().into_iter().flat_map(below).collect();
-    // That run may have neither XDG_CACHE_HOME nor TMPDIR.
+    // Also protect the default locations, because a later run may have neither XDG_CACHE_HOME nor
+    // TMPDIR set.
     all.extend(
         home_cache()
             .filter(|dir| dir.is_absolute())
@@ -92,7 +95,8 @@ fn prepare(place: &Path, is_shared: bool) -> io::Result<PathBuf> {
             io::ErrorKind::AlreadyExists => Ok(()),
             _ => Err(error),
         })?;
-        // Another user who created the directory first could choose the kernel that we boot.
+        // Verify the directory's owner. Another user who created it first could otherwise choose
+        // the kernel that we boot.
         let found = fs::symlink_metadata(place)?;
         if !found.is_dir() || found.uid() != geteuid().as_raw() {
             return Err(io::Error::other("it is not a directory owned by this user"));
@@ -109,8 +113,8 @@ pub fn keep_newest(dir: &Path, count: usize) {
     evict(dir, count as u64, |_, _| Retention::Weight(1));
 }
 
-/// Returns the text that `derive` makes of `path`. It is stored for a path in an unpacked kernel
-/// package, whose name has its version.
+/// Returns the text that `derive` computes for `path`. The result is cached if the path is inside
+/// an unpacked kernel package, whose directory name includes the version.
 pub(crate) fn derived(path: &Path, derive: impl FnOnce() -> Result<String>) -> Result<String> {
     let is_in_package = |cache: &PathBuf| {
         let mut names = path.strip_prefix(cache).into_iter().flatten();
@@ -125,7 +129,8 @@ pub(crate) fn derived(path: &Path, derive: impl FnOnce() -> Result<String>) -> R
     }
 }
 
-/// The file has a line with a checksum, and then the text.
+/// Reads the cached text from `file`, or computes and stores it. The file contains a checksum line
+/// followed by the text.
 fn stored_or(file: &Path, derive: impl FnOnce() -> Result<String>) -> Result<String> {
     let stored = fs::read_to_string(file).unwrap_or_default();
     if let Some((sum, text)) = stored.split_once('\n')
@@ -135,7 +140,7 @@ fn stored_or(file: &Path, derive: impl FnOnce() -> Result<String>) -> Result<Str
     }
     let text = derive()?;
     let stored = format!("{}\n{text}", short_hash(text.as_bytes()));
-    // Without the file, the next run only takes longer.
+    // Ignore write errors. Without the cache file, the next run is merely slower.
     let _ = file.parent().map(fs::create_dir_all);
     let _ = new_file::write(file, stored.as_bytes());
     Ok(text)
@@ -173,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn derived_text_is_reused_unless_damaged() {
+    fn cached_text_is_reused_unless_corrupt() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("derived/text");
         let get = |text: &str| stored_or(&file, || Ok(text.to_owned())).unwrap();

@@ -28,7 +28,7 @@ pub fn make(disk: &Path, mebibytes: u32) -> Result<()> {
 ///
 /// # Errors
 ///
-/// If the file system is damaged, and as [`make`].
+/// If the file system is damaged, or for the same reasons as [`make`].
 pub fn check(disk: &Path) -> Result<()> {
     // The first pass replays the journal and makes safe repairs; the second must find nothing.
     for (options, accepts) in [("-fp", &[0, 1][..]), ("-fn", &[0])] {
@@ -42,7 +42,7 @@ pub fn check(disk: &Path) -> Result<()> {
 ///
 /// # Errors
 ///
-/// If the file does not exist, and as [`make`].
+/// If the file does not exist, or for the same reasons as [`make`].
 pub fn read(disk: &Path, file: &str) -> Result<Vec<u8>> {
     debug(disk, &format!("cat {file}"))
 }
@@ -51,7 +51,7 @@ pub fn read(disk: &Path, file: &str) -> Result<Vec<u8>> {
 ///
 /// # Errors
 ///
-/// If the directory cannot be written, and as [`make`].
+/// If the directory cannot be written, or for the same reasons as [`make`].
 pub fn copy(disk: &Path, into: &Path) -> Result<()> {
     debug(disk, &format!("rdump / \"{}\"", into.display())).map(drop)
 }
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     #[ignore = "system test"]
-    fn disks_are_made_checked_and_read() {
+    fn ext4_image_can_be_created_checked_and_read() {
         test_support::require!("mke2fs", programs::find("mke2fs"));
         let dir = tempfile::tempdir().unwrap();
         let disk = dir.path().join("disk");

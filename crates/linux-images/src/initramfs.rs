@@ -350,7 +350,8 @@ impl<'a> RamDisk<'a> {
         } else if !self.later {
             setup += &(self.mount_tools() + &self.mounts());
         } else if !self.virtio_fs {
-            // A mount of virtio-fs would tie the snapshot to the host's files.
+            // Mount the host's root before the snapshot only over 9p. A virtio-fs mount would tie
+            // the snapshot to the host's files.
             setup += &self.mount_tools();
         }
         if self.late_processors {
@@ -404,8 +405,9 @@ impl<'a> RamDisk<'a> {
                 ..described
             };
         }
-        // Mount points are sent later, but the number of shares is fixed. A supervisor mounts any
-        // of the virtio-fs devices that the machine has.
+        // Include the number of shares, but not their mount points, which are sent later. With a
+        // supervisor and virtio-fs even the number can vary, because the supervisor mounts any
+        // device that the machine has.
         let is_fixed = !(self.is_supervised() && self.virtio_fs);
         let count = is_fixed.then_some(self.folders.len());
         let files = self.files.map(|files| (files.tools, count));
@@ -428,7 +430,7 @@ impl<'a> RamDisk<'a> {
             let Some(module) = modules::name(file) else {
                 continue;
             };
-            // Disks and networks have modules in common.
+            // Skip duplicates, because disk and network drivers share some modules.
             if known.insert(module.clone()) {
                 archive.add(&format!("lib/{module}.ko"), FILE, &modules::read(file)?)?;
                 setup += &scripts::insert(&module);

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn this_program_needs_a_c_library() {
+    fn test_executable_lists_libc_as_dependency() {
         let program = fs::read("/proc/self/exe").unwrap();
         let found = of(&program).unwrap();
         let has_libc = found.iter().any(|(path, _)| path.contains("libc"));

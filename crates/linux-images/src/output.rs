@@ -53,7 +53,8 @@ pub fn escaped(text: &str) -> String {
 ///
 /// If the file cannot be opened for writing.
 pub fn can_write(file: Option<&PathBuf>) -> crate::Result<()> {
-    // Closing a FIFO would end its reader, and the next open would wait forever.
+    // Do not test-open a FIFO. Closing it would send EOF to its reader, and the real open would
+    // then block forever.
     let is_fifo = |path: &PathBuf| path.metadata().is_ok_and(|file| file.file_type().is_fifo());
     if let Some(path) = file.filter(|path| !is_fifo(path)) {
         let opened = File::options().create(true).append(true).open(path);
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn check_does_not_hang_up_on_fifo_reader() {
+    fn writability_check_keeps_fifo_reader_connected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("fifo");
         mkfifoat(CWD, &path, Mode::RWXU).unwrap();

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_found_and_missing_ones_named() {
+    fn find_locates_programs_and_names_missing_ones() {
         assert!(find("sh").is_some());
         assert!(
             missing("apt-cache")

@@ -1,5 +1,5 @@
-//! Counts how often a guest waits for the network after a migration by post-copy, for each order in
-//! which its pages can follow, and for programs with different memory access patterns.
+//! Counts how often a guest waits for a page during post-copy migration, for each prepaging order
+//! and for programs with different memory access patterns.
 //!
 //! The programs run here, on an array that records the accessed pages. The link, the guest's speed
 //! and the cost of a fault are the constants below. Each cell is the share of accessed pages that
@@ -14,7 +14,7 @@ use std::cell::RefCell;
 
 use live_migration::{PageSet, Prepager, Prepaging};
 
-/// 32 MiB of numbers of 8 bytes.
+/// The array's size in pages: 32 MiB of 8-byte numbers.
 const PAGES: u64 = (LEN / WORDS) as u64;
 const WORDS: usize = 512;
 const LEN: usize = 8192 * WORDS;

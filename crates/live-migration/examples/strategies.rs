@@ -1,5 +1,5 @@
-//! Migrates a guest that keeps writing, by each strategy, between two sets of threads over
-//! loopback, and prints the cost next to the speed of a plain stream.
+//! Migrates a continuously writing guest over loopback with each strategy, and compares the cost
+//! with the speed of a plain stream. Both sides run as threads of this process.
 //!
 //! ```console
 //! cargo run --release -p live-migration --features linux --example strategies -- \
@@ -28,15 +28,14 @@ struct Guest {
     stop: AtomicBool,
     /// The number of pages written: the state of its vCPU.
     written: AtomicU64,
-    /// The time of the guest's last step, in microseconds since the program began, and the longest
-    /// time between two.
+    /// The time of the guest's last step, in microseconds since the program started.
     last: AtomicU64,
     gap: AtomicU64,
     /// How long the guest waited for each missing page at the destination, in microseconds.
     waits: Mutex<Vec<u64>>,
 }
 
-/// A write that takes longer has usually waited for its page.
+/// A write that takes longer than this is assumed to have waited for its page.
 const WAIT: Duration = Duration::from_micros(50);
 
 impl Guest {
@@ -247,8 +246,8 @@ fn migrate(config: Config, mebibytes: u64, rate: u64) -> Result<Row, Error> {
             .collect();
         here.write_slice(&noise, GuestAddress(page * 4096))?;
     }
-    // The kernel's allocation of memory is not measured. Post-copy alone must include it: missing
-    // pages are not allocated.
+    // Populate the destination's memory in advance, so that page allocation is not measured.
+    // Post-copy is the exception, because its missing pages must stay unallocated.
     let populated = if config == Config::POST_COPY {
         0
     } else {

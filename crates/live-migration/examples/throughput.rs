@@ -1,6 +1,6 @@
-//! Measures the speed of a bulk memory transfer and of a plain stream between the same memories,
-//! interleaved: in elapsed time, and in processor time of both ends together, which other load on
-//! the host hardly affects.
+//! Compares the speed of a bulk memory transfer with that of a plain stream between the same
+//! buffers. Runs are interleaved. Reports both elapsed time and total CPU time, which is less
+//! sensitive to other load on the host.
 //!
 //! ```console
 //! cargo run --release -p live-migration --features linux --example throughput -- \

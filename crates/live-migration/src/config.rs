@@ -38,8 +38,8 @@ pub struct Config {
     /// The time to pause, save and load the devices: a part of the downtime that only the VMM
     /// knows.
     pub device_time: u64,
-    /// The increase, in thousandths, by which the guest is throttled after each round without
-    /// progress. 0 disables throttling.
+    /// How much the guest's throttling increases after each round without progress, in thousandths.
+    /// 0 disables throttling.
     pub throttle_step: u16,
     /// The maximum throttling in thousandths.
     pub throttle_max: u16,
@@ -55,14 +55,14 @@ pub struct Config {
     pub push_batch_pages: u32,
     /// Replaces `window_pages` during post-copy.
     pub push_window_pages: u32,
-    /// Number of pages whose sent version is cached, so that they can be sent as deltas the next
-    /// time. 0 disables deltas. They are not used with several channels.
+    /// The number of sent pages that are cached so that they can be resent as deltas. 0 disables
+    /// deltas. Deltas are not used with multiple channels.
     pub delta_pages: usize,
     /// The level at which Zstandard compresses pages; `None` disables it. This needs the `zstd`
     /// feature on both sides.
     pub zstd: Option<i32>,
-    /// How long the destination may be silent, and how long the source then waits for another
-    /// connection.
+    /// How long the destination may stay silent before the connection is closed, and how long the
+    /// source then waits for a new one.
     pub patience: u64,
     /// Whether a fence decides which side runs the guest if the connection is lost during the
     /// hand-over.
@@ -81,9 +81,9 @@ pub enum ConfigError {
     /// The number of pages in a frame is 0, or too large.
     #[error("a batch of {0} pages: it takes one page at least, and 2 MiB at most")]
     Batch(u32),
-    /// The window must hold at least one frame and at most 128: then their acknowledgements fit
-    /// into the buffers of a socket, and two sides that alternate between reading and writing
-    /// cannot deadlock.
+    /// The window must hold between 1 and 128 frames. The upper limit ensures that all
+    /// acknowledgements fit into a socket buffer, so that peers which alternate between reading and
+    /// writing cannot deadlock.
     #[error("a window of {window} pages, for batches of {batch}: it takes 1 to 128 batches")]
     Window {
         /// `window_pages` or `push_window_pages`.
@@ -97,8 +97,8 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Copies memory while the guest runs, then the pages written since, and so on, until few are
-    /// left.
+    /// Copies memory while the guest runs, then repeatedly copies the pages dirtied meanwhile until
+    /// few are left.
     pub const PRE_COPY: Self = Self {
         live_rounds: 30,
         post_copy: PostCopy::Never,
@@ -139,8 +139,8 @@ impl Config {
         ..Self::PRE_COPY
     };
 
-    /// Like [`PRE_COPY`](Self::PRE_COPY), and like [`POST_COPY`](Self::POST_COPY) once that makes
-    /// no more progress.
+    /// Starts like [`PRE_COPY`](Self::PRE_COPY), and switches to [`POST_COPY`](Self::POST_COPY)
+    /// when pre-copy stops making progress.
     pub const AUTOMATIC: Self = Self {
         post_copy: PostCopy::WhenNeeded,
         ..Self::PRE_COPY

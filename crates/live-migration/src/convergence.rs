@@ -16,8 +16,8 @@ pub struct Round {
     pub time: u64,
     /// Number of pages that the guest has written since, and that must be sent again.
     pub left: u64,
-    /// The predicted downtime if the guest moved now, in nanoseconds. In the last round, the
-    /// measured one, as seen from the source.
+    /// The predicted downtime if the guest moved now, in nanoseconds. For the last round, this is
+    /// the downtime that the source measured.
     pub downtime: u64,
 }
 
@@ -37,9 +37,9 @@ pub(crate) enum Decision {
 
 /// The time to send `pages` at the speed of the round, in nanoseconds.
 ///
-/// The average length of the pages in the round is the best estimate, as it includes the share of
-/// zero and compressed pages. This does not hold for the first round, which also sent pages that
-/// are never written.
+/// The estimate uses the round's average encoded page size, which accounts for zero and compressed
+/// pages. The first round is not representative, because it includes pages that the guest never
+/// writes, so the full page size is used there.
 fn sending_time(round: &Round, page_size: u32, pages: u64) -> u64 {
     let length = match round.number {
         0 | 1 => u128::from(page_size),
@@ -49,20 +49,21 @@ fn sending_time(round: &Round, page_size: u32, pages: u64) -> u64 {
     u64::try_from(time).unwrap_or(u64::MAX)
 }
 
-/// Predicts the downtime: the remaining pages at the speed of the last round, the devices, and the
-/// messages in both directions.
+/// Predicts the downtime as the time to send the remaining pages at the last round's speed, plus
+/// the device time and the message round trips.
 pub(crate) fn downtime(config: &Config, round: &Round, page_size: u32, round_trip: u64) -> u64 {
     sending_time(round, page_size, round.left)
         .saturating_add(config.device_time)
         .saturating_add(round_trip * 3 / 2)
 }
 
-/// Decides after a round whose `left` and `downtime` are known.
+/// Decides what to do after a round. Its `left` and `downtime` fields must already be set.
 pub(crate) fn decide(config: &Config, round: &Round, throttle: u16) -> Decision {
     if round.downtime < config.downtime_goal && config.post_copy != PostCopy::Always {
         return Decision::StopAndCopy;
     }
-    // If a round leaves nearly as many pages as it sent, so will the next.
+    // Pre-copy is stuck if a round leaves nearly as many dirty pages as it sent, because the next
+    // round will do the same.
     let stuck = round.number > 1 && round.left >= round.pages / 4 * 3;
     if round.number < config.live_rounds {
         if !stuck {

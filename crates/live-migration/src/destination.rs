@@ -59,8 +59,8 @@ pub enum DestinationEvent {
         /// The decoded control message.
         message: Message,
     },
-    /// The connection was lost, or carried invalid data, and no page from it is being written any
-    /// more.
+    /// The connection was lost or carried invalid data. Report this only after all page writes from
+    /// it have finished.
     LinkDown,
     /// A batch of pages was received over any channel.
     Pages {
@@ -111,24 +111,25 @@ pub enum DestinationAction {
         /// unchanged, because the guest may have written them.
         replace: bool,
     },
-    /// The pages of [`Destination::missing`] have no contents: make the guest wait when it accesses
-    /// them, and report this with [`DestinationEvent::Fault`].
+    /// Discard the pages in [`Destination::missing`]. Block the guest when it accesses one of them,
+    /// and report the access with [`DestinationEvent::Fault`].
     Discard,
     /// Load these devices, which replace any loaded before, and answer with
     /// [`DestinationEvent::Loaded`].
     Load(Vec<Section>),
-    /// Ask the fence to give the guest to this side, or acquire the resources that only one side
-    /// can have: see [`Destination::taking_over`]. Answer with [`DestinationEvent::Fence`], after
-    /// any time.
+    /// Ask the fence to give the guest to this side, or acquire its exclusive resources (see
+    /// [`Destination::taking_over`]). Answer with [`DestinationEvent::Fence`]. The answer may take
+    /// any amount of time.
     AskFence,
     /// Run the guest. It belongs to this side.
     Run,
     /// This page has already arrived: wake the threads that wait for it.
     Wake(u64),
-    /// Close the connection: no [`DestinationEvent::LinkDown`] is needed. The source may open
-    /// another, once no page from this one is being written any more.
+    /// Close the connection, without reporting [`DestinationEvent::LinkDown`]. The source may open
+    /// a new connection once all page writes from this one have finished.
     Close(LinkError),
-    /// The migration is over: the guest runs here with all its memory, or it never will.
+    /// The migration is over. On success, the guest runs here with all its memory. On failure, it
+    /// will never run here.
     Finished(Result<(), Failure>),
 }
 
@@ -141,8 +142,8 @@ pub enum DestinationPhase {
     Loading,
     /// The guest is loaded at the destination, which has not seen the source hand it over.
     Prepared,
-    /// The guest runs on neither side: the source has handed it over, and the fence is being asked,
-    /// or its disks are being opened.
+    /// The guest runs on neither side. The source has handed it over, and the destination is asking
+    /// the fence or opening the disks.
     Fencing,
     /// The guest runs at the destination. Some of its pages may be missing.
     Running,
@@ -174,8 +175,7 @@ pub struct Destination {
     load_after: Option<u64>,
     /// A [`DestinationAction::Load`] is in progress, although its result may be ignored.
     loading: bool,
-    /// Number of pages written over this connection, and whether any was written over an earlier
-    /// one.
+    /// The number of pages written over the current connection.
     written: u64,
     has_pages: bool,
     writing: BTreeMap<u32, Writing>,
@@ -220,17 +220,17 @@ impl Destination {
     }
 
     /// Requests [`DestinationAction::AskFence`] before the guest runs here even if the source uses
-    /// no fence: to acquire resources that only one side can have, such as a disk that is written
-    /// in place. The source has released them by then. If the answer is `false`, the guest returns
-    /// to the source.
+    /// no fence. The VMM can use this to acquire exclusive resources, such as a disk that is
+    /// written in place. The source has released them by then. If the answer is `false`, the guest
+    /// returns to the source.
     #[must_use]
     pub fn taking_over(mut self) -> Self {
         self.takes_over = true;
         self
     }
 
-    /// Processes an event, `now` nanoseconds after any fixed time, and returns the actions to
-    /// execute.
+    /// Processes an event and returns the actions to execute. `now` is in nanoseconds since an
+    /// arbitrary fixed epoch.
     pub fn step(&mut self, event: DestinationEvent, now: u64) -> Vec<DestinationAction> {
         let mut out = Vec::new();
         if event == DestinationEvent::Tick {
@@ -322,8 +322,8 @@ impl Destination {
         self.fence
     }
 
-    /// Takes the preparation data that the source sent while the guest still runs there; `None` if
-    /// no new complete data has arrived since the last call.
+    /// Takes the preparation data, which the source sends while the guest is still running there.
+    /// Returns `None` if no new complete data has arrived since the last call.
     pub fn take_ahead(&mut self) -> Option<Vec<Section>> {
         let ahead = std::mem::take(&mut self.ahead);
         let sections = section::decode(&ahead).ok()?;
@@ -336,9 +336,9 @@ impl Destination {
         (self.is_awaited && self.connected).then(|| Message::State(Vec::new()))
     }
 
-    /// Data that reached the guest at the source while it was paused, such as network frames;
-    /// available once the source has handed it over. The guest must receive it before anything that
-    /// arrives here.
+    /// The input, such as network frames, that reached the guest at the source while it was paused.
+    /// It is available after the hand-over, and must be delivered before any input that arrives
+    /// here.
     pub fn arrivals(&self) -> &[u8] {
         &self.arrivals
     }

@@ -37,7 +37,7 @@ pub enum DiskError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// The image is not the disk that the guest had before.
+    /// The image differs from the disk that the guest was using before.
     #[error("{} has changed", path.display())]
     Changed {
         /// Path of the disk image.
@@ -128,7 +128,7 @@ impl Disks {
         self.in_place().for_each(|disk| disk.image.close());
     }
 
-    /// Opens the disks that are written in place, unless they are open already.
+    /// Opens the disks that are written in place, if they are not open yet.
     ///
     /// # Errors
     ///
@@ -145,7 +145,7 @@ impl Disks {
     }
 
     /// Checks that another process has these disks open for writing, as the source does until the
-    /// hand-over. If not, they are different files.
+    /// hand-over. Otherwise they cannot be the source's files.
     ///
     /// # Errors
     ///

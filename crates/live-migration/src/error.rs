@@ -33,7 +33,7 @@ pub enum LinkError {
     /// Nothing was received for the time of [`Config::patience`](crate::Config::patience).
     #[error("the other side is silent")]
     Silent,
-    /// The destination does not know the guest that was handed over to it.
+    /// The destination has no record of the guest that was handed over to it.
     #[error("the destination does not know the guest that it was given")]
     Forgot,
     /// The source requires a feature that this side does not support.

@@ -62,7 +62,8 @@ impl Prepager {
     /// Handles a fault on `page`: removes it and its neighbours from `left`, if present, and
     /// returns them.
     pub fn ask(&mut self, page: u64, left: &mut PageSet) -> Vec<PageRange> {
-        // A fault on a page in transit also shows where the guest is working.
+        // Update the policy even if the page is already in transit, because the fault still shows
+        // where the guest is working.
         match self.policy {
             Prepaging::Bubble { pivots } => self.update_pivot(page, pivots.max(1).into()),
             Prepaging::ForwardFrom => self.next = page,

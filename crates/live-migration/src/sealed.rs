@@ -3,8 +3,8 @@
 //! The handshake is Noise's `NNpsk0`: both sides prove that they know a secret, and agree on keys
 //! that cannot be recovered later, even with the secret. The source sends [`SEAL`], and then
 //! records: a length of two bytes, little-endian, and a Noise message of this length. The
-//! destination answers with a record, or with a length that stands for a rejection. This module has
-//! no I/O: see `Channel::sealed_by_source` for streams.
+//! destination answers with a record, or with a special length value that signals a rejection. This
+//! module has no I/O: see `Channel::sealed_by_source` for streams.
 
 use std::fmt;
 use std::sync::Arc;
@@ -95,7 +95,8 @@ impl Handshake {
         (Self(Box::new(state)), out)
     }
 
-    /// Checks the length with which the destination answers, before its record is read.
+    /// Checks the length field of the destination's answer for a rejection. Call this before
+    /// reading the record.
     pub fn answered(length: u16) -> Result<usize, SealError> {
         match length {
             OTHER_SECRET => Err(SealError::Refused),

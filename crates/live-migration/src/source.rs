@@ -80,8 +80,9 @@ pub enum SourceAction {
     Pause,
     /// Let the guest run.
     Resume,
-    /// Ask the fence to give the guest to this side. It must give it to one side only, and
-    /// permanently: a test-and-set. Answer with [`SourceEvent::Fence`], after any time.
+    /// Ask the fence to give the guest to this side. The fence must act as a test-and-set, which
+    /// permanently gives the guest to only one side. Answer with [`SourceEvent::Fence`]. The answer
+    /// may take any amount of time.
     AskFence,
     /// Close the connection: no [`SourceEvent::LinkDown`] is needed. Another may be opened.
     Close(LinkError),
@@ -101,9 +102,9 @@ pub enum SourcePhase {
         /// Whether some memory will be sent afterwards.
         post_copy: bool,
     },
-    /// The guest was handed over, and the destination has not confirmed that it runs. While the
-    /// connection is lost, its state is unknown here: only a connection, the fence or an operator
-    /// can resolve this.
+    /// The guest was handed over, but the destination has not confirmed that it is running. If the
+    /// connection is lost, only a new connection, the fence or an operator can determine which side
+    /// owns the guest.
     Committed,
     /// Post-copy: the guest runs at the destination, and the source serves the pages that are still
     /// missing.
@@ -207,7 +208,8 @@ pub struct Source {
     epoch: u32,
     channels: u16,
     asked: Option<VmmRequest>,
-    /// The connection was lost after the request to the VMM, so the answer will be ignored.
+    /// Whether the connection was lost after the pending VMM request was made. If so, its answer is
+    /// ignored.
     is_request_stale: bool,
     /// Whether writes are logged.
     tracking: bool,
@@ -241,8 +243,8 @@ pub struct Source {
 }
 
 impl Source {
-    /// Creates a source that waits for its first connection. `session` must be a number that no
-    /// other migration has ever had.
+    /// Creates a source that waits for its first connection. `session` must be unique to this
+    /// migration.
     pub fn new(config: Config, layout: Layout, session: u128) -> Result<Self, ConfigError> {
         config.check(&layout)?;
         Ok(Self {
@@ -292,8 +294,8 @@ impl Source {
         self.first = pages;
     }
 
-    /// Processes an event, `now` nanoseconds after any fixed time, and returns the actions to
-    /// execute.
+    /// Processes an event and returns the actions to execute. `now` is in nanoseconds since an
+    /// arbitrary fixed epoch.
     pub fn step(&mut self, event: SourceEvent, now: u64) -> Vec<SourceAction> {
         let mut out = Vec::new();
         if event == SourceEvent::Tick {
@@ -352,7 +354,7 @@ impl Source {
             Message::Refuse(refusal @ Refusal::Features(lacking))
                 if self.phase == SourcePhase::Live && self.can_drop_features(lacking) =>
             {
-                // The next connection uses fewer features.
+                // Close this connection, and retry without the features that the destination lacks.
                 return Err(refusal.into());
             }
             Message::Refuse(refusal) if self.phase == SourcePhase::Live => {

@@ -49,7 +49,8 @@ fn raw_page_overhead_is_small() {
     let frame = encoder.encode(&mut writer, &batch(0, &pages), |page, bytes| {
         noise(page, 0, bytes);
     });
-    // Header 32, two numbers 8, and a record of two to three bytes for each range.
+    // The overhead is 32 bytes of header, 8 bytes of trailer, and two to three bytes of record for
+    // each range.
     assert_eq!(frame.len(), 64 * 4096 + 32 + 8 + 8);
     parsed(frame, &LAYOUT, |batch| {
         let batch = batch.unwrap();
@@ -113,7 +114,7 @@ fn resent_page_is_delta_encoded() {
 #[test]
 fn malformed_batches_are_rejected() {
     let check = |payload: &[u8]| PageBatch::parse(payload, &LAYOUT).map(|batch| batch.ranges());
-    // Records, the batch's number, the records' length.
+    // Builds a payload from the page data, the records, the batch number and the records' length.
     let payload = |data: &[u8], records: &[u8]| {
         let length = u32::try_from(records.len()).unwrap();
         [data, records, &[0; 4], &length.to_le_bytes()].concat()
@@ -136,7 +137,7 @@ fn malformed_batches_are_rejected() {
         check(&payload(&[], &[0, 0x84, 0x80, 1])),
         Err(BatchError::Count(u64::from(BATCH_PAGES_MAX) + 1))
     );
-    // The last page, and the one after it.
+    // A range that starts at the last page is valid with one page, but not with two.
     let last = [0xff, 0xff, 0x3f];
     assert_eq!(
         check(&payload(&[], &[&last[..], &[4]].concat())),

@@ -73,7 +73,8 @@ fn migrate(
                 End::LinkLost => {}
                 End::Finished(Ok(())) => break,
                 end => {
-                    // The scope joins the receiver, which may be blocked in `accept`.
+                    // Unblock the receiver before panicking. It may be waiting in `accept`, and the
+                    // scope joins it.
                     has_failed.store(true, Ordering::SeqCst);
                     drop(connect());
                     panic!("{end:?}");
@@ -161,7 +162,8 @@ fn migrates_between_memory_backed_files() {
         let connect = || vec![Channel::unix(UnixStream::connect(&path).unwrap()).unwrap()];
         let accept = || Channel::unix(listener.accept()?.0);
         let receiver = migrate(config, guest::shared_memory, connect, accept);
-        // The guest ran at the source meanwhile, and the destination could prepare.
+        // The destination must have received the preparation data while the guest was still running
+        // at the source.
         assert!(*receiver.vmm().prepared.wait() == guest::hint());
     }
 }
@@ -275,7 +277,7 @@ fn dirty_log_reports_written_pages() {
     assert!(log.take().unwrap().iter().eq([PAGES - 1]));
 }
 
-/// A silent connection must not block the guest's source.
+/// A connection that sends nothing must time out, so that it cannot block the real source.
 #[test]
 fn silent_peer_times_out() {
     let memory = guest::memory();

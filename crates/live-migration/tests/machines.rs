@@ -46,7 +46,7 @@ fn send_pages(number: u32, pages: Vec<PageRange>, delta: bool) -> SourceAction {
 }
 
 #[test]
-fn pre_copy_step_by_step() {
+fn pre_copy_emits_expected_actions_at_each_step() {
     let (mut source, actions) = connected(Config {
         batch_pages: 64,
         ..Config::PRE_COPY
@@ -70,7 +70,8 @@ fn pre_copy_step_by_step() {
     let SourceAction::Report(round) = actions[0] else {
         panic!("{actions:?}");
     };
-    // 60 ms for as many pages, 2 ms for devices, 1.5 ms for messages: more than the goal.
+    // The predicted downtime exceeds the goal: 60 ms for 60 pages, 2 ms for devices and 1.5 ms for
+    // messages.
     assert_eq!(
         (round.number, round.left, round.downtime),
         (1, 60, 63 * MS + MS / 2)
@@ -191,7 +192,7 @@ fn guest_stays_at_source_after_refusal_or_cancel() {
         SourceAction::Finished(Err(cancelled)),
     ];
     assert_eq!(actions, told);
-    // The answer to an earlier request to pause.
+    // A late answer to the earlier pause request must resume the guest.
     let paused = SourceEvent::Paused {
         dirty: PageSet::new(100),
         state: vec![],
@@ -431,7 +432,7 @@ fn input_during_pause_is_migrated() {
 }
 
 #[test]
-fn early_sections_are_not_final_state() {
+fn preparation_data_is_not_mistaken_for_device_state() {
     let mut destination = Destination::new(Accepts::new(LAYOUT));
     let state = |bytes: &[u8]| Message::State(bytes.to_vec());
     // A section with an empty name, version 0 and one byte of data.

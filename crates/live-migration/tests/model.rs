@@ -44,7 +44,7 @@ fn check(name: &str, config: Config, pages: u64, channels: u16, budget: Budget) 
 }
 
 #[test]
-fn disconnect_loses_nothing() {
+fn guest_state_survives_disconnect_at_any_step() {
     for (name, config) in STRATEGIES {
         let budget = Budget {
             cuts: if large() { 2 } else { 1 },
@@ -101,7 +101,7 @@ fn fencing_resolves_ambiguous_ownership() {
 }
 
 #[test]
-fn unavailable_disks_abort_to_source() {
+fn guest_returns_to_source_if_disks_cannot_be_opened() {
     for (name, config) in STRATEGIES {
         let budget = Budget {
             cuts: 1,

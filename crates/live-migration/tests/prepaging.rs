@@ -63,7 +63,7 @@ fn bubble_prepaging_follows_access_direction() {
     assert_eq!(prepager.ask(5010, &mut left), [range(5010, 4)]);
     assert_eq!(prepager.take(&mut left, 8), [range(979, 8)]);
     assert_eq!(prepager.take(&mut left, 8), [range(5014, 8)]);
-    // That page is in transit, and shows that the guest moves upwards again.
+    // A fault on a page in transit sends nothing, but turns its pivot upwards again.
     assert_eq!(prepager.ask(1000, &mut left), []);
     // A third pivot evicts the least recently used one, and has no pages ahead of it.
     assert_eq!(prepager.ask(9999, &mut left), [range(9999, 1)]);
@@ -72,7 +72,7 @@ fn bubble_prepaging_follows_access_direction() {
 }
 
 #[test]
-fn forward_and_recorded_prepaging_order() {
+fn forward_and_recorded_policies_push_pages_in_expected_order() {
     let mut left = PageSet::full(100);
     let mut prepager = Prepager::new(Prepaging::ForwardFrom, 0);
     assert_eq!(prepager.take(&mut left, 4), [range(0, 4)]);
@@ -85,7 +85,8 @@ fn forward_and_recorded_prepaging_order() {
     prepager.ask(90, &mut left);
     assert_eq!(prepager.take(&mut left, 4), [range(0, 4)]);
 
-    // Downwards from the last page, which leaves no pages ahead at first.
+    // The guest walks downwards from the last page. After the first fault, the pivot still points
+    // upwards, where no pages are left.
     let mut prepager = Prepager::new(Prepaging::Bubble { pivots: 8 }, 0);
     assert_eq!(prepager.ask(99, &mut left), [range(99, 1)]);
     assert_eq!(prepager.take(&mut left, 1), [range(4, 1)]);

@@ -80,7 +80,8 @@ fn fragmented_messages_round_trip() {
 fn truncated_or_overlong_message_is_rejected() {
     for message in messages() {
         let payload = message.encode();
-        // The decoder accepts any contents for these two; their receiver checks them.
+        // The decoder accepts any contents for `State` and `Missing`. They are validated later, by
+        // their receiver.
         let open = matches!(message, Message::State(_) | Message::Missing(_));
         for end in 0..payload.len() {
             let cut = Message::decode(&payload[..end]);

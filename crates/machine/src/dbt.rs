@@ -63,7 +63,7 @@ pub struct DbtEngine {
 /// The CPU features advertised to the guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CpuModel {
-    /// Only features that add no overhead for a guest that does not use them.
+    /// Only the features that cost nothing when the guest does not use them.
     #[default]
     Default,
     /// All implemented features.
@@ -143,7 +143,7 @@ impl DbtEngine {
     ///
     /// # Errors
     ///
-    /// As [`new`](Self::new).
+    /// Fails for the same reasons as [`new`](Self::new).
     ///
     /// # Panics
     ///
@@ -218,7 +218,7 @@ impl DbtEngine {
     ///
     /// # Errors
     ///
-    /// [`V3Error`] if the host lacks them.
+    /// Returns [`V3Error`] if the host CPU lacks x86-64-v3.
     pub fn with_x86_64_v3(self) -> Result<Self, V3Error> {
         let cpuid = self.cpuid.clone().with_x86_64_v3()?;
         Ok(self.with_cpuid(cpuid)?)
@@ -299,8 +299,8 @@ impl DbtEngine {
         self.direct.as_ref().and_then(|direct| direct.checks())
     }
 
-    /// Compares translated code with memory after interrupts and page walks. Required for host or
-    /// out-of-process devices, whose DMA bypasses the board.
+    /// Makes the vCPUs revalidate translated code against memory after interrupts and page walks.
+    /// This is required with host or out-of-process devices, whose DMA bypasses the board.
     pub fn expect_outside_writes(&mut self) {
         self.pinned = self.pinned.clone().with_outside_writes();
         for cpu in self.processors.cpus_mut() {
@@ -411,11 +411,11 @@ impl DbtEngine {
         self.idling
     }
 
-    /// Panics for settings with which a replay would differ from its recording.
+    /// Panics if a setting would make a replay diverge from its recording.
     #[cfg(feature = "replay")]
     pub(crate) fn assert_can_replay(&self) {
-        // A replay starts from a snapshot, which omits the shadow page tables. The guest could
-        // observe their stale entries.
+        // Reject shadow paging. A replay starts from a snapshot, which omits the shadow page
+        // tables, and the guest could observe their stale entries.
         assert!(
             (self.processors.cpus()).all(|cpu| cpu.mmu().shadow_config().is_none()),
             "runs on shadow page tables cannot be recorded or replayed; disable shadow paging"
@@ -475,9 +475,9 @@ impl DbtEngine {
         &self.ram
     }
 
-    /// Adds `time`, such as a snapshot's age, to the clock that the guest catches up with. An idle
-    /// guest covers hours almost immediately; a busy one catches up slowly. Has no effect on a
-    /// deterministic engine.
+    /// Increases the guest clock's lag by `time`, such as a snapshot's age, so that the guest
+    /// catches up by that amount. An idle guest catches up on hours almost immediately, while a
+    /// busy one does so slowly. Has no effect on a deterministic engine.
     pub fn advance_clock(&mut self, time: Duration) {
         self.started = self.started.checked_sub(time).unwrap_or(self.started);
     }

@@ -57,7 +57,7 @@ pub struct KvmEngine {
     started: (u64, Instant),
     /// Unused with [`Controllers::Board`].
     irqchip: Irqchip,
-    /// See [`holds_extint`](Self::holds_extint).
+    /// Whether KVM may have a PIC interrupt queued. See [`holds_extint`](Self::holds_extint).
     is_extint_queued: bool,
     /// The vCPU executed HLT and waits for the user-space irqchip.
     halted: bool,
@@ -297,9 +297,9 @@ impl KvmEngine {
         }
     }
 
-    /// Whether KVM may still hold a vector of the board's PIC. No ioctl reads or clears it. The
-    /// vector has been delivered once the vCPU has exited, IF is clear, or KVM is ready for another
-    /// interrupt.
+    /// Whether KVM may still have an interrupt vector from the board's PIC queued. No ioctl reads
+    /// or clears that queue, so we infer delivery from a vCPU exit, a cleared IF, or KVM being
+    /// ready for another interrupt.
     fn holds_extint(&mut self) -> bool {
         let run = self.vcpu.get_kvm_run();
         self.is_extint_queued &= run.ready_for_interrupt_injection == 0 && run.if_flag != 0;

@@ -31,7 +31,8 @@ struct Instance {
     ram: GuestMemoryMmap,
 }
 
-/// Random instruction counts between comparisons, so that runs end at every offset in a block.
+/// Generates random instruction counts between comparisons, so that runs end at every possible
+/// offset in a block.
 #[derive(Debug)]
 struct BudgetRng(u64);
 

@@ -47,7 +47,7 @@ fn is_hole(region: &GuestRegionMmap, offset: u64) -> bool {
     let file = region
         .file_offset()
         .filter(|_| is_shared && end <= region.len());
-    // Only memory-backed files have seals. Other files may report dirty mapped pages as holes.
+    // Use seals to recognize a memfd. Other kinds of file may report dirty mapped pages as holes.
     let file = file.filter(|file| fcntl_get_seals(file.file()).is_ok());
     file.is_some_and(
         |file| match seek(file.file(), SeekFrom::Data(file.start() + offset)) {

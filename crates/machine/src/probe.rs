@@ -94,8 +94,8 @@ fn lacks_virtualization(processors: &str) -> bool {
     })
 }
 
-/// Returns the best rate of up to three runs. Only a result close enough to the threshold to be a
-/// warm-up effect is retried.
+/// Returns the best rate of up to three runs. A run is repeated only if its result is so close to
+/// the threshold that warm-up effects could explain it.
 fn measure() -> Result<f64, String> {
     let mut best = 0.0f64;
     for _ in 0..3 {
@@ -166,7 +166,7 @@ mod tests {
         for flags in ["fpu svm lm", "vmx"] {
             assert!(!lacks_virtualization(&list(flags)), "{flags}");
         }
-        // Unknown, as in some sandboxes: KVM must be tried.
+        // If the flags are missing, as in some sandboxes, KVM must be probed.
         assert!(!lacks_virtualization("processor\t: 0\n"));
     }
 

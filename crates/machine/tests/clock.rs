@@ -11,7 +11,8 @@ use vm_memory::{Bytes, GuestAddress};
 const HOUR: Duration = Duration::from_secs(3600);
 const POLL_NS: u64 = 1_000_000;
 
-/// A network backend whose polls take longer than their interval, from guest time [`HOUR`] on.
+/// A network backend whose polls take longer than the polling interval once guest time reaches
+/// [`HOUR`].
 #[derive(Default)]
 struct SlowBackend {
     polled: u64,
@@ -35,7 +36,8 @@ fn builder() -> MachineBuilder {
     Machine::builder(greeting(""))
 }
 
-/// The guest time of one time slice in a busy guest whose clock has this `lag`.
+/// Returns how far the clock of a busy guest advances in its first time slice, given an initial
+/// `lag`.
 fn first_slice(builder: MachineBuilder, lag: Duration) -> Duration {
     let mut machine = builder.build().unwrap();
     let entry = GuestAddress(machine.parts_mut().0.processor().registers().rip);
@@ -58,7 +60,7 @@ fn busy_guest_catches_up_in_one_slice() {
 
 #[test]
 fn pause_of_an_hour_is_caught_up_in_steps() {
-    // One step, and 25,000 instructions of 1 ns.
+    // Expect one clock step of 16 ms, plus 25,000 instructions of 1 ns each.
     let passed = first_slice(builder(), HOUR);
     assert_eq!(passed, Duration::from_micros(16_025));
 }
@@ -67,6 +69,6 @@ fn pause_of_an_hour_is_caught_up_in_steps() {
 fn slow_device_does_not_starve_a_lagging_guest() {
     let builder = builder().network_to(SlowBackend::default());
     let passed = first_slice(builder, Duration::from_secs(1));
-    // The guest runs again after one poll.
+    // The clock jump ends after one slow poll, so that the guest gets to run again.
     assert_eq!(passed, Duration::from_micros(1_025));
 }

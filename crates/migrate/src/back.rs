@@ -32,7 +32,7 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     let pairs = all.iter().zip(&all[1..]);
     let mut waited = 0;
     for (&(before, number), &(at, next)) in pairs {
-        // A migration may split a line in two; the halves are not answers.
+        // Allow one missing answer, because a migration may split an output line in two.
         ensure!(
             (number + 1..=number + 2).contains(&next),
             "the client received answer {next} directly after {number}"

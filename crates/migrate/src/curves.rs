@@ -137,7 +137,7 @@ impl Curves {
         let map = || GuestMemoryMmap::from_ranges(&[(GuestAddress(0), length)]);
         let (here, there) = (map()?, map()?);
         for page in 0..pages {
-            // An empty page would be sent as a single word.
+            // Make each page nonzero, because zero pages are sent in a compact form.
             here.write_obj(page + 1, GuestAddress(page * 4096 + 8))?;
         }
         let habits = AccessPattern {

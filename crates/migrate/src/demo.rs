@@ -185,7 +185,8 @@ impl Demo {
     /// Starts source and destination. The destination gets the options `more` as well.
     pub(crate) fn start(&self, strategy: Strategy, work: &Work, more: &[&str]) -> Result<Pair> {
         let kill_at = |end| (self.kill == Some(end)).then_some(self.kill_at);
-        // During the hand-over each side cuts the link once, after its own step.
+        // For a cut during the hand-over, each side cuts the link once, after its own step of the
+        // hand-over.
         let cut_there = self.cut_at.filter(|&point| point == Point::HandOver);
         let there = options(&[
             ("--cut-at", cut_there),
@@ -211,7 +212,7 @@ impl Demo {
         })
     }
 
-    /// Link options of one side, for a guest that keeps moving.
+    /// Returns the fault injection options for one side when the guest migrates repeatedly.
     pub(crate) fn faults(&self, accident: Option<InjectedFailure>) -> Vec<String> {
         let (cut_at, kill_at) = match accident {
             Some(InjectedFailure::Cut(point)) => (Some(point), None),
@@ -258,7 +259,7 @@ impl Demo {
         let &(first, next) = after
             .first()
             .context("the client receives no answer after the move")?;
-        // The migration may split a line in two; the halves are not answers.
+        // Allow one missing answer, because a migration may split an output line in two.
         ensure!(
             (number + 1..=number + 2).contains(&next),
             "the client received answer {number} before the move, and {next} after it"
@@ -302,8 +303,8 @@ fn table(moves: &[MigrationResult]) -> Table {
     ]);
     for one in moves {
         let rounds = &one.sent.rounds;
-        // The source's estimate before the last round. Without a last round the guest did not wait
-        // for one.
+        // Show the downtime that the source predicted before the last round. Leave it blank if that
+        // round sent no pages, since the guest then did not wait for it.
         let expected = match &rounds[..] {
             [.., before, last] if last.pages > 0 => format!("{:.1}", milliseconds(before.pause)),
             _ => String::new(),

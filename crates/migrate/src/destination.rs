@@ -30,7 +30,7 @@ struct DestinationSide {
     cable: Option<HostLink>,
     line: Line,
     came: Mutex<ReceiveReport>,
-    /// Translates code of the incoming guest.
+    /// Whether the incoming guest's code is translated in advance.
     prepares: AtomicBool,
     /// `None` with KVM, which translates no code.
     pretranslator: Option<Arc<Pretranslator<Engine>>>,
@@ -41,8 +41,8 @@ impl DestinationSide {
         self.came.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the network send the guest's frames to this host. This starts before its devices are
-    /// loaded, because it takes a while.
+    /// Announces the guest on the network, so that its frames are sent to this host. This takes a
+    /// while, so it starts before the devices are loaded.
     fn connect(&self, state: &[Section]) -> Result<()> {
         let Some(cable) = &self.cable else {
             return Ok(());
@@ -176,7 +176,8 @@ pub(crate) fn receive(
     }
     let came = serde_json::to_string(&*receiver.vmm().report())?;
     say(format_args!("{CAME}{came}"));
-    // If its link was cut before it received the answer, the source asks again.
+    // Keep accepting connections, because the source reconnects if the link was cut before it
+    // received our answer.
     thread::spawn(move || {
         loop {
             if receiver.run(&connect).is_err() {

@@ -68,7 +68,7 @@ fn still_responds(side: &MigrateProcess) -> bool {
     answers(lines).take(MORE).count() == MORE
 }
 
-/// A number of answers that is too large to have been in transit already.
+/// The number of answers to wait for. It exceeds the number that could already be in transit.
 const MORE: usize = 20;
 /// The timeout for a response: longer than any strategy's downtime, and than the wait for a
 /// connection.

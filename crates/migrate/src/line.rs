@@ -35,9 +35,9 @@ pub(crate) struct Faults {
 pub(crate) enum Point {
     /// After this many MiB.
     Passed(u64),
-    /// During the hand-over. At the source: it has released the disks, and the destination does not
-    /// know this yet. At the destination: it has opened them, and the source does not know this
-    /// yet.
+    /// During the hand-over. For the source, this is right after it has released the disks. For the
+    /// destination, it is right after it has opened them. In both cases the other side has not been
+    /// told yet.
     HandOver,
 }
 
@@ -172,7 +172,7 @@ impl Line {
             thread::sleep(wait);
         }
         let time = Duration::from_nanos(length as u64 * 8_000 / bandwidth);
-        // If the thread wakes up late, it catches up.
+        // Let a thread that woke up late make up for the lost time, up to a limit.
         let late = now.checked_sub(LATE_MAX).unwrap_or(now);
         *idle_at = (*idle_at).max(late) + time;
         length
@@ -235,7 +235,7 @@ fn channel(
     reader: impl Read + Send + 'static,
     writer: impl Write + Send + 'static,
 ) -> io::Result<Channel> {
-    // A page that the guest waits for must be sent at once, not when a packet is full.
+    // Disable Nagle's algorithm, so that a page that the guest is waiting for is sent immediately.
     stream.set_nodelay(true)?;
     Ok(Channel::new(reader, writer, move |how| {
         // The connection may already be closed, which is fine.
@@ -243,7 +243,7 @@ fn channel(
     }))
 }
 
-/// How much lost time a slow link can catch up.
+/// The maximum delay that a rate-limited link makes up for after a late wakeup.
 const LATE_MAX: Duration = Duration::from_millis(5);
 /// Number of bytes sent at once over a slow link.
 const PIECE: usize = 16 << 10;

@@ -151,8 +151,9 @@ impl HostLink {
         self.mac.0
     }
 
-    /// Makes the network send the guest's frames here. Frames that arrived before were for others,
-    /// or were also delivered to the guest at the source.
+    /// Announces the guest, so that the network sends its frames here. Frames received so far are
+    /// dropped, because they were either meant for other hosts or also delivered to the guest at
+    /// the source.
     pub(crate) fn announce(&self) {
         let mut state = self.lock();
         state.read();
@@ -274,7 +275,7 @@ impl Wire for HostLink {
         self.lock().tap.resume(now);
     }
 
-    /// The destination has its own connection to the same network.
+    /// Saves no state, because the destination has its own connection to the same network.
     fn save(&self) -> Result<Section, StateError> {
         Ok(Section::new(1, &()))
     }

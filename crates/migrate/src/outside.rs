@@ -83,8 +83,8 @@ impl MigrationResult {
         }
     }
 
-    /// Estimates the times if the source was killed and cannot report them: the guest was paused
-    /// some time before all of it had arrived.
+    /// Estimates the migration's times from the destination's report, for when the source was
+    /// killed. The guest was actually paused somewhat earlier than this estimate.
     fn from_lost(came: &ReceiveReport) -> Self {
         Self {
             began: came.whole,
@@ -118,7 +118,8 @@ impl InjectedFailure {
     /// The failure to inject into migration number `place`. Each occurs at a different point.
     fn of(place: usize, strategy: Strategy) -> Self {
         let point = Point::Passed(1 + place as u64 * 7 % 24);
-        // Memory of a running guest may still be at the source, and would be lost with it.
+        // Kill a process only without post-copy. With post-copy, the source may still hold memory
+        // of the running guest, which would be lost.
         let stays = strategy.config().post_copy == PostCopy::Never;
         match place % 4 {
             2 => Self::Cut(Point::HandOver),
@@ -153,7 +154,8 @@ impl Route<'_> {
         let mut moves = Vec::new();
         for place in 1..=self.moves {
             let mut here = next.take().context("there is a host for each move")?;
-            // The guest migrates onward from there at once.
+            // Start the following destination in advance, because the guest migrates onward as soon
+            // as it arrives.
             if place < self.last() {
                 next = Some(self.receive(place + 1, self.accident(place + 1))?);
             }
@@ -203,8 +205,8 @@ impl Route<'_> {
         Ok(())
     }
 
-    /// Number of the last host that the guest is sent to. With failures, the guest does not reach
-    /// this host.
+    /// The index of the last host that the guest is sent to. With failure injection, this final
+    /// migration is made to fail.
     fn last(&self) -> usize {
         self.moves + usize::from(self.demo.accidents)
     }
@@ -236,7 +238,8 @@ impl Route<'_> {
         accident: Option<InjectedFailure>,
     ) -> Result<MigrateProcess> {
         let engine = [self.demo.from_engine, self.demo.to_engine][place % 2];
-        // A process on the same host may still use the tap device of the last visit.
+        // Alternate between two tap devices, because the process from the guest's previous visit to
+        // this host may still be using one.
         let tap = format!("tap{}", place / 2 % 2);
         let words = [words, &["--tap", &tap]].concat();
         let options = self.demo.faults(accident);
@@ -263,7 +266,8 @@ fn run_echo_client(is_over: &AtomicBool) -> Result<Vec<u64>> {
         line.clear();
         let read = answers.read_line(&mut line);
         read.with_context(|| format!("the client has no answer to {number}"))?;
-        // The guest numbers the lines, too.
+        // Expect the echoed number twice, because the guest prefixes each line with its own line
+        // count.
         ensure!(
             line == format!("{number} {number}\n"),
             "the client's answer to {number} was {line:?}"
@@ -302,7 +306,7 @@ const GUEST_AND_BITS: &str = "10.9.0.9/24";
 const PACE: Duration = Duration::from_millis(1);
 /// How long the client waits for the guest to boot, and for an answer.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// How long the client continues with a guest that has stayed.
+/// How long the client keeps talking to the guest after a failed migration.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Maximum number of migrations that are listed individually.
 const SHOWN: usize = 10;

@@ -57,8 +57,8 @@ impl GuestConfig {
         Ok(Some(secret))
     }
 
-    /// The number that source and destination compare, together with the memory size, before any
-    /// memory is sent. [`difference`] decodes it.
+    /// Returns a fingerprint of the VM configuration. Source and destination compare it and the
+    /// memory size before any memory is sent. [`difference`] decodes it.
     pub(crate) fn machine(&self, drives: &Drives, has_tap: bool) -> u64 {
         let share = match self.storage.shared_folder() {
             None => 0,
@@ -67,7 +67,8 @@ impl GuestConfig {
         };
         let disks: Vec<_> = drives.kinds().collect();
         let kinds = disks.iter().map(|&(kind, _)| kind).collect::<Vec<_>>();
-        // Earlier releases have only 9p, and fewer than 32 disks.
+        // The virtio-fs flag is 0 for 9p, which keeps the fingerprint compatible with earlier
+        // releases. Those support only 9p and fewer than 32 disks.
         let uses_virtio_fs = share != 0 && !self.storage.uses_9p;
         let sizes = disks.iter().flat_map(|&(_, sectors)| sectors.to_le_bytes());
         let sizes = sizes.collect::<Vec<_>>();

@@ -322,13 +322,14 @@ fn connect_until_over(
         let unreachable = match connected {
             Ok(channel) => {
                 sender.run(vec![channel]);
-                // The process that answers may not be the one that was given the guest, and may
-                // know nothing about it.
+                // Count this as a failed attempt if the hand-over is still unconfirmed. The process
+                // that answered may not be the one that was given the guest.
                 attempts += usize::from(sender.phase() == SourcePhase::Committed);
                 None
             }
             Err(error) => {
-                // The other side rejects this side's identity, and will do so next time as well.
+                // Give up early on an authentication failure, because retrying would fail in the
+                // same way.
                 let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
                 attempts = if is_refused && attempts < ATTEMPTS {
                     ATTEMPTS
@@ -401,8 +402,8 @@ pub(crate) const ADAPTER: &str = "network adapter";
 pub(crate) const NO_PAGES: &str = "the size of guest memory is not a multiple of the page size";
 /// Maximum number of failed connections, and the interval between attempts.
 const ATTEMPTS: usize = 50;
-/// How long to record which code the guest runs before any memory is sent: several times as long as
-/// it takes to answer its client.
+/// How long to record the code that the guest executes before the migration starts. It is several
+/// times the guest's response time.
 const WATCHED: Duration = Duration::from_millis(20);
 /// The maximum time for which a guest keeps running here while the destination translates its code.
 const PREPARATION: Duration = Duration::from_secs(1);

@@ -189,7 +189,8 @@ pub(crate) fn share(storage: &Storage, board: &mut Board, ram: &Ram) -> Result<(
     };
     if storage.uses_9p {
         let directory = linux_guests::share::open(path, read_only)?;
-        // An incoming guest's state says whether it mounted the share with a cache.
+        // Allow both caching modes, because the state of an incoming guest determines how it has
+        // mounted the share.
         let share = VirtioShare::new(SHARE, directory.with_caching_guest().with_uncached_guest())?;
         board.plug(|socket| VirtioSlot::new(share, ram, socket))?;
     } else {

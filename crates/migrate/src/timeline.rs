@@ -131,7 +131,8 @@ fn sent(one: &MigrationResult) -> Vec<(f64, f64)> {
     points
 }
 
-/// The pages of the last round had not been sent before.
+/// Returns the cumulative pages that were dirtied and resent. The last round is left out, because
+/// its remaining pages had not been sent before.
 fn dirtied_again(one: &MigrationResult) -> Vec<(f64, f64)> {
     let mut points = rounds(one, |round| round.left);
     points.pop();

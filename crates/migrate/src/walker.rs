@@ -188,7 +188,7 @@ mod tests {
     use super::AccessPattern;
 
     #[test]
-    fn pages_count_once() {
+    fn repeatedly_accessed_pages_are_counted_once() {
         let habits = |written| AccessPattern {
             pages: 10,
             written,

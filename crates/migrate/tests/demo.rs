@@ -32,13 +32,13 @@ fn guest_survives_destination_failure() {
     assert!(text.contains("continues at the source"), "{text}");
 }
 
-/// A guest that did not migrate is an error, even if the guest itself ended normally.
+/// A failed migration is reported as an error, even if the guest itself exits normally.
 #[test]
 fn failed_migration_reports_reason() {
     if !can_migrate() {
         return;
     }
-    // Only root could listen on this port, and nothing does.
+    // Connect to port 1, where nothing listens and only root could.
     let send = [
         "send",
         "--to",

@@ -34,9 +34,9 @@ fn enter_network() -> Result<(), String> {
     Ok(())
 }
 
-/// Starts the machine with KVM, which receives a guest and migrates it onward. It configures its
-/// address only when it is ready, so that earlier connections wait. Its kernel tracks writes to
-/// huge pages as a whole, which would lead to many rounds.
+/// Starts a VM that provides KVM, receives a guest and migrates it onward. The VM configures its
+/// address only once it is listening, so that earlier connections wait. Huge pages are disabled,
+/// because their coarse dirty tracking would cause many rounds.
 fn host_with_kvm(boot: &str, folder: &str, on_to: &str) -> End {
     let port = format!("{PORT:X}");
     let commands = format!(
@@ -73,7 +73,7 @@ fn there_and_back(boot: &str, folder: &str) {
     assert!(!home.has_said("BUG: "), "the guest's memory is not whole");
     let all = parts.concat();
     for (answer, next) in all.iter().zip(&all[1..]) {
-        // A migration may split a line in two; the halves are not answers.
+        // Allow one missing answer, because a migration may split an output line in two.
         assert!(
             (answer + 1..=answer + 2).contains(next),
             "{next} after {answer}"

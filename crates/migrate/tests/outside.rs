@@ -5,7 +5,8 @@ use test_support::skip;
 
 use crate::common::{MIGRATE, can_migrate};
 
-/// One boot, and one migration for each kind of failure. In the last one the guest stays.
+/// Boots once, then migrates once for each kind of failure. The last migration fails and leaves the
+/// guest at its source.
 #[test]
 fn remote_connection_survives_migrations_and_failures() {
     if !can_migrate() {

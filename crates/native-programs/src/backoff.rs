@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Each fallback doubles both a program's delay and the computation required to go native again.
-/// Servers compute in short bursts, and each attempt has to remap all their pages.
+/// Tracks the backoff of each program. Every fallback doubles both the delay and the amount of
+/// computation required before the program runs natively again. This matters for servers, which
+/// compute in short bursts and must have all their pages remapped on each attempt.
 ///
 /// Programs are identified by their page-table root and, since roots are reused, by a stack page.
 #[derive(Debug, Default)]
@@ -66,7 +67,8 @@ impl Backoffs {
         }
     }
 
-    /// Clears the backoff once the program's profitable `native` time is four times its last delay.
+    /// Clears the backoff once the program has run profitably for a `native` time of four times its
+    /// last delay.
     pub(crate) fn record_profit(&mut self, root: u64, native: Duration) {
         let backoff = self.0.get(&root);
         if backoff.is_some_and(|backoff| native >= backoff.length() * 4) {

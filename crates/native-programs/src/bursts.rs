@@ -5,7 +5,8 @@
 
 /// The instructions after which a translated program returns to its stub.
 pub(crate) const BUDGET: u64 = 8000;
-/// The number of short native runs after which translating their code is likely to be faster.
+/// The counter value from which a burst is predicted. After this many short native runs,
+/// translating the code is likely to be faster.
 const THRESHOLD: i8 = 8;
 const COUNT_MAX: i8 = 48;
 /// The cost of one long translated run, as a multiple of the gain from a short one.
@@ -19,7 +20,7 @@ pub(crate) struct Bursts {
     counters: Box<[i8]>,
     /// RIP and RSP at the previous return from the kernel.
     previous: (u64, u64),
-    /// The counter whose outcome is not known yet.
+    /// The index of the counter used for the last prediction, until the outcome is known.
     pending: Option<usize>,
 }
 
@@ -37,7 +38,8 @@ impl Bursts {
     /// Whether the code after this return from the kernel should be translated.
     pub(crate) fn predict(&mut self, rip: u64, rsp: u64) -> bool {
         let (old_rip, old_rsp) = std::mem::replace(&mut self.previous, (rip, rsp));
-        // None of these depends on address randomization. The stack's depth tells callers apart.
+        // Build the key only from values that address randomization does not affect. The change in
+        // stack depth distinguishes callers.
         let key = rip & 0xfff | (old_rip & 0xfff) << 12 | rsp.wrapping_sub(old_rsp) << 24;
         let index = (key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - INDEX_BITS)) as usize;
         self.pending = Some(index);

@@ -33,7 +33,7 @@ impl CodePage {
     pub(crate) fn read(cpu: &Cpu, linear: u64) -> Self {
         let mut bytes = [NOP; LENGTH];
         let (before, rest) = bytes.split_at_mut(MARGIN);
-        // Neighbours that are not mapped stay NOPs.
+        // Ignore read errors. The bytes of an unmapped neighbouring page remain NOPs.
         let _ = cpu.read_linear(linear - MARGIN as u64, before);
         let _ = cpu.read_linear(linear, rest);
         Self(bytes)
@@ -67,9 +67,10 @@ impl CodePage {
             })
     }
 
-    /// The offsets of all sensitive opcodes, and of every instruction that would include a masked
-    /// byte. So wherever a program enters the masked page, it executes either HLT or an unchanged
-    /// instruction. `None` if an instruction of an adjacent page is involved.
+    /// Computes the offsets to replace with HLT: those of all sensitive opcodes, and of every
+    /// instruction that would overlap a masked byte. At any entry point, a program then executes
+    /// either HLT or an unchanged instruction. Returns `None` if an instruction in an adjacent page
+    /// would be affected.
     ///
     /// The caller replaces the bytes at the offsets `replaced` itself.
     pub(crate) fn mask(&self, replaced: &[usize]) -> Option<Mask> {
@@ -84,7 +85,8 @@ impl CodePage {
         let mut pending: Vec<usize> = candidates.map(|(found, _)| found.ip16().into()).collect();
         let mut mask = Mask::new();
         while let Some(at) = pending.pop() {
-            // The previous page can change without this one being scanned again.
+            // Give up near the start of the page, because the previous page can change without this
+            // one being rescanned.
             if !(MARGIN + INSTRUCTION_MAX..MARGIN + PAGE).contains(&at)
                 || replaced.contains(&(at - MARGIN))
             {
@@ -141,7 +143,8 @@ impl CodePage {
                 }
                 let start = match search {
                     Search::ControlFlow => Some(instruction.near_branch_target()),
-                    // Before the decoders converge, most branches are parts of other instructions.
+                    // Ignore branch targets early in the margin. Until the decoders converge, most
+                    // apparent branches are fragments of other instructions.
                     Search::WholePage if at < MARGIN / 2 => None,
                     Search::WholePage => other_start(&instruction),
                 };

@@ -14,8 +14,9 @@ pub(crate) struct CostTracker {
     /// One balance for each [`StopCause`].
     debt: Duration,
     emulation_debt: Duration,
-    /// The program's earlier gain, which pays for later bursts of stops. Code that has run only
-    /// natively is not translated yet, so leaving the stub is expensive.
+    /// The gain that the program has accumulated, which offsets later bursts of stops. This avoids
+    /// leaving the stub too early, which is expensive because natively run code has not been
+    /// translated yet.
     credit: Duration,
     /// Mappings that the next stub entry must create.
     pending_mappings: u32,
@@ -63,9 +64,10 @@ impl CostTracker {
     /// Records the wall-clock time of one stub entry.
     pub(crate) fn ran(&mut self, time: Duration) {
         let mappings = take(&mut self.pending_mappings);
-        // With cold caches, a round trip takes twice its measured time. A mapping takes half.
+        // Subtract the overhead to estimate the time in guest code. With cold caches, a round trip
+        // costs twice its measured time, and each mapping costs half of that measured time.
         let guest_code = time.saturating_sub(self.round_trip * (4 + mappings) / 2);
-        // The limit keeps preemption by the host from looking like a long computation.
+        // Cap the gain, so that preemption by the host is not mistaken for a long computation.
         let gain = native_gain(guest_code).min(self.round_trip * GAIN_MAX);
         let surplus = gain.saturating_sub(self.debt + self.emulation_debt);
         self.credit = (self.credit + surplus).min(self.round_trip * CREDIT_MAX);
@@ -81,8 +83,8 @@ impl CostTracker {
         self.window.entries >= WINDOW_ENTRIES
     }
 
-    /// Withdraws the recent gain that the stub's total `cpu_time` cannot explain. On a busy host,
-    /// the wall-clock time of most entries may include other processes.
+    /// Reduces the recent gain to what the stub's total `cpu_time` makes possible. Gain is measured
+    /// in wall-clock time, which on a busy host may include time spent in other processes.
     pub(crate) fn limit_gain(&mut self, cpu_time: Duration) {
         let window = take(&mut self.window);
         let used = cpu_time.saturating_sub(replace(&mut self.cpu_time, cpu_time));

@@ -15,7 +15,8 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestM
 
 /// The size of a huge page.
 const CHUNK: u64 = 2 << 20;
-/// The guest's age at which huge pages gain more than it costs to move all chunks.
+/// How long the guest runs before all chunks are moved. From then on, the gain from huge pages
+/// outweighs the cost of moving.
 const MOVE_ALL_AFTER: Duration = Duration::from_secs(1);
 
 /// File-backed guest memory, of which some chunks are still mapped from a snapshot.

@@ -25,7 +25,8 @@ pub(crate) struct Profiler {
 /// One run of the translator that began in the profiled program.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
-    /// The leading user-mode instructions, and whether a kernel entry followed them.
+    /// The number of user-mode instructions at the start of the run, and whether they ended in a
+    /// kernel entry.
     pub(crate) user: (u64, bool),
     /// The instructions and wall-clock time of the whole run.
     pub(crate) instructions: u64,
@@ -38,8 +39,9 @@ impl Profiler {
         self.root
     }
 
-    /// Records a run that ended at `ticks`. Returns whether the program should go native, for which
-    /// it needs at least `threshold` instructions: 0 if it has a stub.
+    /// Records a run that ended at `ticks`, and returns whether the program should go native. It
+    /// must have executed at least `threshold` instructions, which is 0 for a program that already
+    /// has a stub.
     pub(crate) fn count(
         &mut self,
         sample: Sample,
@@ -56,7 +58,8 @@ impl Profiler {
         let saved = picos.clamp(2 * NATIVE_PICOS, TRANSLATED_PICOS_MAX) - NATIVE_PICOS;
         self.instructions += user;
         self.gain += Duration::from_nanos(saved.saturating_mul(user) / 1000);
-        // Real stops have cold caches, and a program without a stub must also map its pages.
+        // Estimate a stop at several round trips, because real stops have cold caches. A program
+        // without a stub pays more, since it must also map its pages.
         let stop = round_trip * if threshold == 0 { 3 } else { 5 };
         self.loss += stop * u32::from(has_called);
         let is_profitable =

@@ -406,7 +406,8 @@ impl NativePrograms {
         let roots: Vec<_> = self.native_roots().chain(self.profiler.root()).collect();
         cpu.native_mut().set_address_spaces(match self.after {
             0 => UserStops::Always,
-            // Paused stubs need the invalidations, too.
+            // Disable user-mode stops only if there are no stubs at all, because paused stubs still
+            // need TLB invalidations.
             _ if roots.is_empty() && self.spaces.is_empty() => UserStops::Never,
             _ => UserStops::In(roots),
         });

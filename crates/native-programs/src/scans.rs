@@ -44,7 +44,8 @@ impl Scans {
         }
         // The seed is random, so a hash collision does not recur in every run.
         let hash = code.hash(self.results.hasher().hash_one(0));
-        // A page that has run is not postponed again, which would cost a fault and three mappings.
+        // Reuse the result for a page that has already run. Postponing its scan again would cost a
+        // fault and three mappings.
         if page_use == PageUse::Neighbour && self.harmless.contains(&(hash, traps)) {
             return &Scan::Harmless;
         }

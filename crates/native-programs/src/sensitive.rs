@@ -77,7 +77,8 @@ pub(crate) fn has_opcode(code: &[u8], traps: Traps) -> bool {
     let all = code.iter().zip(&code[1..]).zip(&code[2..]).zip(&code[3..]);
     // Without branches, so that the compiler compares many bytes at once.
     all.fold(false, |found, (((&escape, &opcode), &modrm), &next)| {
-        // A small integer would be followed by data, which the search ignores anyway.
+        // Skip opcodes that are followed by two zero bytes. They look like a small integer, which
+        // the search would ignore as data anyway.
         let is_descriptor = (opcode <= 3) & (modrm | next != 0);
         let is_state = (opcode == 0xc7) | (opcode == 0xae) & (modrm < 0xc0);
         let is_single = (opcode == 0x33)

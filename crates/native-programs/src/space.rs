@@ -37,7 +37,8 @@ pub(crate) struct AddressSpace {
     all_stale: bool,
     /// The last fault address, and how often it recurred without a change of its mapping.
     repeated: (u64, u32),
-    /// The RIP, address and error code of the last fault passed to the guest kernel.
+    /// The last page fault that was forwarded to the guest kernel, as RIP, faulting address and
+    /// error code. Its page is mapped in the stub once the kernel has handled it.
     pub(crate) awaited: Option<(u64, u64, u32)>,
     pub(crate) entered: Instant,
     /// When the program went native.
@@ -122,7 +123,8 @@ impl AddressSpace {
                 .page_table_entries(number * REGION, &mut entries);
             let mut outdated = Vec::new();
             for ((at, &mapped), &entry) in (0..).zip(region).zip(&entries) {
-                // Pages with new code are not listed if there were too many changes.
+                // Also unmap writable pages that now contain code. After too many changes, the vCPU
+                // does not list such pages individually.
                 let writes_code = || mapped & WRITE != 0 && cpu.native().has_code(mapped & ADDRESS);
                 if mapped != 0 && (!is_still_valid(mapped, entry) || writes_code()) {
                     outdated.push(number * REGION + at * PAGE);

@@ -112,7 +112,7 @@ fn config(board: &mut Board, register: u8) -> [u8; 4] {
 }
 
 #[test]
-fn ports_bar_timer_and_irq_work() {
+fn slot_device_supports_ports_bar_timer_and_irq() {
     let mut board = board();
     let began = board.now();
     board.port_write(0x444, &[7]);
@@ -133,7 +133,7 @@ fn ports_bar_timer_and_irq_work() {
 }
 
 #[test]
-fn device_stops_vm_and_downcasts() {
+fn slot_device_can_stop_vm_and_be_downcast() {
     let mut board = board();
     assert_eq!(board.device::<Old>().unwrap().value, 0);
     board.port_write(0x444, &[0xff]);
@@ -145,7 +145,7 @@ fn device_stops_vm_and_downcasts() {
 }
 
 #[test]
-fn restore_and_finish_reach_device() {
+fn restore_and_finish_are_forwarded_to_slot_device() {
     let mut first = board();
     first.port_write(0x444, &[5]);
     let mut second = board();

@@ -52,8 +52,8 @@ pub const SETUP_DATA: u64 = 0x1_0000;
 pub const BOOT_PAGE_TABLES: u64 = 0x9000;
 /// The kernel command line.
 pub const COMMAND_LINE: u64 = 0x2_0000;
-/// Multiboot information, its module list, its memory map, and one page above them the command
-/// line: above the addresses of small kernels.
+/// The Multiboot information, module list and memory map, followed one page later by the command
+/// line. They are placed above the load addresses of small kernels.
 pub const MULTIBOOT_INFO: u64 = 0x8_0000;
 /// The command lines of a kernel's modules, up to [`CONVENTIONAL_END`].
 pub const MODULE_TEXTS: u64 = 0x9_2000;

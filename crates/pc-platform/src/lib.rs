@@ -49,9 +49,9 @@ pub trait Mmio {
     fn mmio_read(&mut self, gpa: u64, data: &mut [u8]);
     /// Writes `data` at `gpa`; an absent device ignores it.
     fn mmio_write(&mut self, gpa: u64, data: &[u8]);
-    /// Takes a range of RAM (address, length) that devices have written, so that code decoded from
-    /// it can be invalidated. It is called until it returns `None`, after each device access and at
-    /// each check for interrupts.
+    /// Takes the next RAM range (address, length) that devices have written, so that code decoded
+    /// from it can be invalidated. The processor calls this until it returns `None`, after each
+    /// device access and whenever it checks for interrupts.
     fn take_written(&mut self) -> Option<(u64, u64)> {
         None
     }

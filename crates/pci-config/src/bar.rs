@@ -50,8 +50,8 @@ pub enum BarError {
         /// The requested index.
         index: usize,
     },
-    /// The size is not a power of two, or not within 4 to 256 ports, 16 bytes to 2 GiB, or 16 bytes
-    /// to 2^63.
+    /// The size is not a power of two, or is out of range. Valid sizes are 4 to 256 for I/O, 16
+    /// bytes to 2 GiB for 32-bit memory, and 16 bytes to 2^63 for 64-bit memory.
     #[error(
         "a base address register of this kind cannot have {size:#x} bytes: use a power of two in its range"
     )]

@@ -353,8 +353,9 @@ impl ConfigSpace {
     /// Restores saved bytes. The function must have the same layout as the saved one, but may have
     /// additional extended capabilities, which get their reset values.
     ///
-    /// The bytes do not distinguish a size probe from the highest address. A BAR counts as probed
-    /// if it ends at 4 GiB, where a PC has its firmware, or if its upper half is all ones.
+    /// The saved bytes cannot distinguish a size probe from the highest possible address. A BAR is
+    /// treated as being probed if it ends at 4 GiB, where a PC has its firmware, or if its upper
+    /// half is all ones.
     ///
     /// # Errors
     ///

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_function_and_its_register() {
+    fn data_port_accesses_selected_function_and_register() {
         let (mut mechanism, mut bus) = machine();
         let mut data = [0; 4];
         mechanism.write(&mut bus, 0xcf8, &dword(0x8000_1800));
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_register_takes_only_double_words() {
+    fn address_register_accepts_only_dword_accesses() {
         let (mut mechanism, mut bus) = machine();
         mechanism.write(&mut bus, 0xcf8, &dword(0xffff_ffff));
         assert_eq!(mechanism.address(), 0x80ff_fffc);

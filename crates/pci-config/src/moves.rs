@@ -87,8 +87,9 @@ impl BarPlaces {
     /// Reverts a move that [`update`](Self::update) reported but the VMM could not carry out. The
     /// BAR goes back from address `to` to address `from`.
     ///
-    /// Snapshots do not store moves. If one is restored between `update` and this call, and several
-    /// BARs are at `to`, nothing changes: use [`put`](Self::put) with [`BarMove::index`] then.
+    /// Snapshots do not store moves. If a snapshot is restored between `update` and this call, and
+    /// several BARs are at `to`, this does nothing. In that case, use [`put`](Self::put) with
+    /// [`BarMove::index`].
     pub fn undo(&mut self, space: &mut ConfigSpace, from: u64, to: u64) {
         let recorded = self
             .moves

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_masked_until_the_guest_clears_it() {
+    fn msix_entry_stays_masked_until_guest_unmasks_it() {
         let (mut space, mut table) = function(3);
         enable(&mut space, false);
         assert_eq!(table.raise(&space, 2), None);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_accesses_are_harmless() {
+    fn unsupported_table_accesses_are_harmless() {
         let (_, mut table) = function(2);
         for offset in (0..0x30).chain([u64::MAX, u64::MAX - 3]) {
             for length in [0, 1, 2, 3, 4, 5, 8, 16] {

@@ -43,7 +43,7 @@ fn function_state_round_trips() {
 }
 
 #[test]
-fn a_state_of_another_function_is_refused() {
+fn restore_rejects_state_of_different_function() {
     let (space, table) = function(3);
     let (mut other, mut other_table) = function(4);
     assert!(

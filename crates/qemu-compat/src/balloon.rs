@@ -17,7 +17,7 @@ struct BalloonState {
     memory: u64,
     /// Bytes in the balloon.
     actual: u64,
-    /// A requested balloon size in bytes that the VM has not applied yet.
+    /// The requested balloon size in bytes, until the VM applies it.
     target: Option<u64>,
     statistics: Option<Statistics>,
     /// The Unix time of the latest statistics.

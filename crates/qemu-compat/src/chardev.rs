@@ -154,7 +154,8 @@ impl Terminal for Chardev {
         }
     }
 
-    /// Stays true after a disconnect until the guest has read the remaining input.
+    /// Whether a peer is connected. After a disconnect, this stays true until the guest has read
+    /// the remaining input.
     fn is_connected(&self) -> bool {
         self.input.peer.is_connected.load(Ordering::Acquire) || self.input.has_data()
     }

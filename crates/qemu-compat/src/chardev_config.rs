@@ -110,7 +110,7 @@ impl ChardevConfig {
                 });
             }
             "stdio" => Backend::Stdio,
-            // `vc` would need a graphical window.
+            // Treat `vc` like `null`, because it would need a graphical window.
             "none" | "null" | "vc" => Backend::Null,
             "file" => Backend::File(rest.into()),
             "pipe" => Backend::Pipe(rest.into()),

@@ -94,7 +94,7 @@ pub enum Bus {
 ///
 /// # Errors
 ///
-/// For formats other than raw and qcow2, with the command that converts them.
+/// If the format is neither raw nor qcow2. The error suggests the command that converts the image.
 pub fn disk_format(name: &str) -> Result<Format, String> {
     match name {
         "raw" => Ok(Format::Raw),

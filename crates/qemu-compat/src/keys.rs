@@ -80,9 +80,9 @@ fn bytes(code: u16, is_pressed: bool) -> Vec<u8> {
 
 const INPUT_DISABLED: &str =
     "keyboard input is unavailable: the VM has not started, or is being recorded";
-/// The most keys in one combination.
+/// The maximum number of keys in one combination.
 const COMBINATION_MAX: usize = 16;
-/// The most queued key events.
+/// The maximum number of queued key events.
 const QUEUE_MAX: usize = 4096;
 const CODES: &str = "\
     1c:a 32:b 21:c 23:d 24:e 2b:f 34:g 33:h 43:i 3b:j 42:k 4b:l 3a:m 31:n 44:o 4d:p 15:q 2d:r 1b:s 2c:t 3c:u 2a:v 1d:w 22:x 35:y 1a:z \

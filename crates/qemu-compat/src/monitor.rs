@@ -299,7 +299,7 @@ const COMMANDS: [&str; 13] = [
     "screendump",
     "send-key",
 ];
-/// The most bytes read from one client.
+/// The maximum number of bytes read from one client.
 const INPUT_MAX: u64 = 16 << 20;
 
 #[cfg(test)]

@@ -192,7 +192,7 @@ impl Wire for OpenNetdev {
     }
 }
 
-/// QEMU's limit.
+/// The maximum frame size, as in QEMU.
 const FRAME_MAX: usize = 68 << 10;
 /// The queue length in each direction, in frames.
 const QUEUE: usize = 1024;

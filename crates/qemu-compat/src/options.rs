@@ -346,7 +346,7 @@ fn help() -> String {
     )
 }
 
-/// Tools choose their options by this version number.
+/// The QEMU version that we report. Tools use it to decide which options to pass.
 const VERSION: &str = concat!(
     "QEMU emulator version 7.2.0 (in its place: softmetal boot ",
     env!("CARGO_PKG_VERSION"),

@@ -26,7 +26,8 @@ impl Sandbox {
             None => Ok(default),
             Some("deny") => Ok(true),
             Some("allow") => Ok(false),
-            // Every filter keeps children from gaining privileges.
+            // Accept this value without further action, because every filter already keeps children
+            // from gaining privileges.
             Some("children") if name == "elevateprivileges" => Ok(false),
             Some(other) => bail!("{name}={other}: it must be allow or deny"),
         };
@@ -76,7 +77,8 @@ impl Sandbox {
 }
 
 fn deny(rules: Vec<(c_long, Vec<Condition>)>, error: i32) -> Result<()> {
-    // 32-bit programs have other numbers for the denied calls.
+    // Kill the process on any 32-bit system call, since those have other numbers and would bypass
+    // the filter.
     let mut filter =
         Filter::with_other_architectures(libc::SECCOMP_RET_ALLOW, libc::SECCOMP_RET_KILL_PROCESS);
     let denied = libc::SECCOMP_RET_ERRNO | error.unsigned_abs();
@@ -84,7 +86,7 @@ fn deny(rules: Vec<(c_long, Vec<Condition>)>, error: i32) -> Result<()> {
         filter.add(call, &conditions, denied);
         filter.add(call | X32, &conditions, denied);
     }
-    // `install` would not set this for root.
+    // Set `no_new_privs` explicitly, because `install` does not set it for root.
     let confined = rustix::thread::set_no_new_privs(true).map_err(Into::into);
     let installed = confined.and_then(|()| filter.install(0)).map(drop);
     installed.context("-sandbox: the host refuses the filter (system call seccomp)")
@@ -183,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn each_group_is_denied_on_request() {
+    fn sandbox_denies_each_requested_syscall_group() {
         assert_eq!(allowed("on"), (true, true));
         assert_eq!(allowed("on,spawn=deny"), (false, true));
         assert_eq!(allowed("on,resourcecontrol=deny"), (true, false));

@@ -90,7 +90,7 @@ pub fn write_png(path: &Path, (width, height): (u32, u32), rgb: &[u8]) -> Result
     Ok(write().with_context(|| path.display().to_string())?)
 }
 
-/// QEMU's message.
+/// The error message, in QEMU's wording.
 const NO_SCREEN: &str = "There is no console to take a screendump from";
 
 #[cfg(test)]

@@ -134,8 +134,8 @@ impl QemuSettings {
         Ok((lines, end))
     }
 
-    /// `None` unless the first serial port is on standard I/O. Otherwise whether it is multiplexed,
-    /// so that Ctrl-A is an escape key even without a terminal.
+    /// Returns `None` unless the first serial port is on standard I/O. Otherwise returns whether
+    /// the port is multiplexed, in which case Ctrl-A is an escape key even without a terminal.
     pub fn keyboard(&self) -> Option<bool> {
         (self.serial.to == Backend::Stdio).then_some(self.serial.is_multiplexed)
     }

@@ -8,7 +8,8 @@ pub struct VgaRegisters {
     /// The register that the data port accesses.
     index: u8,
     registers: [u8; REGISTERS],
-    /// Toggles on each read, because guests poll for both states.
+    /// Whether the status register reports a retrace. It toggles on each read, because guests poll
+    /// for both states.
     in_retrace: bool,
 }
 

@@ -65,7 +65,8 @@ fn check_chipset(config: &Config) -> anyhow::Result<Chipset> {
 
 /// User networking through host sockets.
 fn user_network(config: &Config) -> anyhow::Result<Box<dyn Wire>> {
-    // The boot that creates a snapshot must not take connections from the run that restores it.
+    // Forward no ports while booting to create a warm snapshot. Connections to those ports are
+    // meant for the run that restores the snapshot.
     let forwards = match config.program.awaits_commands {
         true => &[],
         false => &config.network.forward[..],
@@ -139,7 +140,7 @@ struct BaseVm<'a> {
     ram: Ram,
     start: StartState,
     firmware_files: Vec<(String, Vec<u8>)>,
-    /// Wall-clock time, which must be equal for both VMs in lockstep.
+    /// The initial wall-clock time. Both VMs of a lockstep run must use the same value.
     now: Duration,
 }
 
@@ -181,14 +182,15 @@ impl BaseVm<'_> {
             board_config.test_device = test_device;
             board_config.firmware_files = firmware_files;
             board_config.network = network;
-            // Replaces the console buffer of `Machine`.
+            // Use our own console instead of the console buffer of `Machine`.
             board_config.console = console;
         });
         Ok(machine.build()?.into_parts())
     }
 }
 
-/// A snapshot can be restored more than once, so its guest needs a VM generation ID to reseed.
+/// Whether the VM needs a VM generation ID device. A snapshot can be restored more than once, and
+/// the device tells the guest to reseed its RNG each time.
 fn needs_generation_id(config: &Config, saved: Option<&StoredMachine<File>>) -> bool {
     match saved {
         Some(saved) => saved.devices().any(|name| name == GenerationId::NAME),
@@ -357,7 +359,8 @@ fn firmware_files(config: &Config) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     Ok(files.chain(tables).collect())
 }
 
-/// Names the ROM so that SeaBIOS runs it (`docs/Runtime_config.md`, "genroms/").
+/// Returns the `fw_cfg` name under which SeaBIOS runs the option ROM (`docs/Runtime_config.md`,
+/// "genroms/").
 fn option_rom(path: &Path) -> anyhow::Result<(String, Vec<u8>)> {
     let bytes = kernel::read_file(path)?;
     if !bytes.starts_with(&[0x55, 0xaa]) {
@@ -369,5 +372,5 @@ fn option_rom(path: &Path) -> anyhow::Result<(String, Vec<u8>)> {
     Ok(("genroms/option.rom".to_owned(), bytes))
 }
 
-/// Seconds since 1970.
+/// The start of the year 2000, in seconds since the Unix epoch.
 const YEAR_2000: i64 = 946_684_800;

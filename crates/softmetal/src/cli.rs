@@ -81,7 +81,8 @@ fn by_program_name(line: &[OsString]) -> Option<Request> {
 }
 
 fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
-    // clap would take QEMU's `-hda` for a group of short options.
+    // Handle the `qemu` subcommand without clap, which would parse an option like `-hda` as a group
+    // of short options.
     if let [_, subcommand, first, ..] = line
         && subcommand == "qemu"
         && first != "-h"

@@ -85,7 +85,8 @@ pub(crate) struct Config {
 }
 
 impl Config {
-    /// Parses `arguments`, which lack the program name. `parser` must define every option.
+    /// Parses `arguments`, which do not include the program name. `parser` must define every
+    /// option.
     pub(crate) fn parse_with(parser: Command, arguments: &[OsString]) -> Result<Self, clap::Error> {
         let mut parser = parser.no_binary_name(true);
         let matches = parser.try_get_matches_from_mut(arguments)?;

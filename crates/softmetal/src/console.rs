@@ -34,7 +34,7 @@ struct ConsoleState {
     hidden: Hidden,
     /// Receives a copy of the console output.
     copy: Option<Chardev>,
-    /// Watched texts, and whether each has appeared.
+    /// The strings being watched for, and whether each has appeared in the output.
     awaited: Vec<(String, bool)>,
     bytes: u64,
     /// The last output did not end with a newline.
@@ -52,7 +52,7 @@ struct ConsoleState {
 enum Hidden {
     #[default]
     Nothing,
-    /// Boot messages, until the command starts on the console.
+    /// Boot messages are hidden until the command starts on the console.
     UntilStart,
     End,
     All,
@@ -64,13 +64,13 @@ struct ChannelBuffer {
     recent: Vec<u8>,
     /// Buffered output.
     pending: Vec<u8>,
-    /// A carriage return was the last byte, and is held back until the next one.
+    /// The last byte was a carriage return, which is held back until the next byte arrives.
     pending_cr: bool,
     /// The host's reader has closed the pipe.
     is_closed: bool,
 }
 
-/// The first write error, and the total of unwritten bytes.
+/// The first write error, and the total number of bytes that could not be written.
 #[derive(Debug)]
 struct LostOutput {
     reason: io::Error,
@@ -93,7 +93,8 @@ impl Console {
         self.state().has_streams = true;
     }
 
-    /// Copies console output to a character device, or with `alone` sends it only there.
+    /// Copies console output to a character device. If `alone` is set, the output goes only to that
+    /// device.
     pub(crate) fn copy_to(&self, copy: Chardev, alone: bool) {
         let mut state = self.state();
         state.copy = Some(copy);
@@ -149,12 +150,14 @@ impl Console {
             .expect("write errors are recorded, not returned");
     }
 
-    /// Starts watching for `text`. A match is remembered however much output follows.
+    /// Starts watching the output for `text`. A match is remembered even after the text has left
+    /// the buffer of recent output.
     pub(crate) fn watch_for(&self, text: &str) {
         self.state().awaited.push((text.to_owned(), false));
     }
 
-    /// Whether a watched text has appeared. Any other text is searched in recent output.
+    /// Whether the guest has printed the text. If the text is not being watched, only recent output
+    /// is searched.
     pub(crate) fn has_printed(&self, text: &str) -> bool {
         let state = self.state();
         let mut awaited = state.awaited.iter();
@@ -172,7 +175,8 @@ impl Console {
         contains(&self.state().lines[Channel::Console as usize].recent, text)
     }
 
-    /// Describes output that could not be written. A closed pipe, as after `head`, is not a loss.
+    /// Describes output that could not be written. A closed pipe (for example, after `head` exits)
+    /// is not reported.
     pub(crate) fn lost(&self) -> Option<String> {
         let state = self.state();
         let lost = state.lost.as_ref()?;
@@ -260,7 +264,7 @@ impl ConsoleState {
         }
     }
 
-    /// The length of the suffix of `bytes` that is visible.
+    /// Returns how many bytes at the end of `bytes` should be shown.
     fn visible_length(&mut self, bytes: &[u8]) -> usize {
         if self.hidden == Hidden::UntilStart {
             let recent = &self.lines[Channel::Console as usize].recent;

@@ -35,10 +35,12 @@ type Counted<T = Results> = std::result::Result<T, ExitCode>;
 
 /// The results of a pass, and the next pass.
 type PassResults = (Results, Option<Pass>);
-/// What the process of a pass reports, unless the command has failed.
+/// The result that a pass's subprocess reports to its parent. Nothing is reported if the counted
+/// command fails.
 type PassOutcome = std::result::Result<PassResults, String>;
 
-/// Counts the command, reports, compares and stores the results.
+/// Counts the command's instructions, then reports the results, compares them with the baseline and
+/// stores them.
 pub(crate) fn run(config: &Config) -> ExitCode {
     output::hold_back();
     count_and_compare(config).unwrap_or_else(|error| {
@@ -69,7 +71,8 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
         true => cargo::run(config)?,
         false => in_guest(config)?,
     };
-    // Checked after the run, when the writer of a pipe has had time.
+    // Warn about unread standard input. This is checked after the run, so that a process writing to
+    // the pipe has had time to do so.
     let input = std::io::stdin();
     if !input.is_terminal() && rustix::io::ioctl_fionread(input).is_ok_and(|bytes| bytes > 0) {
         warn("warning: a counted program gets no standard input: let the program read a file");
@@ -89,7 +92,8 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
     complain(&comparison);
     let passes = comparison.regressions() == 0 && !comparison.is_disjoint();
     if let Some(file) = &options.results {
-        // Keep the baseline after a failure, or a second attempt would pass.
+        // Do not overwrite the baseline after a regression, or simply running the command again
+        // would pass.
         if !passes && baseline.is_some_and(|baseline| is_same_file(baseline, file)) {
             warn(format_args!(
                 "the baseline is unchanged; to accept the new counts, delete {}",
@@ -116,7 +120,8 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
     matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
 }
 
-/// Counts a program, and in another run the warm iterations of its criterion benchmarks.
+/// Counts a program in the guest. If it has criterion benchmarks, a further run counts their warm
+/// iterations.
 fn in_guest(config: &Config) -> Result<Counted> {
     let mut pass = None;
     let (mut results, benchmarks) = loop {
@@ -127,7 +132,8 @@ fn in_guest(config: &Config) -> Result<Counted> {
             Ok((_, next)) => pass = next,
         }
     };
-    // The first counts stay valid if this fails, as it may with a profiler that criterion starts.
+    // Run the warm pass. If it fails, for example because criterion starts a profiler, the counts
+    // of the first iterations remain valid.
     let second = run_pass(config, Some(&Pass::Warm(benchmarks.clone())))?;
     if signals::pending().is_some() {
         return Ok(Err(ExitCode::FAILURE));
@@ -145,7 +151,7 @@ fn in_guest(config: &Config) -> Result<Counted> {
     Ok(Ok(results))
 }
 
-/// Runs a pass in a process of its own, which confines itself.
+/// Runs a pass in a separate, sandboxed process.
 fn run_pass(config: &Config, pass: Option<&Pass>) -> Result<Counted<PassResults>> {
     let file = tempfile::NamedTempFile::with_prefix_in("count-", linux_guests::cache::directory()?);
     let file = file.context("cannot create a file in the cache")?;
@@ -163,7 +169,8 @@ fn run_pass(config: &Config, pass: Option<&Pass>) -> Result<Counted<PassResults>
 fn serve_pass(config: &Config, path: &Path) -> Result<ExitCode> {
     subprocess::end_with_parent()?;
     let pass = serde_json::from_slice(&fs::read(path)?)?;
-    // Opened outside the sandbox. The process that creates the snapshot still needs the content.
+    // Open the result file before entering the sandbox. Do not truncate it yet, because the process
+    // that creates the snapshot still reads it.
     let mut file = File::options().write(true).open(path)?;
     let outcome: PassOutcome = match run_once(config, pass) {
         Ok(Ok(results)) => Ok(results),

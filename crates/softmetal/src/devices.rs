@@ -134,7 +134,8 @@ impl Devices {
             lines: lines?,
             screen: qemu.map(|_| VgaRegisters::default()),
             exits: qemu.map(|qemu| qemu.exits.clone()),
-            // A deterministic run must not depend on the window size. The query may start `tput`.
+            // Query the terminal size only if needed. The query may start `tput`, and a
+            // deterministic run must not depend on the size.
             terminal_size: (terminal.is_some() && !config.processor.icount && is_console_used)
                 .then(crossterm::terminal::size)
                 .and_then(Result::ok),
@@ -212,7 +213,7 @@ impl Devices {
     }
 }
 
-/// The remedy for too many ATA disks.
+/// Returns the advice to show when there are too many ATA disks.
 fn too_many_disks_remedy(config: &Config) -> &'static str {
     match config.qemu {
         Some(_) => "further ones are virtio disks (if=virtio)",
@@ -220,7 +221,8 @@ fn too_many_disks_remedy(config: &Config) -> &'static str {
     }
 }
 
-/// The host's RNG is not recorded, so a replayable run uses a seed, which the snapshot stores.
+/// Creates the entropy source. The host's RNG is not recorded, so a replayable run uses a seeded
+/// RNG whose seed is stored in the snapshot.
 fn entropy(config: &Config) -> anyhow::Result<VirtioEntropy> {
     let mut seed = [0; 32];
     if config.processor.icount {

@@ -29,7 +29,7 @@ impl Failures {
         }
     }
 
-    /// Reports a loss, which makes the run fail.
+    /// Reports lost data, which makes the run fail.
     pub(crate) fn add(&mut self, text: String) {
         if !self.0.contains(&text) {
             inform_on_new_line(format_args!("the guest has lost data: {text}"));
@@ -38,7 +38,8 @@ impl Failures {
     }
 }
 
-/// Names the image file. For SCSI and ATA the failure identifies only the controller.
+/// Describes a failure, including the name of the image file. SCSI and ATA failures identify only
+/// the controller.
 fn describe(failure: &DeviceFailure, storage: &StorageArgs) -> String {
     if failure.device == VirtioDirectory::NAME
         && let Some(share) = storage.share.get(failure.number)

@@ -100,8 +100,8 @@ struct Options {
 }
 
 impl Options {
-    /// The VM's size. It must fit the container's memory limit, because the guest's page cache
-    /// eventually fills all of its memory.
+    /// Returns the VM's vCPU and memory settings. The memory must fit within the container's limit,
+    /// because the guest's page cache eventually fills all of it.
     fn system(&self, limit: Option<u64>) -> Result<System> {
         let limit = limit.map_or(u64::MAX, |bytes| bytes >> 20);
         let available = limit.saturating_sub(OVERHEAD_MIB);
@@ -166,7 +166,8 @@ pub(crate) fn main(line: &DockerArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The current directory and those of `--share`, parents first.
+/// Returns the directories to share: the current directory and those given with `--share`. Parents
+/// come before their subdirectories.
 fn dirs(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
     let here = env::current_dir().context("cannot find the current directory")?;
     // Shells use the logical path with its symbolic links; other programs use the physical one.
@@ -193,10 +194,10 @@ fn dirs(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
     Ok(dirs)
 }
 
-/// A variable's name, and its value unless it must be unset.
+/// An environment variable's name and value. `None` means that the variable must be unset.
 type Variable = (&'static str, Option<OsString>);
 
-/// The environment in which clients find the daemon.
+/// Returns the environment variables that point clients to the daemon.
 fn variables(store: &Store) -> Result<Vec<Variable>> {
     let mut host = OsString::from("unix://");
     host.push(store.socket());
@@ -227,8 +228,8 @@ fn exports(variables: &[Variable]) -> Result<String> {
     lines.collect()
 }
 
-/// Testcontainers mounts the daemon's socket by the host's path, and looks for published ports at
-/// the gateway when it runs in a container, unless it is told otherwise.
+/// Overrides for Testcontainers. By default it mounts the daemon's socket using the host path, and,
+/// when running in a container, looks for published ports at the gateway address.
 const TESTCONTAINERS: [(&str, &str); 3] = [
     (
         "TESTCONTAINERS_DOCKER_SOCKET_OVERRIDE",
@@ -239,7 +240,7 @@ const TESTCONTAINERS: [(&str, &str); 3] = [
 ];
 /// The default guest memory in MiB.
 const MEMORY: u64 = 2048;
-/// MiB for translated code, and for the command.
+/// The memory in MiB that is reserved for translated code and for the user's command.
 const OVERHEAD_MIB: u64 = 768;
 
 #[cfg(test)]

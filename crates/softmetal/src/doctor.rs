@@ -22,8 +22,8 @@ fn gap(problem: impl Display, remedy: &'static str) -> Gap {
     Gap { problem, remedy }
 }
 
-/// Prints the report. It succeeds despite missing features, because none of them rules out every
-/// use.
+/// Prints the report. Missing features do not cause a failure, because the program remains usable
+/// without any one of them.
 pub(crate) fn run(kvm_library: Option<&[u8]>) -> ExitCode {
     let cache = cache::directory().map(|dir| dir.display().to_string());
     let library = kvm_launcher::library_path(kvm_library).map(|path| path.display().to_string());

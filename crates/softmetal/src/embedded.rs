@@ -2,7 +2,7 @@
 
 use machine::boot::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 
-/// Its approximate instruction count, in millions.
+/// The embedded guest's approximate instruction count, in millions.
 pub(crate) const MILLIONS: u32 = 50;
 /// The output for a correct checksum.
 pub(crate) const RIGHT: &str = "softmetal: the sum is right\n";
@@ -22,7 +22,7 @@ pub(crate) fn elf() -> Vec<u8> {
 const ITERATIONS: u32 = MILLIONS * 1_000_000 / 5;
 
 fn code() -> Vec<u8> {
-    // Offsets of the messages from the end of their LEA.
+    // The RIP-relative offsets of the messages, measured from the end of the LEA that loads each.
     const TO_RIGHT: u8 = 39;
     let to_wrong = u8::try_from(27 + RIGHT.len() + 1).expect("a short text");
     let [a, b, c, d] = ITERATIONS.to_le_bytes();

@@ -41,7 +41,7 @@ impl Server {
         ));
         Ok(Some(Self {
             server,
-            // QEMU's -s alone lets the guest run.
+            // With a QEMU command line, `-s` without `-S` does not wait for the first client.
             is_first: config.qemu.as_ref().is_none_or(|qemu| qemu.waits),
             from_end: config.state.from_end,
         }))
@@ -70,7 +70,8 @@ pub(crate) fn serve_client(session: &mut Session) -> Result<Left> {
     let Some(stream) = server.next()? else {
         return Ok(Left::Running);
     };
-    // The guest gets no keyboard input meanwhile, and Ctrl-C must reach this process.
+    // Leave raw mode while gdb is connected, so that Ctrl-C reaches this process. The guest gets no
+    // keyboard input during that time.
     let was_raw = terminal::is_raw_mode_enabled().unwrap_or(false);
     if was_raw {
         let _ = terminal::disable_raw_mode();

@@ -38,7 +38,7 @@ pub(crate) fn list() -> anyhow::Result<ExitCode> {
     Ok(code)
 }
 
-/// Runs this program once for each kernel; the exit code is the worst.
+/// Runs this program once for each kernel, and returns the highest exit code.
 pub(crate) fn run_on_each(config: &Config) -> ExitCode {
     let rest = without_kernels(config.raw_options.iter().cloned());
     let mut table = Table::new();
@@ -58,7 +58,7 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
     {
         say(format_args!("== {}", kernel.display()));
         let started = Instant::now();
-        // A pipe or terminal has no position.
+        // Rewind standard input for each run. Pipes and terminals are not seekable.
         if let Ok(position) = position {
             let _ = seek(io::stdin(), SeekFrom::Start(position));
         }

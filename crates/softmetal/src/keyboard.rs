@@ -13,7 +13,8 @@ use rustix::termios::tcgetpgrp;
 
 use crate::signals;
 
-/// The error that has ended the command's input. The command itself only sees the end of a pipe.
+/// The error that occurred while reading the command's input, if any. The command itself only sees
+/// end of file.
 static READ_ERROR: OnceLock<io::Error> = OnceLock::new();
 
 /// Reads standard input on a thread. A terminal that feeds the console is in raw mode until drop.
@@ -40,7 +41,8 @@ pub(crate) enum ConsoleInput {
 }
 
 impl Keyboard {
-    /// Input for the console, or else for the command's stdin.
+    /// Creates a reader that feeds the console if `for_console` is set, or else the command's
+    /// stdin.
     pub(crate) fn new(for_console: bool) -> Self {
         Self::with_commands(for_console, false)
     }
@@ -88,7 +90,7 @@ impl Keyboard {
         self.typed = Some(typed);
     }
 
-    /// Describes the loss if an error has cut the command's input short.
+    /// Returns an error message if a read error has truncated the command's input.
     pub(crate) fn lost() -> Option<String> {
         let error = READ_ERROR.get()?;
         Some(format!("its standard input could not be read: {error}"))
@@ -130,7 +132,8 @@ impl Keyboard {
         for &byte in bytes {
             match (std::mem::take(&mut self.escaped), byte) {
                 (true, b'x') => return Some(ConsoleInput::Quit),
-                // The rest of this read is dropped; typed input does not arrive that fast.
+                // Any bytes after Ctrl-A s in this read are dropped. This is harmless, because
+                // typed input arrives one key at a time.
                 (true, b's') if for_guest.is_empty() => return Some(ConsoleInput::Save),
                 (false, CTRL_A) => self.escaped = true,
                 (_, byte) => for_guest.push(byte),
@@ -148,8 +151,8 @@ impl Drop for Keyboard {
     }
 }
 
-/// Reads, waiting on `WouldBlock`: any process that shares standard input, such as Node.js or ssh,
-/// may make it non-blocking.
+/// Reads and retries on `WouldBlock`. Any process that shares standard input, such as Node.js or
+/// ssh, may have made it non-blocking.
 fn read_blocking(bytes: &mut [u8]) -> io::Result<usize> {
     loop {
         match io::stdin().read(bytes) {
@@ -163,8 +166,8 @@ fn read_blocking(bytes: &mut [u8]) -> io::Result<usize> {
     }
 }
 
-/// Whether the error means an unconnected socket. A service's standard input may be its listening
-/// socket, which has no data to lose.
+/// Whether the error comes from reading an unconnected socket. A service's standard input may be
+/// its listening socket, in which case no input is lost.
 fn is_unconnected(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::EINVAL))
         && fstat(io::stdin()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_socket())

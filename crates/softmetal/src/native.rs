@@ -13,7 +13,7 @@ use crate::config::{Config, CpuArg, CpuArgs, DirectArg, EngineArg};
 use crate::engines::decide;
 use crate::report::Rows;
 
-/// How memory is allocated.
+/// A function that allocates guest memory.
 pub(crate) type Allocate = fn(u64) -> Result<Ram, LoadError>;
 
 /// The default threshold for native execution, in milliseconds.
@@ -21,7 +21,8 @@ const DEFAULT_THRESHOLD_MS: u64 = 2;
 /// Translated instructions per millisecond.
 const INSTRUCTIONS_PER_MS: u64 = 500_000;
 
-/// For tests: `--direct` with this number, wherever that is possible.
+/// An environment variable for tests. It sets the `--direct` threshold in every run that supports
+/// native execution.
 const THRESHOLD_VARIABLE: &str = "BOOT_DIRECT";
 /// For tests: the number of native intervals to re-execute in the translator and compare.
 const CHECK_VARIABLE: &str = "BOOT_DIRECT_CHECK";
@@ -34,7 +35,8 @@ pub(crate) fn requested(config: &Config) -> anyhow::Result<Option<DirectArg>> {
     }
 }
 
-/// The time after which a program runs natively, if ever. Fails if another option forbids it.
+/// Returns how many milliseconds a program computes before it runs natively, or `None` if native
+/// execution is off. Fails if `--direct` conflicts with another option.
 pub(crate) fn threshold_ms(config: &Config) -> anyhow::Result<Option<u64>> {
     Ok(match config.processor.direct_choice {
         Some(DirectArg::Off) => None,
@@ -48,7 +50,7 @@ pub(crate) fn threshold_ms(config: &Config) -> anyhow::Result<Option<u64>> {
     })
 }
 
-/// The option that rules out native execution, as an error message.
+/// Returns an error message if another option rules out native execution.
 fn obstacle(config: &Config) -> Option<String> {
     let others = [
         (config.processor.icount, "--icount"),
@@ -84,20 +86,20 @@ fn allows_native(config: &Config) -> bool {
     config.state.restore.is_none() && obstacle(config).is_none()
 }
 
-/// Native execution is the default for host programs, which the user already trusts. It must not
-/// make a run fail, change its engine, or affect a snapshot that the user keeps.
+/// Whether native execution is enabled by default. It is for host programs, which the user already
+/// trusts, unless it would make the run fail, change the engine or affect a saved snapshot.
 fn is_default(config: &Config) -> bool {
     let runs_host_programs = config.storage.host_tools
         || !config.program.command.is_empty() && config.storage.root.is_none();
     let is_usual = config.processor.cpu == CpuArg::Default && allows_native(config);
-    // Snapshots use KVM only if the user asks for it.
+    // A warm start uses the emulator unless the user explicitly selects KVM.
     let is_emulated = || config.program.warm || !decide(config.processor.engine).kvm;
     runs_host_programs && config.state.save.is_none() && is_usual && is_emulated() && has_stubs()
 }
 
 /// The reason why this host does not allow native execution, if any.
 pub(crate) fn host_obstacle() -> Option<String> {
-    // The limit would apply to the file that backs guest memory.
+    // Guest memory is backed by a file, so a file size limit would apply to it.
     match getrlimit(Resource::Fsize).current {
         Some(_) => Some("the size of files is limited (ulimit -f)".to_owned()),
         None => user_stubs::Stub::new(&[])
@@ -232,7 +234,8 @@ mod tests {
     #[test]
     fn detects_compute_bound_runs() {
         let minute = Duration::from_secs(60);
-        // `gcc` of a large file three times, and a shell that starts thousands of programs.
+        // The samples are from compiling a large file three times with `gcc`, and from a shell that
+        // starts thousands of programs.
         assert!(is_compute_bound(minute, 23_000_000_000, 4_617));
         assert!(!is_compute_bound(minute, 20_000_000_000, 900_000));
         assert!(!is_compute_bound(minute / 10, 2_000_000_000, 400));

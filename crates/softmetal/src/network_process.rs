@@ -26,10 +26,12 @@ use crate::invocation::warn;
 /// This program serves the network if it is started under this name.
 pub(crate) const NAME: &str = "softmetal-network";
 const MESSAGE_MAX: u32 = 256 << 20;
-/// The guest's frames beyond this many in one exchange are dropped, as by a full queue.
+/// The maximum number of guest frames per exchange. Further frames are dropped, as if a queue were
+/// full.
 const FRAMES_MAX: usize = 2048;
 
-/// The methods of [`Wire`]. The first message is a list of forwarded ports instead.
+/// A request to the network process, mirroring a method of [`Wire`]. Requests follow an initial
+/// message that lists the forwarded ports.
 #[derive(Serialize, Deserialize)]
 enum Request {
     Advance { now: u64, sent: Vec<ByteBuf> },
@@ -37,9 +39,9 @@ enum Request {
     Restore(Section),
 }
 
-/// The VMM's end.
+/// The VMM's handle to the network process.
 pub(crate) struct NetworkProcess {
-    /// `None` after a failure.
+    /// The connection to the process, or `None` after a failure.
     socket: RefCell<Option<UnixStream>>,
     child: Child,
     sent: Vec<ByteBuf>,
@@ -141,7 +143,8 @@ impl Drop for NetworkProcess {
     }
 }
 
-/// Serves the VMM on standard input, until it closes its end.
+/// Runs the network process. Serves the VMM's requests on standard input until the VMM closes the
+/// connection.
 pub(crate) fn serve() -> Result<ExitCode> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let opened = open(&receive::<Vec<_>>(&socket)?).map_err(|error| format!("{error:#}"));

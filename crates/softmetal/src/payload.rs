@@ -42,7 +42,7 @@ pub(crate) struct Kernel {
     entry: ElfEntry,
     seed: [u8; 32],
     screen: Option<kernel::Screen>,
-    /// The embedded guest stands in for an unavailable Linux.
+    /// Whether the embedded guest is used because Linux is unavailable.
     is_fallback: bool,
     uses_virtio_fs: bool,
 }
@@ -67,7 +67,7 @@ impl Payload {
         }))
     }
 
-    /// Whether the embedded guest stands in for Linux.
+    /// Whether the embedded guest is used because Linux is unavailable.
     pub(crate) fn is_fallback(&self) -> bool {
         matches!(self, Self::Kernel(kernel) if kernel.is_fallback)
     }
@@ -196,7 +196,7 @@ fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
     let modules: anyhow::Result<Vec<_>> = initrd.into_iter().chain(modules).collect();
     let image = read(&config.payload, path);
     let image = match config.qemu {
-        // QEMU's message, which test suites match.
+        // Use the same error message as QEMU, because test suites match on it.
         Some(_) => image.context("could not load kernel")?,
         None => image?,
     };
@@ -215,20 +215,22 @@ fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
 /// The approximate heap size for the decoded code of a Linux boot.
 const HEAP: usize = 40 << 20;
 
-/// Linux with busybox.
+/// Prepares a Linux guest with a busybox initramfs.
 fn linux(config: &Config) -> anyhow::Result<Kernel> {
     if config.payload.initrd.is_some() {
         bail!(
             "--initrd needs --kernel, and neither --run, --share nor --root: those use the generated initramfs"
         );
     }
-    // A wrong file is refused before busybox is downloaded.
+    // Check a custom kernel first, so that an invalid file is rejected before busybox is
+    // downloaded.
     let custom = config.payload.custom_kernel();
     let custom = custom.map(|path| read_linux(config, path)).transpose()?;
     let files = match files(config) {
         Ok(files) => files,
         Err(error) if config.payload.kernel().is_some() => return Err(error),
-        // The embedded guest would succeed without doing the requested work.
+        // Do not fall back to the embedded guest, which would succeed without doing the requested
+        // work.
         Err(error) if needs_linux(config) => {
             return Err(
                 error.context("--run, --root, --share, --install and --guest host need a Linux")
@@ -329,8 +331,8 @@ fn flavour(config: &Config) -> Flavour {
     Flavour::Full
 }
 
-/// Obtains Debian's kernel. A snapshot may need the full kernel where a cold start uses the cloud
-/// kernel.
+/// Obtains Debian's kernel. Switches from the cloud kernel to the full kernel if a snapshot needs a
+/// driver that the cloud kernel lacks.
 fn debian_kernel(
     config: &Config,
     obtain: &dyn Fn(Flavour) -> anyhow::Result<debian::Files>,
@@ -340,7 +342,8 @@ fn debian_kernel(
     if flavour == Flavour::Full || !config.uses_snapshot() || config.processor.icount {
         return Ok(files);
     }
-    // A warm guest gets a seed with its command; others need the `vmgenid` driver.
+    // A warm guest receives a new RNG seed with its command. Any other restored guest needs the
+    // `vmgenid` driver to reseed.
     let reason = match config.program.awaits_commands {
         true if initramfs::modules(config, &files).is_err() => "lacks a module",
         false if files.modules(&["vmgenid"]).is_err() => "would not reseed its RNG after a restore",

@@ -14,7 +14,8 @@ use machine::x86_dbt::jit::set_code_listener;
 
 /// The largest symbol file. A distribution's kernel has about 10 MiB.
 const FILE_MAX: u64 = 256 << 20;
-/// Code further from the preceding symbol belongs to a module or program without symbols.
+/// The maximum size of a function. Code further than this from the preceding symbol is assumed to
+/// have no symbol.
 const FUNCTION_MAX: u64 = 64 << 10;
 
 /// Starts writing the perf map of this process, with names from `symbol_files`.
@@ -28,7 +29,8 @@ pub(crate) fn start(symbol_files: &[PathBuf]) -> Result<()> {
         let added = symbols.add_file(path);
         added.with_context(|| format!("cannot read symbols from {}", path.display()))?;
     }
-    // `perf` ignores TMPDIR. The name is predictable, so an existing file is never opened.
+    // `perf` always looks in /tmp, ignoring TMPDIR. The name is predictable, so create a new file
+    // rather than opening an existing one.
     let path = format!("/tmp/perf-{}.map", std::process::id());
     let _ = fs::remove_file(&path);
     let map = File::options()
@@ -87,7 +89,8 @@ impl Symbols {
     }
 }
 
-/// Parses a line of `nm`. Ordinary users see the address 0 in /proc/kallsyms.
+/// Parses a line of `nm` output. Symbols at address 0 are skipped, since /proc/kallsyms shows that
+/// address to unprivileged users.
 fn function(line: &str) -> Option<(u64, String)> {
     let mut words = line.split_whitespace();
     let address = u64::from_str_radix(words.next()?, 16).ok()?;
@@ -100,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn code_is_named_by_preceding_function() {
+    fn address_resolves_to_preceding_function_symbol() {
         let mut symbols = Symbols::default();
         let text = "\u{feff}1000 T first\r\n1800 d data\r\n2000 t second\t[module]\r\n";
         symbols.add(text).unwrap();

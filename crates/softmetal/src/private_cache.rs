@@ -1,4 +1,5 @@
-//! Files that a run executes without asking, such as snapshots. Only their user may change them.
+//! A cache for files that a run executes implicitly, such as snapshots. Only the owning user may
+//! modify them.
 //!
 //! A published file is never written again, only replaced or unlinked. A reader therefore needs no
 //! lock, and its descriptor or mapping survives eviction. Nothing is synced: each format has
@@ -15,7 +16,7 @@ use tempfile::NamedTempFile;
 
 /// The prefix of entries that are still being written.
 pub(crate) const UNPUBLISHED: &str = ".new-";
-/// An unpublished entry of this age belongs to a run that was killed.
+/// The age at which an unpublished entry is assumed to have been left by a killed run.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 /// The directory that contains every private cache. It is created if it is missing.
@@ -46,7 +47,8 @@ impl PrivateCache {
         &self.dir
     }
 
-    /// Opens an entry for reading, and marks it as used. One that is not private counts as missing.
+    /// Opens an entry for reading, and marks it as recently used. An entry that other users can
+    /// modify is treated as missing.
     pub(crate) fn get(&self, name: &str) -> Option<File> {
         let file = File::options()
             .read(true)
@@ -64,7 +66,8 @@ impl PrivateCache {
         Some(file)
     }
 
-    /// A file for [`publish`](Self::publish), which is deleted if it is dropped instead.
+    /// Creates a temporary file to pass to [`publish`](Self::publish). The file is deleted if it is
+    /// dropped without being published.
     pub(crate) fn create(&self) -> io::Result<NamedTempFile> {
         if self.is_read_only {
             return Err(io::ErrorKind::ReadOnlyFilesystem.into());
@@ -84,12 +87,13 @@ impl PrivateCache {
     /// Removes a damaged entry.
     pub(crate) fn remove(&self, name: &str) {
         if !self.is_read_only {
-            // Another run may have been faster.
+            // Ignore errors, because another run may already have removed the entry.
             let _ = fs::remove_file(self.dir.join(name));
         }
     }
 
-    /// Makes room for the entry `kept`, which stays even if it exceeds the limit alone.
+    /// Evicts entries until the cache fits its size limit. The entry `kept` is never evicted, even
+    /// if it alone exceeds the limit.
     fn evict(&self, kept: &str) {
         let kept = self.dir.join(kept);
         let kept_bytes = kept.metadata().map_or(0, |metadata| metadata.len());
@@ -171,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_what_others_can_change() {
+    fn symlinks_and_group_writable_entries_are_rejected() {
         let parent = tempfile::tempdir().unwrap();
         let cache = cache_in(parent.path());
         add(&cache, "a", 1);

@@ -77,7 +77,8 @@ fn convert(vm: qemu_compat::VmConfig) -> Result<Config> {
         line.push(format!("--forward={host}:{guest}").into());
     }
     let mut config = Config::try_parse_from(line).map_err(|error| {
-        // The usage line after the first paragraph does not describe QEMU's options.
+        // Keep only the first paragraph of clap's error. The usage line that follows does not apply
+        // to QEMU's options.
         let text = error.to_string();
         let reason = text.split("\n\n").next().unwrap_or_default();
         anyhow!("{}", reason.trim_start_matches("error: "))
@@ -105,7 +106,7 @@ pub(crate) fn exit_or_reboot(qemu: &QemuSettings, stop: Stop) -> ExitCode {
             warn(format_args!("cannot restart: {error}"));
             ExitCode::FAILURE
         }
-        // QEMU would hang until it is killed.
+        // Exit when the guest halts for good. QEMU would hang until it is killed.
         Stop::Halted => {
             warn("the guest halted permanently");
             ExitCode::FAILURE

@@ -43,7 +43,7 @@ struct Shared {
     /// The keys of earlier findings.
     known: Mutex<HashSet<String>>,
     schedules: AtomicU64,
-    /// The cost of those schedules: instructions, and microseconds of CPU time.
+    /// The total instructions and CPU time (in microseconds) spent on the schedules tried so far.
     instructions: AtomicU64,
     cpu_time_us: AtomicU64,
     /// Which functions of modules have run.
@@ -54,7 +54,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// Also returns the configuration of the searchers' VMs.
+    /// Creates the shared search state. Also returns the configuration for the searchers' VMs.
     fn new(config: &Config, searches: usize) -> Result<(Self, Config)> {
         sources::validate(&config.search)?;
         let check = config
@@ -78,7 +78,8 @@ impl Shared {
         Ok((shared, config))
     }
 
-    /// Whether a finding shares no subject with an earlier one. One race can have many symptoms.
+    /// Whether a finding is unrelated to all earlier findings. One race can cause many findings,
+    /// which are matched by their subjects.
     fn is_new(&self, finding: &Finding, kernel: &Kernel) -> bool {
         let mut subjects = finding.subjects(kernel);
         if subjects.is_empty() {
@@ -90,7 +91,7 @@ impl Shared {
         is_new
     }
 
-    /// Allows a finding to be reported when it recurs.
+    /// Forgets a finding, so that it is reported if it occurs again.
     fn forget(&self, finding: &Finding, kernel: &Kernel) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         known.remove(&finding.key(kernel));

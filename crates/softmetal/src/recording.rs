@@ -70,7 +70,8 @@ impl InputMode {
         })))
     }
 
-    /// Returns the network backend: that of `inner`, a recording wrapper around it, or the log's.
+    /// Returns the network backend for this mode: `inner` itself, `inner` wrapped in a recorder, or
+    /// a backend that replays the log.
     pub(crate) fn wire(
         &self,
         network: &NetworkArgs,
@@ -129,8 +130,8 @@ impl Log {
         limit: Duration,
     ) -> Result<Stop> {
         let stop = self.recording.run(engine, board, limit);
-        // A guest that computes or hangs logs no events, and this process may be killed at any
-        // time.
+        // Log the position periodically. A guest that computes or hangs produces no events, and
+        // this process may be killed at any time.
         if self.position_logged_at.elapsed() >= POSITION_INTERVAL {
             self.recording.note_position(engine, board);
             self.position_logged_at = Instant::now();
@@ -171,7 +172,8 @@ pub(crate) fn save_start(config: &Config, session: &mut Session) -> Result<()> {
     };
     let named = || format!("cannot write {}", log_path(path).display());
     let file = NewFile::create(&log.path).with_context(named)?;
-    // Replace an earlier log only after its snapshot, so that a failed save leaves a matching pair.
+    // Save the snapshot before replacing an earlier log, so that a failed save leaves the old
+    // snapshot and log consistent.
     snapshot::save_to(
         path,
         &config.hardware_options(),
@@ -186,7 +188,7 @@ pub(crate) fn save_start(config: &Config, session: &mut Session) -> Result<()> {
 pub(crate) fn play(mut session: Session, state: &StateArgs) -> ExitCode {
     let started = Instant::now();
     if let Some(finding) = &state.finding {
-        // The file is untrusted, and must not control the terminal.
+        // Strip control characters before printing, because the text comes from an untrusted file.
         let finding = finding.replace(|sign: char| sign.is_control() && sign != '\n', " ");
         say(format_args!("this run ends in a race: {finding}"));
     }
@@ -291,7 +293,8 @@ pub(crate) fn log_path(path: &Path) -> PathBuf {
 }
 
 const ONLY_DBT: &str = "only runs of the dbt engine are recorded";
-/// How much of a run is lost at most when the program is killed.
+/// How often the position is logged. This bounds how much of a recording is lost if the process is
+/// killed.
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 /// Instructions between two polls.
 const POLL_INSTRUCTIONS: u64 = 50_000_000;

@@ -19,7 +19,7 @@ pub(crate) use rows::Rows;
 
 pub(crate) struct Report<'a> {
     pub(crate) elapsed: Duration,
-    /// When user space came up.
+    /// The time at which the guest's user space started.
     pub(crate) ready: Option<Duration>,
     pub(crate) engine: &'a Engine,
     /// Instructions that were executed before the snapshot.
@@ -58,7 +58,7 @@ impl Report<'_> {
         }
     }
 
-    /// One line on standard output by which two runs can be compared.
+    /// Prints a one-line digest to standard output, for comparing two runs.
     pub(crate) fn print_digest(&self, console: &mut Console) {
         let Engine::Dbt(engine) = self.engine else {
             return;
@@ -74,7 +74,7 @@ impl Report<'_> {
     }
 
     fn times(&self, rows: &mut Rows, cost: Option<&DbtCost>) {
-        // In lockstep, two engines share the time.
+        // Omit the emulator's timings in lockstep mode, where the elapsed time covers two engines.
         let cost = cost.filter(|_| !matches!(self.engine, Engine::Lockstep(_)));
         rows.heading("time");
         rows.time("from start to end", self.elapsed);
@@ -110,7 +110,7 @@ impl Report<'_> {
         }
     }
 
-    /// Accesses to devices, each of which is an exit under KVM.
+    /// Adds the device access counts. Under KVM, each access is a VM exit.
     fn devices(&self, rows: &mut Rows) {
         let mut exits: Vec<_> = self.board.exits_by_name().collect();
         exits.sort_by_key(|(_, exits)| std::cmp::Reverse(exits.reads + exits.writes));
@@ -126,7 +126,7 @@ impl Report<'_> {
     }
 }
 
-/// A device's name, with its purpose where the name is a chip's number.
+/// Returns a device's display name. If the name is a chip number, the device's purpose is added.
 fn purpose(device: &str) -> &str {
     match device {
         "8254" => "8254 timer",
@@ -164,7 +164,7 @@ fn print_iommu(unit: &Counters, iotlb: &IotlbCounters) {
     ));
 }
 
-/// The emulator's counters, without the first `before` instructions.
+/// Returns the emulator's counters, with `before` subtracted from the instruction count.
 fn cost(engine: &Engine, before: u64) -> Option<DbtCost> {
     let cost = match engine {
         Engine::Dbt(engine) => engine.cost(),
@@ -229,7 +229,7 @@ pub(crate) fn grouped(number: u64) -> String {
     out
 }
 
-/// By vector. Intel SDM volume 3, table 7-1.
+/// Exception names, indexed by vector (Intel SDM volume 3, table 7-1).
 const EXCEPTIONS: [&str; 20] = [
     "division error (#DE)",
     "debug (#DB)",

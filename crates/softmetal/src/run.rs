@@ -31,7 +31,8 @@ fn run_warm(config: &Config) -> Result<ExitCode> {
     match warm::prepare(config, "") {
         Ok(Some((saved, config))) => Ok(prepare(&config, Some(saved))?.run(&config)),
         Ok(None) => {
-            // The engine must not depend on the state of the cache.
+            // Default to the emulator, as a warm start would, so that the engine does not depend on
+            // whether a snapshot is cached.
             let mut config = config.clone();
             if config.processor.engine == EngineArg::Auto {
                 config.processor.engine = EngineArg::Dbt;
@@ -41,7 +42,8 @@ fn run_warm(config: &Config) -> Result<ExitCode> {
         // The caller raises the signal again.
         Err(_) if signals::has_arrived() => Ok(ExitCode::FAILURE),
         Err(error) => {
-            // The buffered lines name the packages, which matter if the boot has failed.
+            // Print the buffered status lines if the warm boot has failed, because they name the
+            // packages that it used.
             let program = &config.program;
             if program.warm && program.warm_into.is_none() && !error.is::<warm::TimedOut>() {
                 output::let_out();

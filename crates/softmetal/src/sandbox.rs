@@ -39,8 +39,8 @@ pub(crate) fn isolation_obstacle() -> Option<&'static str> {
     }
 }
 
-/// Checks the host for `--isolate`, and executes this program again without the variables that
-/// were not named: removing them would leave their values in memory.
+/// Checks that the host supports `--isolate`, then re-executes this program with only the allowed
+/// environment variables. Merely unsetting the others would leave their values in memory.
 pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
     if let Some(obstacle) = isolation_obstacle() {
         bail!("--isolate cannot confine the VMM, since {obstacle}: see \"softmetal doctor\"");
@@ -65,7 +65,8 @@ pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
     if env::vars_os().all(|(name, _)| is_kept(&name)) && env::var_os(CHECK_DATA_FLOW).is_some() {
         return Ok(());
     }
-    // Downloads may need the variables of a proxy. The new process repeats these messages.
+    // Download packages before clearing the environment, which may contain proxy settings. Suppress
+    // the messages, because the re-executed process prints them again.
     if config.has_generated_initramfs() {
         output::hold_back();
         payload::files(config)?;
@@ -76,7 +77,8 @@ pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
         .arg0(line.next().unwrap_or_default())
         .args(line)
         .env_clear()
-        // A value of the user replaces this one.
+        // Enable the check by default. If the user has set the variable, the next line overrides
+        // this value.
         .env(CHECK_DATA_FLOW, "1")
         .envs(env::vars_os().filter(|(name, _)| is_kept(name)))
         .exec();
@@ -108,10 +110,12 @@ fn check_output_directories(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Confines this process. Disks, shares and listening sockets must be open, and the engine must
-/// not exist yet: only later threads can signal the stubs of native execution.
+/// Enters the sandbox. Disks, shares and listening sockets must already be open. The engine must
+/// not exist yet, because only threads created afterwards can signal the stub processes of native
+/// execution.
 pub(crate) fn enter(config: &Config) -> Result<()> {
-    // A search for races has several VMs in one process, and starts `addr2line`.
+    // Race searches are not sandboxed, because they run several VMs in one process and start
+    // `addr2line`.
     if config.program.no_sandbox || config.mode() == Mode::Races || config.qemu.is_some() {
         return Ok(());
     }
@@ -141,7 +145,8 @@ fn policy(config: &Config) -> Result<Sandbox> {
         sandbox.allow_path(path, Access::Read);
     }
     if config.storage.host_tools {
-        // The server lists the directories that lead to the exported ones.
+        // Allow listing all directories, because the file server lists the ancestors of exported
+        // paths.
         sandbox.allow_path("/", Access::List);
         for path in config.exports()?.shown_trees() {
             sandbox.allow_path(path, Access::Read);
@@ -197,7 +202,8 @@ fn allow_outputs(sandbox: &mut Sandbox, config: &Config) -> Result<()> {
         sandbox
             .allow(Calls::ChangeNames)
             .allow_path(directory_of(socket), Access::Remove);
-        // A client may name any file for `screendump`, which needs a GPU.
+        // With a GPU, a monitor client may pass any path to `screendump`, so allow writing
+        // everywhere.
         if devices.gpu.is_some() && !config.program.isolate {
             sandbox.allow_path("/", Access::Write);
         }
@@ -258,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn vmm_has_only_the_rights_of_its_options() {
+    fn sandbox_grants_only_rights_that_options_need() {
         test_support::require!("landlock", isolation_obstacle().is_none());
         assert_eq!(rights("--engine dbt"), [true, true, false, false, false]);
         assert_eq!(

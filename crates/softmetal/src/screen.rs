@@ -24,8 +24,8 @@ pub(crate) struct Screenshot {
     path: PathBuf,
     /// The framebuffer in guest RAM; `None` with a GPU.
     screen: Option<(Screen, Ram)>,
-    /// The GPU's image when the command exited. Later its background processes are killed, and the
-    /// kernel's console takes over the display.
+    /// The GPU's image at the moment that the command exited. After that, background processes are
+    /// killed and the kernel console takes over the display.
     at_end: Arc<Mutex<Option<virtio_gpu::Picture>>>,
 }
 
@@ -41,7 +41,8 @@ impl Screenshot {
             return Ok(None);
         };
         let screen = of(&config.devices).map(|screen| (screen, ram.clone()));
-        // Only a direct kernel boot can announce a framebuffer.
+        // Without a GPU, the screenshot needs a framebuffer, which can be announced to the guest
+        // only in a direct kernel boot.
         for (is_so, option) in [
             (config.payload.firmware.is_some(), "--firmware"),
             (config.state.restore.is_some(), "--restore"),
@@ -98,6 +99,6 @@ fn lock(
     picture.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// 128 columns and 48 rows of text.
+/// The screen size in pixels, which fits 128 columns and 48 rows of text.
 const WIDTH: u16 = 1024;
 const HEIGHT: u16 = 768;

@@ -49,11 +49,11 @@ pub(crate) struct Session {
     pub(crate) input_mode: InputMode,
     /// The command's status, as reported by the guest.
     pub(crate) status: GuestStatus,
-    /// The unsent rest of the plan or script for a warm guest.
+    /// The part of a warm guest's start plan or script that has not been sent yet.
     pub(crate) start: Option<Vec<u8>>,
     /// The monitors, and serial input from a character device.
     pub(crate) resources: HostResources,
-    /// The embedded guest stands in for an unavailable Linux.
+    /// Whether the embedded guest is used because Linux is unavailable.
     pub(crate) is_fallback: bool,
     pub(crate) failures: Failures,
     pub(crate) debugger: Option<gdb::Server>,
@@ -142,7 +142,8 @@ impl Session {
             verdict = format!("{verdict}, but lost data: {lost}");
             code = code.max(FAILURE);
         }
-        // A count reports this loss after its results, which stay valid.
+        // When counting, this loss is reported later, after the results, which it does not
+        // invalidate.
         let names = self
             .stream_names
             .as_ref()
@@ -194,7 +195,8 @@ impl Session {
         if blames_guest {
             complain(self.console.last_lines());
         }
-        // The buffered lines name the packages and the engine, which matter if the boot has failed.
+        // Print the buffered status lines if the boot has failed, because they name the packages
+        // and the engine.
         let is_boot_failure =
             blames_guest && !self.status.has_started() && end != ExitReason::TimedOut;
         if is_boot_failure || self.save_failed {
@@ -253,7 +255,8 @@ impl Session {
             let is_live = matches!(self.input_mode, InputMode::Live);
             let keys = self.resources.monitors.keys();
             keys.inject(&mut self.board, is_live);
-            // Short slices deliver the script sooner, and make the clock more exact.
+            // Use short time slices during startup, to deliver the script sooner and to set the
+            // guest clock more precisely.
             let is_starting = self.start.is_some()
                 || config.program.start.is_some()
                     && config.program.supervisor
@@ -390,7 +393,7 @@ impl Session {
         false
     }
 
-    /// Whether Ctrl-C would be lost, since the guest has no program yet that could get it.
+    /// Whether the guest is still booting, so that no guest program could receive Ctrl-C yet.
     fn is_booting(&self, config: &Config, is_up: bool) -> bool {
         match config.program.streams {
             Some(StreamsArg::Terminal) => !self.status.has_started(),
@@ -440,7 +443,8 @@ impl Session {
     /// Runs the guest for one time slice.
     fn advance(&mut self, is_deterministic: bool, slice: Duration) -> anyhow::Result<Stop> {
         if let (true, Engine::Dbt(engine)) = (is_deterministic, &mut self.engine) {
-            // A guest that waits for its commands must get them at the same instruction each time.
+            // Run a fixed number of instructions, so that a waiting guest receives its commands at
+            // the same instruction in every run.
             if self.start.is_some() {
                 return Ok(engine
                     .run_for(&mut self.board, STEP)
@@ -489,7 +493,7 @@ fn escape_sysrq(bytes: Vec<u8>, console: ConsoleArg) -> Vec<u8> {
     bytes.into_iter().flat_map(twice).collect()
 }
 
-/// Standard input, if the guest has any use for it.
+/// Returns a reader for standard input, if the guest uses it.
 fn keyboard(config: &Config) -> Option<Keyboard> {
     if let Some(qemu) = &config.qemu {
         return qemu.keyboard().map(Keyboard::for_qemu);
@@ -510,7 +514,7 @@ fn progress() -> ProgressBar {
 const CTRL_C: u8 = 0x03;
 const CTRL_O: u8 = 0x0f;
 const SLICE: Duration = Duration::from_millis(20);
-/// Instructions between two checks whether a deterministic guest waits for input.
+/// The number of instructions between checks of whether a deterministic guest is waiting for input.
 pub(crate) const STEP: u64 = 100_000;
 
 #[cfg(test)]

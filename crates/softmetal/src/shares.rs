@@ -19,7 +19,8 @@ const SYSTEM_TREES: [&str; 9] = [
     "bin", "etc", "lib", "lib32", "lib64", "libx32", "nix", "sbin", "usr",
 ];
 
-/// Enough for a project, its repository, its build directory and one more.
+/// The minimum number of virtio-fs devices: one each for a project, its repository and its build
+/// directory, plus a spare.
 const DEVICES_MIN: usize = 4;
 
 /// The number of virtio-fs devices for shared directories. A host program's guest has spare ones,
@@ -61,7 +62,8 @@ pub(crate) fn use_virtio_fs(config: &Config, kernel: &debian::Files) -> bool {
 fn virtio_fs_obstacle(config: &Config) -> Option<&'static str> {
     let state = &config.state;
     let obstacles = [
-        // Stored digests and counts depend on the guest's drivers.
+        // Deterministic runs stay on 9p, because a different driver would change stored digests and
+        // counts.
         (
             config.processor.icount || config.mode() != Mode::Run,
             "in a deterministic run",
@@ -78,8 +80,8 @@ fn virtio_fs_obstacle(config: &Config) -> Option<&'static str> {
         .find_map(|(applies, text)| applies.then_some(text))
 }
 
-/// Whether 9p directories are mounted without a cache. If none is writable, caching is safe and
-/// stays enabled, because stored digests and counts depend on it.
+/// Whether 9p shares are mounted without a cache. If all shares are read-only, caching is safe. It
+/// then stays enabled, because disabling it would change stored digests and counts.
 pub(crate) fn use_uncached_9p(config: &Config) -> bool {
     config.storage.share_protocol != Some(ShareProtocol::P9Mmap)
         && config
@@ -116,7 +118,7 @@ pub(crate) struct Shares {
 }
 
 impl Shares {
-    /// `has_ended` is set when the command exits.
+    /// Opens the shared directories. The `has_ended` flag is set when the command exits.
     pub(crate) fn open(
         config: &Config,
         use_virtio_fs: bool,

@@ -13,13 +13,14 @@ use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SI
 use signal_hook::iterator::Signals;
 use signal_hook::low_level;
 
-/// Held while the terminal changes its mode, so that no signal ends the program while it is raw.
+/// Held while the terminal mode is changed, so that a signal cannot end the program and leave the
+/// terminal in raw mode.
 static TERMINAL_LOCK: Mutex<()> = Mutex::new(());
 /// The received signal, or 0.
 static RECEIVED: AtomicI32 = AtomicI32::new(0);
-/// The user has asked to stop again.
+/// Whether a second termination signal has arrived.
 static IS_REPEATED: AtomicBool = AtomicBool::new(false);
-/// Seconds in addition to [`CLEANUP_TIMEOUT`].
+/// Extra seconds to wait for cleanup, in addition to [`CLEANUP_TIMEOUT`].
 static EXTENSION: AtomicU64 = AtomicU64::new(0);
 /// Whether a loop polls for signals, and will shut down cleanly.
 static IS_POLLED: AtomicBool = AtomicBool::new(false);
@@ -58,7 +59,8 @@ pub(crate) fn is_repeated() -> bool {
     IS_REPEATED.load(Ordering::Relaxed)
 }
 
-/// Allows more time between a signal and [`reraise`], and one more request to stop.
+/// Extends the time allowed between a signal and [`reraise`]. A second signal is then also
+/// tolerated.
 pub(crate) fn extend_deadline(time: Duration) {
     EXTENSION.store(time.as_secs(), Ordering::Relaxed);
 }
@@ -143,7 +145,8 @@ fn ignored() -> u64 {
     mask.unwrap_or(0)
 }
 
-/// Signals this close together are one request: `timeout(1)` signals its child, then its group.
+/// Signals within this interval count as one, because `timeout(1)` signals its child and then the
+/// whole process group.
 const DUPLICATE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time for closing files.
+/// How long the program may take to close its files after a signal.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(8);

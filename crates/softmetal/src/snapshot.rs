@@ -158,7 +158,8 @@ pub(crate) fn restore(
         return Ok(());
     }
     if is_warm {
-        // The guest gets its seed and the time with its command.
+        // Only set the RTC here. A warm guest receives its RNG seed and the time along with its
+        // command.
         board.set_time_of_day(clock::rtc_time());
     } else {
         warn_of_images(saved, &config.storage);
@@ -191,7 +192,8 @@ fn reseed_and_advance_clock(
 }
 
 /// Runs the guest briefly, until it is idle and its clock has caught up. The kernel reseeds in the
-/// background, which should finish before any input. A stop is reported again by the next run.
+/// background, which should finish before any input. If the guest stops meanwhile, the next run
+/// reports that.
 pub(crate) fn settle(engine: &mut Engine, board: &mut Board) {
     let Engine::Dbt(engine) = engine else {
         return;
@@ -200,7 +202,8 @@ pub(crate) fn settle(engine: &mut Engine, board: &mut Board) {
     for _ in 0..SETTLE_SLICES_MAX {
         let before = engine.ticks();
         engine.run(board, SLICE);
-        // The clock catches up while the guest is halted.
+        // Count the guest as idle only if it ran few instructions and its clock has caught up with
+        // the host's.
         let is_idle =
             engine.ticks() - before < IDLE_INSTRUCTIONS && engine.late(board) < CLOCK_LAG_MAX;
         idle_slices = if is_idle { idle_slices + 1 } else { 0 };
@@ -210,7 +213,8 @@ pub(crate) fn settle(engine: &mut Engine, board: &mut Board) {
     }
 }
 
-/// Warns about large disk images, of which only samples are compared to detect a change.
+/// Warns about large disk images. Only samples of them are compared on restore, so a change may go
+/// unnoticed.
 fn warn_of_images(saved: &StoredMachine<File>, storage: &StorageArgs) {
     let Some(saved_at) = saved.saved_at() else {
         return;
@@ -231,7 +235,7 @@ fn warn_of_images(saved: &StoredMachine<File>, storage: &StorageArgs) {
 
 const VERSION: u16 = 1;
 const SLICE: Duration = Duration::from_millis(4);
-/// The most time slices to wait for a restored guest to become idle.
+/// The maximum number of time slices to wait for a restored guest to become idle.
 const SETTLE_SLICES_MAX: u32 = 125;
 /// An upper bound for the instructions per time slice of an idle guest.
 const IDLE_INSTRUCTIONS: u64 = 80_000;

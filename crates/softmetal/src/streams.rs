@@ -82,7 +82,8 @@ pub(crate) fn guest_status(config: &Config, console: &Console) -> GuestStatus {
     let status = GuestStatus::default();
     status.state().console = Some(console.clone());
     status.state().code = config.program.reported_code;
-    // The guest may have requested input before the snapshot. If not, the input waits for it.
+    // Assume that a restored guest has already requested input. If it has not, the input stays
+    // queued until it does.
     status.state().wants_input = config.state.restore.is_some();
     // Unless the snapshot is a warm one, its command has already started.
     status.state().has_started = config.state.restore.is_some() && config.program.start.is_none();
@@ -104,7 +105,7 @@ pub(crate) fn attach(
         }
     };
     if config.program.streams == Some(StreamsArg::Terminal) {
-        // The streams use the console.
+        // No extra ports are needed, because the command's streams use the console.
     } else if config.devices.console == ConsoleArg::Virtio {
         for line in [Channel::Output, Channel::Errors] {
             let terminal = terminal(config, to(line));
@@ -152,7 +153,8 @@ impl GuestStatus {
         self.state().code
     }
 
-    /// A flag that is set as soon as the commands have ended, within the time slice.
+    /// Returns a flag that is set as soon as the commands exit, without waiting for the end of the
+    /// time slice.
     pub(crate) fn end_flag(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.state().has_ended)
     }
@@ -167,14 +169,14 @@ impl GuestStatus {
         self.state().refused_allocation
     }
 
-    /// Describes the loss if the guest has given up on a TCP peer.
+    /// Returns an error message if the guest has given up on delivering data to a TCP peer.
     pub(crate) fn lost(&self) -> Option<String> {
         let text = "a TCP peer did not accept its last data: make the command wait for the peer";
         self.state().has_unsent_data.then(|| text.to_owned())
     }
 
-    /// The first few entries of the home directory under which the command's changes were
-    /// discarded.
+    /// Returns the first few entries of the home directory in which the command made changes that
+    /// were discarded.
     pub(crate) fn discarded(&self) -> Vec<String> {
         self.state().discarded.clone()
     }
@@ -206,7 +208,7 @@ impl Write for GuestStatus {
         let mut state = self.state();
         for &byte in bytes {
             if byte != b'\n' {
-                // Any guest process can write to this port, so the line is bounded.
+                // Limit the line length, because any guest process can write to this port.
                 if state.line.len() < LINE_MAX {
                     state.line.push(byte.into());
                 }
@@ -222,7 +224,8 @@ impl Write for GuestStatus {
                     .sort_unstable_by_key(|name| (name.starts_with('.'), name.clone()));
                 state.discarded.truncate(DISCARDED_MAX);
             } else if let Some((_, code)) = line.split_once(Streams::EXIT) {
-                // The guest's tty may echo host input in the middle of a line.
+                // Parse only the leading digits, because the guest's tty may echo host input in the
+                // middle of a line.
                 let digits = code.bytes().take_while(u8::is_ascii_digit).count();
                 state.code = code[..digits].parse().ok();
                 state.has_ended.store(true, Ordering::Relaxed);

@@ -1,5 +1,5 @@
-//! Runs a VM in another process of this program. A sandbox cannot be left, so a command that needs
-//! several VMs gives each its own process.
+//! Runs a VM in another process of this program. A process cannot leave its sandbox, so a command
+//! that needs several VMs gives each its own process.
 
 use std::ffi::OsString;
 use std::path::Path;

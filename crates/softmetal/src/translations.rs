@@ -1,4 +1,4 @@
-//! The store of translated code that all emulated vCPUs of this process share.
+//! The translation store, which all emulated vCPUs of this process share.
 
 use std::sync::OnceLock;
 
@@ -7,7 +7,7 @@ use machine::x86_dbt::jit::TranslationStore;
 use crate::config::Config;
 use crate::{engines, private_cache};
 
-/// Global, like the sandbox. It cannot be opened once the process is confined.
+/// The process-wide translation store. It must be opened before the process enters its sandbox.
 static STORE: OnceLock<Option<TranslationStore>> = OnceLock::new();
 
 /// Opens the store, if the run can use one. Call it before the process is confined.

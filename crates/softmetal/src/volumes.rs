@@ -40,7 +40,7 @@ pub(crate) fn of(disks: &[DiskConfig]) -> Result<Vec<Volume>> {
             Bus::Cdrom => "/dev/sr0".to_owned(),
         };
         let kind = fs::metadata(&disk.file).map(|found| found.file_type());
-        // A pipe can be read only once, so leave it to the VM.
+        // Do not probe a pipe. It can be read only once, and the VM needs its contents.
         if kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device()) {
             volumes.push(Volume::unknown(device));
             continue;
@@ -60,7 +60,8 @@ fn volumes_of(device: &str, disk: &DiskImage) -> Vec<Volume> {
         file_system: FileSystem::of(&read_superblocks(disk, 0)),
         ..Volume::unknown(device.to_owned())
     };
-    // A FAT boot sector also looks like an MBR.
+    // Check for a file system before looking for partitions, because a FAT boot sector also looks
+    // like an MBR.
     if whole.file_system.is_some() {
         return vec![whole];
     }
@@ -134,7 +135,8 @@ pub(crate) fn drivers(volumes: &[Volume], files: &Files) -> Vec<&'static str> {
     if names.contains(&"vfat") {
         names.extend(["nls_cp437", "nls_ascii", "nls_iso8859-1", "nls_utf8"]);
     }
-    // File systems request CRC32C by algorithm name, so it is not a module dependency.
+    // Load the CRC32C drivers explicitly. File systems request them by algorithm name, so they are
+    // not module dependencies.
     names.extend(["crc32c_generic", "crc32c", "crc32c-cryptoapi"]);
     names
 }
@@ -183,7 +185,7 @@ fn letters(count: u32) -> String {
     }
 }
 
-/// Sectors to probe. The btrfs label has the highest offset.
+/// The number of sectors to probe. It must cover the btrfs label, which has the highest offset.
 const PROBE_SECTORS: u64 = 136;
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use crate::private_cache::PrivateCache;
 use crate::{engines, payload, shares, signals, snapshot};
 pub(crate) use create::TimedOut;
 
-/// The options with which a restored guest behaves like one that has just booted. Any other option,
-/// including one added later, makes a run boot cold unless it has `--warm`.
+/// The options that allow a warm start by default, because a restored guest then behaves like a
+/// freshly booted one. Any option that is not listed causes a cold boot, unless `--warm` is given.
 const EQUIVALENT_OPTIONS: &str = "--append --counters --cpu --cpus --direct --engine --env \
     --forward --grace --guest --host-tools --isolate --kernel --memory --net --net-outside \
     --no-sandbox --no-translation-cache --perf-map --rdrand --setup --share --threads --timeout \
@@ -34,8 +34,8 @@ pub(crate) fn is_wanted(config: &Config) -> bool {
     config.program.warm || config.program.warm_into.is_some() || is_default(config)
 }
 
-/// Whether a warm start is the default. It is not if boot messages are shown, or on KVM, whose
-/// guest has the host's CPU model.
+/// Whether to use a warm start by default. Runs that show boot messages boot cold, as do runs on
+/// KVM, where the guest has the host's CPU model.
 fn is_default(config: &Config) -> bool {
     let is_equivalent = |given: &String| EQUIVALENT_OPTIONS.split(' ').any(|name| name == given);
     config.program.quiet
@@ -58,8 +58,8 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
     let is_deterministic = config.profile() == Profile::Deterministic;
     let is_requested = config.program.warm || is_deterministic;
     let files = match payload::files(&waiting) {
-        // Kernels older than virtio-fs may be unable to reseed. On an error, the cold boot reports
-        // the cause.
+        // Boot cold if the kernel predates virtio-fs, because it may be unable to reseed its RNG.
+        // Also boot cold after an error, which that boot will report.
         Ok(files) if !is_requested && !shares::use_virtio_fs(config, &files) => return Ok(None),
         Err(_) if !is_requested => return Ok(None),
         files => files?,

@@ -1,4 +1,5 @@
-//! Sandboxes that lack some of Linux's system calls or rights. Skipped where they cannot be made.
+//! Tests in containers that lack some Linux system calls or privileges. Skipped if the container
+//! cannot be created.
 
 use std::fs;
 use std::process::Command;
@@ -20,7 +21,7 @@ fn long_make_gives_the_same_result_in_gvisor() {
     require!(program "apt-get");
     require!(program "runsc");
     require!(program "make");
-    // Releases before 2023 have only `ptrace`.
+    // gVisor releases before 2023 support only the `ptrace` platform.
     let mut platforms = ["--platform=systrap", "--platform=ptrace"].into_iter();
     let gvisor = |platform| ["runsc", "--rootless", "--network=none", platform, "do"];
     let has_make = |platform: &_| works(&[&gvisor(*platform)[..], &["make", "-v"]].concat());
@@ -46,7 +47,7 @@ fn long_make_gives_the_same_result_in_gvisor() {
 
 #[test]
 #[ignore = "long test"]
-fn long_an_unprivileged_container_works_and_its_memory_limit_is_reported() {
+fn long_unprivileged_container_runs_guest_and_reports_memory_limit() {
     require!(program "apt-get");
     require!(program "unshare");
     require!(program "setpriv");
@@ -58,10 +59,12 @@ fn long_an_unprivileged_container_works_and_its_memory_limit_is_reported() {
         "true",
     ];
     require!("root", works(&probe));
-    // The packages must already be cached, since only the cache stays writable.
+    // Run once outside the container to populate the package cache, because only the cache is
+    // writable inside it.
     assert!(works(&[BOOT, "--", "true"]));
     let cache = linux_guests::cache::directory().unwrap();
-    // The limit is a file of this mount namespace, and is not enforced.
+    // Fake a cgroup memory limit with a file in this mount namespace. The kernel does not enforce
+    // it.
     let container = r#"
         mount --bind "$0" "$0"
         mount -o remount,bind,ro /

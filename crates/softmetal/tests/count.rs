@@ -76,7 +76,7 @@ fn counts_are_deterministic_and_show_regressions() {
     }
     let first = count(dir, &["--results=a.json", "--", "./program", "1"]);
     assert_eq!(first.code, Some(0), "{first:?}");
-    // The file was new, and the environment is fixed.
+    // The program's output shows that it could create its file and did not inherit our environment.
     assert!(first.out.ends_with(" 0 (null)\n"), "{first:?}");
     assert!(first.out.contains(" . .. a b c d "), "{first:?}");
     assert!(first.errors.contains("kernel: vmlinuz"), "{first:?}");
@@ -89,7 +89,7 @@ fn counts_are_deterministic_and_show_regressions() {
     assert_eq!(counts[1]["allocations"], json!({ "malloc": 1 }));
     assert!(counts[1]["kernel"].as_u64() > Some(50));
 
-    // A file with another inode and other times, as after a new build.
+    // Replace the program with a copy that has a new inode and new timestamps, as a rebuild would.
     fs::copy(dir.join("program"), dir.join("copy")).unwrap();
     fs::rename(dir.join("copy"), dir.join("program")).unwrap();
     let again = count(dir, &["--results=b.json", "--", "./program", "1"]);
@@ -112,8 +112,8 @@ fn counts_are_deterministic_and_show_regressions() {
     assert!(!dir.join("c.json").exists());
 }
 
-/// Prints and reads the clock as criterion does with `--list`, `--test` and `--profile-time`.
-/// The benchmarks print lines like criterion's.
+/// A program that imitates criterion's output and clock reads for `--list`, `--test` and
+/// `--profile-time`. Its benchmarks also print lines that look like criterion's.
 const BENCH: &str = r#"
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -238,7 +238,8 @@ fn long_counts_whole_program_without_markers() {
     assert!(counts["page_faults"].as_u64() > Some(10));
     assert!(!ended.errors.contains("warning"), "{ended:?}");
 
-    // Another program shares no section with that baseline. It also gets no input.
+    // Count a different program, which has no section in common with the baseline. Its standard
+    // input is not forwarded.
     let mut other = boot(&[
         "--count",
         "--cpus=2",
@@ -288,7 +289,7 @@ fn invalid_input_fails_before_boot() {
 
 #[test]
 #[ignore = "system test"]
-fn overwritten_output_fails_but_is_counted() {
+fn overwritten_output_fails_run_but_keeps_counts() {
     require!(program "apt-get");
     for (script, error) in [
         ("echo one; echo two > /dev/fd/1", "may have overwritten"),

@@ -89,7 +89,7 @@ fn each_vm_has_distinct_rng_seed() {
 #[test]
 #[ignore = "system test"]
 fn icount_run_is_deterministic() {
-    // With delayed and immediate translation, and with several vCPUs.
+    // Cover delayed and immediate translation, with one vCPU and with several.
     for processors in ["1", "2"] {
         let run = |translate: &str| {
             let arguments = [
@@ -170,7 +170,8 @@ fn smp_works_without_acpi() {
 #[test]
 #[ignore = "system test"]
 fn intel_timer_matches_crystal_frequency() {
-    // On Intel, Linux takes the rate from CPUID. A faster timer would always fire early.
+    // On Intel CPUs, Linux reads the timer frequency from CPUID. A timer that ran faster than that
+    // would always fire early.
     let arguments = [
         "--icount",
         "--cpu",
@@ -195,7 +196,7 @@ fn intel_timer_matches_crystal_frequency() {
 #[ignore = "long test"]
 fn long_a_guest_with_svm_runs_kvm() {
     require!(program "apt-get");
-    // The guest has no network to download packages.
+    // Download the packages on the host first, because the guest has no network.
     debian::obtain_preferred("6.12", Flavour::Cloud, None).unwrap();
     let program = Path::new(BOOT);
     // The package cache of the inner `boot`.
@@ -220,7 +221,7 @@ fn exit_clustering_requires_kvm() {
 }
 
 #[test]
-fn unsupported_svm_is_rejected() {
+fn svm_is_rejected_with_incompatible_engine_or_cpu() {
     for (option, value) in [("--engine", "kvm"), ("--cpu", "max-intel")] {
         let ended = run(&["--guest", "embedded", "--svm", option, value]);
         assert_eq!(ended.code, Some(2), "{}", ended.errors);

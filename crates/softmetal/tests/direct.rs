@@ -181,7 +181,8 @@ fn host_programs_run_natively_by_default() {
     assert!(!has_run(&[]), "they are the guest's own");
 }
 
-/// The vCPU is number 0, so pinning to another host CPU reveals which number programs see.
+/// Pins the command to the last host CPU. The vCPU is number 0, so this reveals whether programs
+/// see the host's CPU number or the guest's.
 fn pin_to_last_cpu(command: &Command) -> Command {
     let allowed = std::fs::read_to_string("/proc/self/status").unwrap();
     let allowed = allowed

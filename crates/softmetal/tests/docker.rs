@@ -1,4 +1,4 @@
-//! `boot docker`. Images are made from Debian's busybox, so no registry is asked.
+//! Tests of `boot docker`. The images are built from Debian's busybox, so no registry is contacted.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use crate::common::{BOOT, RunOutput};
 
-/// The subcommand in a directory, with a store that belongs to the test.
+/// Builds a `docker` subcommand that runs in the given directory and uses the test's own store.
 fn docker(store: &Path, dir: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(BOOT);
     command.args(["docker", "--store"]).arg(store);
@@ -188,7 +188,8 @@ mod with_a_daemon {
         let addresses: Vec<_> = lines.map(|line| line.split_once(' ').unwrap()).collect();
         assert_eq!(addresses.len(), if has_ipv6 { 6 } else { 4 }, "{ports}");
         for (address, name) in &addresses {
-            // As with any Docker, connections are closed until the program listens.
+            // Retry, because connections are closed until the container's program listens, as with
+            // any Docker daemon.
             let mut answer = String::new();
             while answer.is_empty() {
                 let _ = TcpStream::connect(address)

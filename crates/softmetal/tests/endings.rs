@@ -1,4 +1,5 @@
-//! Every way in which a run ends: none is a false success, and the command cleans up if it can.
+//! Tests each way in which a run can end. A failure must never be reported as success, and the
+//! command must get a chance to clean up where possible.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -24,7 +25,7 @@ enum Output {
 
 const OUTPUTS: [Output; 3] = [Output::Terminal, Output::Pipe, Output::File];
 const PATIENT: &str = "--warm --timeout=300 --grace=300";
-/// The outer shell dies at once, and leaves the cleanup to its child.
+/// A script whose outer shell exits immediately on a signal, while its child does the cleanup.
 const CLEANS_UP: &str =
     "sh -c 'trap \"sleep 0.2; echo cleaned; exit 0\" HUP INT QUIT TERM USR1 USR2 ALRM
     : > started; while :; do sleep 0.1; done'; true";
@@ -66,7 +67,8 @@ impl<'a> Running<'a> {
                 user.try_clone().unwrap(),
                 thread::spawn(move || {
                     let mut text = String::new();
-                    // A terminal ends with EIO.
+                    // Ignore the error, because reading a terminal fails with EIO once the other
+                    // side is closed.
                     let _ = user.read_to_string(&mut text);
                     text
                 }),
@@ -99,7 +101,7 @@ impl<'a> Running<'a> {
     }
 }
 
-/// Pairs each case with one kind of output, or with all.
+/// Pairs each case with one kind of output, or with every kind if `with_all` is set.
 fn cases<T: Copy>(cases: &[T], with_all: bool) -> Vec<(T, Output)> {
     let shifts = 0..if with_all { OUTPUTS.len() } else { 1 };
     shifts
@@ -198,7 +200,8 @@ fn files_are_left_consistent(account: &Account) {
     require!(program "python3");
     let rule = "out:\n\techo half > out; : > started; sleep 1000\n";
     fs::write(account.path("Makefile"), rule).unwrap();
-    // `timeout` leaves the process group.
+    // The first case checks that the signal also reaches `timeout`, which moves to its own process
+    // group.
     for (options, script) in [
         (PATIENT, "exec timeout 1000 make"),
         (&format!("{PATIENT} -k 6.1"), "make"),

@@ -24,7 +24,7 @@ fn type_into(mut command: Command, text: &str) -> RunOutput {
     child.wait_with_output().unwrap().into()
 }
 
-/// The numbers that the guest's counter had reached, each on a line of its own after `count`.
+/// Parses the guest's counter values from output lines of the form `count N`.
 fn counts(out: &str) -> Vec<u32> {
     let lines = out.lines().filter_map(|line| line.strip_prefix("count "));
     lines
@@ -32,7 +32,7 @@ fn counts(out: &str) -> Vec<u32> {
         .collect()
 }
 
-/// Checks on each engine: a shell variable, a background counter, and the network.
+/// Shell commands that check a shell variable, a background counter and the network on each engine.
 const CHECKS: &str = "echo word: $word; echo count $(cat /count); ping -c 1 10.0.2.2; sleep 1; echo count $(cat /count)";
 
 /// The second run uses the KVM of an outer guest with SVM, so the test needs no hardware support.
@@ -54,7 +54,8 @@ fn long_a_running_guest_switches_to_kvm_and_back() {
     let saved = typed(&[&options[..], &["--expect", "begun-42"]].concat(), &begin);
     assert_eq!(saved.code, Some(0), "{}", saved.errors);
 
-    // The host's /tmp is not in the guest, and this program may lie there.
+    // Copy the program into the shared directory, because it may be under /tmp, which the guest
+    // cannot see.
     std::fs::copy(BOOT, file("boot")).unwrap();
     let go_on = format!(
         "printf '{CHECKS}; echo again-$((40+3))\\n' | ./boot --engine kvm --timeout 90 \

@@ -14,7 +14,8 @@ use test_support::require;
 
 use crate::common::{BOOT, RunOutput, TempFile, boot, kernel, print};
 
-/// Runs `command`, and types each answer after its prompt. Returns the output up to the last one.
+/// Runs `command`, and types each answer when its prompt appears. Returns the output up to the last
+/// prompt.
 fn converse(command: &mut Command, dialogue: &[(&str, &str)]) -> String {
     let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut vm = command.spawn().unwrap();
@@ -108,7 +109,8 @@ fn linux_gets_an_address_in_qemu_mode() {
     }
 }
 
-/// The driver has no SLU, one descriptor, a short frame without padding, and 16-bit stores.
+/// The test driver does not set SLU, uses a single descriptor, sends a short frame without padding,
+/// and writes registers with 16-bit stores.
 #[test]
 fn only_qemu_mode_accepts_a_driver_that_violates_the_datasheet() {
     let (ring, bar) = (0x50_0000_u32, |register| {

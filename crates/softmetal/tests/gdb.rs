@@ -132,7 +132,7 @@ fn vcpus_are_writable_gdb_threads() {
         return;
     };
     assert!(text.contains("Thread 1.2"), "{text}");
-    // Reverse execution stops at a modification, and the AP has not been started.
+    // Reverse execution cannot go back past a change made by gdb. The AP has not been started.
     let expected = [
         "changed 77 4711",
         "No more reverse-execution history.",
@@ -156,7 +156,7 @@ fn gdb_can_reconnect() {
     };
     let first = waiting.debug("\nbreak *0x10000c\nstepi 3\nmonitor where\ndetach\n");
     assert_lines(&first, &["at instruction 3"]);
-    // Its breakpoint is gone, and the guest runs.
+    // After the first client detaches, its breakpoint is removed and the guest keeps running.
     let second = waiting.debug("\nmonitor where\ndisconnect\n");
     let at = |text: &str| {
         let mut lines = text.lines();

@@ -6,11 +6,12 @@ use test_support::{require, skip};
 
 use crate::common::{TempFile, run};
 
-/// Names, attributes, links and contents, as the host's own programs print them.
+/// A script that prints file names, attributes, links and contents, using the host's own programs.
 const LOOK: &str = "export LC_ALL=C
 find /usr/bin /usr/sbin -printf '%p %y %m %U %G %s %T@ %l\\n' | sort | cksum
 cat /bin/sh /bin/ls | cksum";
-/// Prints the file system, then the number of interrupts for 200 opens and 200 missing names.
+/// A script that prints the root file system's type, then the number of virtio interrupts caused by
+/// 200 opens and 200 lookups of a missing file.
 const COUNT: &str = "awk '$2 == \"/\" { kind = $3 } END { print kind }' /proc/mounts
 interrupts() { awk '/virtio/ { sum += $2 } END { print sum }' /proc/interrupts; }
 cd /; PATH=/usr/bin:/bin; all=$(seq 200); interrupts > /dev/null; before=$(interrupts)
@@ -27,7 +28,7 @@ fn virtio_fs_matches_9p_and_caches_lookups() {
     let share = ["--share", given.dir().to_str().unwrap(), "--host-tools"];
     for (option, kind, requests) in [
         ("--share-protocol=9p", "9p", 400..u32::MAX),
-        // OPEN, which checks that the file is unchanged, and RELEASE.
+        // Each open costs two requests: OPEN, which checks that the file is unchanged, and RELEASE.
         ("--direct", "virtiofs", 0..500),
     ] {
         let ended = run(&[&share[..], &[option, "--run", "sh script"]].concat());

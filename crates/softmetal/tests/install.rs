@@ -74,7 +74,7 @@ fn install_script_downloads_and_installs_the_archive() {
 
 #[test]
 #[ignore = "system test"]
-fn the_archive_is_installed_replaced_and_removed() {
+fn install_script_installs_upgrades_and_uninstalls() {
     require!(program "xz");
     let dir = tempfile::tempdir().unwrap();
     let here = dir.path();

@@ -1,5 +1,5 @@
-//! What a guest and its VMM can reach, with and without `--isolate`. The file, the variable and the
-//! server are the test's own.
+//! Tests which host resources a guest and its VMM can access, with and without `--isolate`. The
+//! test creates the file, environment variable and server that are probed.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -119,7 +119,7 @@ fn isolated_guest_serves_a_forwarded_port() {
 }
 
 #[test]
-fn only_isolation_is_refused_on_a_host_that_cannot_confine() {
+fn host_without_sandbox_support_rejects_only_isolate() {
     for call in [libc::SYS_landlock_create_ruleset, libc::SYS_seccomp] {
         let as_old_host = move || {
             let mut filter = Filter::new(libc::SECCOMP_RET_ALLOW);
@@ -157,7 +157,7 @@ fn read_only_share_in_a_writable_one_is_refused() {
 
 #[test]
 #[ignore = "system test"]
-fn count_and_its_first_boot_are_confined() {
+fn count_sandboxes_both_snapshot_boot_and_run() {
     require!(program "apt-get");
     let read = |pid: &str, name: &str| fs::read_to_string(format!("/proc/{pid}/{name}"));
     let filters = |pid: &str| {
@@ -165,7 +165,7 @@ fn count_and_its_first_boot_are_confined() {
         let mut lines = status.lines();
         lines.find_map(|line| line.strip_prefix("Seccomp_filters:\t")?.parse::<u32>().ok())
     };
-    // A new kernel argument needs a new snapshot.
+    // Add a unique kernel argument to force the creation of a new snapshot.
     let append = format!("--append=test.id={}", std::process::id());
     let mut count = boot(&["--count", &append, "--", "true"]).spawn().unwrap();
     let mut confined = std::collections::BTreeSet::new();

@@ -145,12 +145,12 @@ fn polled_pit_matches_virtual_time() {
     let out = printed(&image, &["--icount"]);
     let rest = out.strip_prefix("Kicount: ").expect(&out);
     let instructions: u64 = rest.split(' ').next().unwrap().parse().unwrap();
-    // Each poll takes 3 us and 11 instructions.
+    // Each poll takes 3 microseconds of virtual time and executes 11 instructions.
     assert!((250_000..400_000).contains(&instructions), "{instructions}");
 }
 
 #[test]
-fn error_names_non_kernel_format() {
+fn unsupported_kernel_error_names_the_file_format() {
     let multiboot_2 = [0xe852_50d6, 0, 24, 0x17ad_af12, 0, 8];
     let start = code(say("never"));
     assert!(refusal("mb2", &elf(true, &multiboot_2, &start, 0)).contains("Multiboot 2"));
@@ -167,7 +167,7 @@ fn error_names_non_kernel_format() {
 }
 
 #[test]
-fn error_names_disk_and_firmware_format() {
+fn unsupported_disk_or_firmware_error_names_the_file_format() {
     let mut uefi = vec![0; 1 << 16];
     uefi[0x28..0x2c].copy_from_slice(b"_FVH");
     uefi[(1 << 16) - 16] = 0xe9;

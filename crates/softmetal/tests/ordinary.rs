@@ -65,7 +65,7 @@ impl Project {
             command.args(["--reuid=65534", "--regid=65534", "--groups=44,54321"]);
             let is_private = |path: &Path| path.metadata().unwrap().mode() & 1 == 0;
             if work.ancestors().skip(2).any(is_private) {
-                // The build is in root's home.
+                // Let the test user read root's home directory, which contains the build.
                 command.args([
                     "--inh-caps=+dac_read_search",
                     "--ambient-caps=+dac_read_search",
@@ -82,7 +82,8 @@ impl Project {
         (ended, take_files(&work))
     }
 
-    /// Compares `ANYWHERE` on the host and in a guest, which then runs `extra` too.
+    /// Runs the `ANYWHERE` script on the host and in a guest, and compares the results. The guest
+    /// also runs `extra`, which must print `extra_output`.
     fn compare(&self, options: &[&str], extra: &str, extra_output: &str) {
         let (host, host_files) = self.run(&[], ANYWHERE);
         let boot = [BOOT, "--engine=dbt", "--timeout=200"];
@@ -129,31 +130,31 @@ fn gives_the_hosts_results(as_root: bool, kernel: &str) {
 
 #[test]
 #[ignore = "system test"]
-fn root_on_6_1() {
+fn root_gets_host_results_on_linux_6_1() {
     gives_the_hosts_results(true, "6.1");
 }
 
 #[test]
 #[ignore = "system test"]
-fn root_on_6_12() {
+fn root_gets_host_results_on_linux_6_12() {
     gives_the_hosts_results(true, "6.12");
 }
 
 #[test]
 #[ignore = "system test"]
-fn user_on_6_1() {
+fn unprivileged_user_gets_host_results_on_linux_6_1() {
     gives_the_hosts_results(false, "6.1");
 }
 
 #[test]
 #[ignore = "system test"]
-fn user_on_6_12() {
+fn unprivileged_user_gets_host_results_on_linux_6_12() {
     gives_the_hosts_results(false, "6.12");
 }
 
 #[test]
 #[ignore = "system test"]
-fn user_over_9p() {
+fn unprivileged_user_gets_host_results_over_9p() {
     for kernel in ["6.1", "6.12"] {
         if let Some(project) = Project::new(false, kernel) {
             let options = ["-k", kernel, "--share-protocol=9p-mmap"];
@@ -211,7 +212,7 @@ fn multi_size_huge_pages_are_enabled_from_6_12() {
 
 #[test]
 #[ignore = "system test"]
-fn killed_child_produces_hint() {
+fn oom_kill_and_sigill_in_child_print_hints() {
     let given = TempFile::new("probe.c", PROBE);
     require!(program "apt-get");
     if compile(&given, &[]).is_none() {

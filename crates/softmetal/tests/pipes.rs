@@ -103,7 +103,8 @@ fn script_continues_after_pipe_closes() {
     assert_eq!(after.unwrap(), "after\n");
 }
 
-/// Each line raises an interrupt for which the driver finds no work.
+/// Each output line raises an interrupt that the driver treats as spurious. Linux must not disable
+/// the IRQ because of that.
 #[test]
 #[ignore = "system test"]
 fn large_output_keeps_irq_enabled() {

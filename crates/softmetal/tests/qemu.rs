@@ -102,7 +102,7 @@ fn exit_codes_match_qemu() {
     assert!(ended.errors.contains("No space left"), "{ended:?}");
 }
 
-/// xv6 and others stop when the cursor is not on the screen.
+/// xv6 and other kernels stop if the cursor position is off the screen.
 #[test]
 fn vga_cursor_registers_work() {
     let image = kernel(|a| {
@@ -325,7 +325,8 @@ fn guestfwd_works_on_restricted_network() {
     );
 }
 
-/// The command line of sandboxes: a microvm in a seccomp filter, whose network is a socket.
+/// Uses the command line that sandboxing tools use: a microvm under a seccomp filter, with a socket
+/// as its network backend.
 #[test]
 #[ignore = "system test"]
 fn stream_netdev_works_in_sandbox() {

@@ -23,8 +23,8 @@ fn races(dir: &tempfile::TempDir, arguments: &[&str]) -> RunOutput {
 fn lost_update_is_found_and_replayed() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
-    // Both increment without a lock; the second starts when the first should be done. The program's
-    // output passes through a kernel module.
+    // Two subshells increment a counter without a lock. The second starts when the first has
+    // usually finished. The program's output also exercises a kernel module.
     let add = "read n < count; echo $((n + 1)) > count";
     let script = format!(
         "#!/bin/sh\necho 0 > count\n({add}) &\n(:); ({add})\nwait\necho added > /dev/stdout\n[ -p /dev/stdout ] || exit 8\nread n < count\n[ $n = 2 ] || exit 9\n"
@@ -69,7 +69,7 @@ fn lost_update_is_found_and_replayed() {
 }
 
 #[test]
-fn invalid_search_reports_reason() {
+fn invalid_race_search_options_are_rejected_with_reason() {
     let dir = tempfile::tempdir().unwrap();
     let none = races(&dir, &["--races"]);
     assert_eq!(none.code, Some(2));
@@ -104,7 +104,7 @@ fn invalid_search_reports_reason() {
 
 #[test]
 #[ignore = "long test"]
-fn long_a_check_passes_only_if_each_position_is_reached() {
+fn long_race_check_passes_only_if_all_code_locations_are_reached() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
     let check = |function: &str| {
@@ -126,7 +126,7 @@ fn long_a_check_passes_only_if_each_position_is_reached() {
 
 #[test]
 #[ignore = "long test"]
-fn long_each_program_in_a_directory_is_tried() {
+fn long_race_search_runs_every_program_in_directory() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("crash");

@@ -26,7 +26,7 @@ fn letters(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn only_deterministic_runs_repeat() {
+fn rdrand_values_repeat_only_in_deterministic_runs() {
     let guest = guest();
     for (options, repeats) in [
         (&[][..], false),

@@ -7,7 +7,8 @@ use test_support::require;
 use crate::common::account::{Account, for_each_account};
 use crate::common::run;
 
-/// A member's test writes to the target directory and to the workspace, and uses the host's AVX2.
+/// A cargo workspace whose member's test writes to the target directory and to the workspace, and
+/// uses AVX2.
 const CARGO: &str = r#"
 mkdir -p rust/member/tests; cd rust
 printf '[workspace]\nmembers = ["member"]\nresolver = "2"\n' > Cargo.toml
@@ -112,7 +113,8 @@ fn long_each_listed_kernel_runs_host_programs() {
     let Some(account) = Account::new(false, "6.1") else {
         return;
     };
-    // This link leads to root's indexes, where the user could not add those of other kernels.
+    // Remove the link to root's module indexes. The test user could not add indexes for other
+    // kernels there.
     account.succeed("rm -f ~/.cache/softmetal/guests/modules");
     let list = account.succeed("${RUN%% run *} kernels").out;
     assert!(list.contains("latest"), "{list}");

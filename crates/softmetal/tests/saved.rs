@@ -11,7 +11,8 @@ use test_support::require;
 
 /// Snapshots per run. `SAVED_POINTS` overrides it for longer tests.
 const POINTS: u64 = 3;
-/// Instructions that both VMs run before they are compared.
+/// The number of instructions that the original and the restored VM each run before they are
+/// compared.
 const TOGETHER: u64 = 10_000_000;
 
 /// Debian's kernel with an initramfs that runs a script or a shell, if the packages are available.

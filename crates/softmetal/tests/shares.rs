@@ -14,7 +14,8 @@ use test_support::require;
 use crate::common::account::{Account, for_each_account};
 use crate::common::{BOOT, RunOutput, TempFile, boot, compile};
 
-/// A directory with the probe, and a command that runs it in a guest after the shell's `limits`.
+/// Compiles the probe program. Returns its directory, and a command that applies the shell commands
+/// `limits` and then runs the probe in a guest.
 fn probe(kernel: &str, limits: &str) -> Option<(TempFile, Command)> {
     require!(program "apt-get");
     let files = debian::obtain_version(kernel, Flavour::Full, None);
@@ -72,13 +73,13 @@ fn host_and_guest_agree(kernel: &str) {
 
 #[test]
 #[ignore = "system test"]
-fn host_and_guest_agree_on_6_1() {
+fn shared_files_are_coherent_with_host_on_linux_6_1() {
     host_and_guest_agree("6.1");
 }
 
 #[test]
 #[ignore = "system test"]
-fn host_and_guest_agree_on_6_12() {
+fn shared_files_are_coherent_with_host_on_linux_6_12() {
     host_and_guest_agree("6.12");
 }
 
@@ -96,7 +97,8 @@ fn failed_write_back_fails_the_run() {
     assert!(ended.errors.contains("lost data: a file in"), "{ended:?}");
 }
 
-/// `git pack-refs` creates a file that the guest has just found missing, and removes the loose ref.
+/// `git pack-refs` creates a file that the guest has just looked up and cached as missing, and then
+/// removes the loose ref.
 #[test]
 #[ignore = "system test"]
 fn branch_keeps_its_history_when_the_host_packs_refs() {
@@ -127,7 +129,7 @@ fn branch_keeps_its_history_when_the_host_packs_refs() {
     assert_eq!(on_host("git rev-list --count HEAD"), "3\n");
 }
 
-/// Runs a check of `sides.py`. Returns what the runs have printed.
+/// Runs one of the checks in `sides.py`, and returns the output of its VM runs.
 fn sides(account: &Account, arguments: &str) -> Option<String> {
     require!("python3", fs::exists("/usr/bin/python3").unwrap());
     fs::write(account.path("sides.py"), include_str!("shares/sides.py")).unwrap();
@@ -184,7 +186,7 @@ mod agent {
 
 #[test]
 #[ignore = "system test"]
-fn shell_without_a_command_has_the_agent() {
+fn interactive_shell_sees_host_directory_locks() {
     let Some(account) = Account::new(false, "6.1") else {
         return;
     };
@@ -251,13 +253,13 @@ fn share_tools(rounds: u32) {
 
 #[test]
 #[ignore = "system test"]
-fn host_and_two_runs_share_git_sqlite_and_cargo() {
+fn git_sqlite_and_cargo_work_concurrently_on_host_and_two_guests() {
     share_tools(2);
 }
 
 #[test]
 #[ignore = "long test"]
-fn long_host_and_two_runs_share_git_sqlite_and_cargo() {
+fn long_git_sqlite_and_cargo_work_concurrently_on_host_and_two_guests() {
     share_tools(100);
 }
 
@@ -315,7 +317,8 @@ fn cache_is_read_only_in_a_writable_share() {
         return;
     };
     account.succeed("mkdir -p ~/.cache/softmetal; echo kept > ~/.cache/softmetal/file");
-    // Users add this tag for their backups. It does not make the cache a build directory.
+    // Users add this tag to exclude the cache from backups. The cache must not be mistaken for a
+    // build directory because of it.
     account.succeed("touch ~/.cache/softmetal/CACHEDIR.TAG");
     for protocol in ["virtio-fs", "9p"] {
         let ended = account.succeed(&format!(

@@ -74,7 +74,8 @@ fn doctor_gives_remedies() {
 fn kvm_extracts_library_to_private_directory() {
     let bin = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let cache = tempfile::tempdir().unwrap();
-    // A copy could be open for writing in another test's child, and so fail to execute.
+    // Use a hard link rather than a copy. Another test's child process could inherit the copy's
+    // write descriptor, which would make executing it fail.
     fs::hard_link(SOFTMETAL, bin.path().join("softmetal")).unwrap();
     let mut command = Command::new(bin.path().join("softmetal"));
     command
@@ -99,7 +100,7 @@ fn kvm_extracts_library_to_private_directory() {
 fn package_installs_man_pages_and_completions() {
     require!(program "xz");
     let dir = tempfile::tempdir().unwrap();
-    // Small stand-ins keep the archive quick to compress.
+    // Use small dummy binaries, so that the archive is quick to compress.
     let script = r#"
         printf '#!/bin/sh\nexec "%s" "$@"\n' "$0" > softmetal
         chmod +x softmetal

@@ -59,7 +59,7 @@ fn tap_traffic_replays_without_tap() {
     assert_eq!(recorded.code, Some(0), "{}", recorded.errors);
     let said = recorded.out.matches("it is ").count();
     assert_eq!(said, 50, "{}", recorded.out);
-    // There is no tap device here.
+    // Replay outside the network namespace, where the TAP device does not exist.
     let again = run(&["--replay", place.path()]);
     assert_eq!(again.code, Some(0), "{}", again.errors);
     assert_eq!(again.out, recorded.out);

@@ -78,7 +78,7 @@ fn warm_run_shows_output() {
     assert!(output.contains("visible"), "{output:?}");
 }
 
-/// No guest process can receive Ctrl-C yet.
+/// Ctrl-C must end the VM during boot, when no guest process can receive it yet.
 #[test]
 #[ignore = "system test"]
 fn ctrl_c_interrupts_boot() {

@@ -31,8 +31,7 @@ fn cached_code_does_not_change_the_digest() {
     );
 }
 
-/// Returns whether each of the VMM's open descriptors for the cache is writable while its guest
-/// runs.
+/// For each descriptor that the running VMM has open on the cache, returns whether it is writable.
 fn descriptors(options: &[&str]) -> Vec<bool> {
     let mut command = boot(&[options, &["--", "sh", "-c", "echo; cat"]].concat());
     let mut vmm = command

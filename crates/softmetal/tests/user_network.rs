@@ -41,7 +41,8 @@ fn guest_reaches_host_if_allowed() {
     thread::spawn(move || {
         let mut bytes = [0; 100];
         let (_, from) = files.recv_from(&mut bytes).unwrap();
-        // TFTP: the first block, which is short, so that it is the last (RFC 1350).
+        // Reply with TFTP data block 1. It is shorter than a full block, which marks it as the last
+        // (RFC 1350).
         files.send_to(b"\0\x03\0\x01asked\n", from).unwrap();
     });
     // Nobody listens at port 1.

@@ -20,7 +20,7 @@ const DESCRIBE: &str = "uname -a; env | sort; id; umask; ls /proc/self/fd /dev /
 
 #[test]
 #[ignore = "system test"]
-fn default_start_equals_a_cold_one() {
+fn warm_start_matches_cold_boot() {
     require!(program "apt-get");
     let [cold, warm] =
         ["--cold", "--cpus=1"].map(|option| run(&[option, "--", "sh", "-c", DESCRIBE]));
@@ -48,7 +48,7 @@ fn clock_and_random_numbers_are_fresh() {
 
 #[test]
 #[ignore = "system test"]
-fn snapshot_uses_spare_devices_for_writable_directories() {
+fn warm_start_mounts_extra_shares_on_spare_devices() {
     require!(program "apt-get");
     assert_eq!(run(&["--", "true"]).code, Some(0));
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
@@ -88,7 +88,7 @@ server.accept()[0].sendall(bytes({length}))"
 
 #[test]
 #[ignore = "system test"]
-fn connection_gets_the_data_that_was_sent_just_before_the_end() {
+fn tcp_peer_receives_data_sent_just_before_exit() {
     require!(program "apt-get");
     require!(program "python3");
     let (mut child, mut peer) = connect_to_sender(1 << 20);
@@ -99,7 +99,7 @@ fn connection_gets_the_data_that_was_sent_just_before_the_end() {
 
 #[test]
 #[ignore = "long test"]
-fn long_undelivered_tcp_data_fails_the_run_and_the_peer() {
+fn long_undelivered_tcp_data_is_an_error_for_run_and_peer() {
     require!(program "apt-get");
     require!(program "python3");
     let (mut child, mut peer) = connect_to_sender(32 << 20);
@@ -148,7 +148,7 @@ fn unreadable_input_fails_the_run() {
 
 #[test]
 #[ignore = "system test"]
-fn listening_socket_is_an_empty_input() {
+fn listening_socket_as_stdin_reads_as_empty() {
     require!(program "apt-get");
     let socket = OwnedFd::from(TcpListener::bind("127.0.0.1:0").unwrap());
     let ended = boot(&["--", "cat"]).stdin(socket).output().unwrap();
@@ -157,7 +157,7 @@ fn listening_socket_is_an_empty_input() {
 
 #[test]
 #[ignore = "system test"]
-fn filter_with_a_reused_pid_finishes() {
+fn output_filter_finishes_despite_reused_pid() {
     require!(program "apt-get");
     let script = "echo 1 > /proc/sys/kernel/ns_last_pid
         exec > >(while [ -e /proc/$$ ]; do :; done; sort | cat); echo last";
@@ -167,7 +167,7 @@ fn filter_with_a_reused_pid_finishes() {
 
 #[test]
 #[ignore = "system test"]
-fn named_module_selects_its_kernel() {
+fn module_file_in_command_selects_matching_kernel() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("old.ko"), "\0vermagic=6.1.0-9-amd64 SMP").unwrap();
@@ -185,14 +185,14 @@ fn named_module_selects_its_kernel() {
 
 #[test]
 #[ignore = "system test"]
-fn programs_start_as_from_a_shell() {
+fn program_lookup_and_exit_codes_match_shell() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
     for (name, mode) in [("false", 0o755), ("true", 0o644)] {
         fs::write(dir.path().join(name), "exit $((${#1} / 10000))").unwrap();
         fs::set_permissions(dir.path().join(name), Permissions::from_mode(mode)).unwrap();
     }
-    // Several chunks of the plan.
+    // Use an argument so long that the start plan is sent in several chunks.
     let argument = "x".repeat(90_000);
     for (program, code) in [("false", 9), ("true", 0), ("./true", 126), ("missing", 127)] {
         let mut command = boot(&["--env=PATH=.:/usr/bin:/bin", "--", program, &argument]);
@@ -203,15 +203,16 @@ fn programs_start_as_from_a_shell() {
 
 #[test]
 #[ignore = "system test"]
-fn state_of_the_cache_changes_no_result() {
-    // Only another user gets a cache that is private to this test.
+fn result_is_independent_of_snapshot_cache_state() {
+    // Root is needed to run as a different user, whose snapshot cache is not shared with other
+    // tests.
     require!("root", rustix::process::geteuid().is_root());
     let Some(account) = Account::new(false, "6.12") else {
         return;
     };
     let cache = account.path("../.cache/softmetal/guests/private/snapshots");
     let entries = || Vec::from_iter(cache.read_dir().unwrap().map(|entry| entry.unwrap().path()));
-    // The numbers of snapshots that were created and restored.
+    // Runs a script, and returns how many snapshots it created and how many it restored.
     let starts = |script: &str| {
         let run = "run() { [ $($RUN --counters --timeout=300 \"$@\" -- echo 7) = 7 ]; }";
         let ended = account.succeed(&format!("{run}\n{script}"));

@@ -6,7 +6,7 @@ use test_support::require;
 
 use crate::common::{RunOutput, TempFile, boot, compile, run};
 
-/// Sums that AVX2, FMA and BMI2 compute.
+/// A program that computes sums with AVX2, FMA and BMI2 instructions.
 const PROGRAM: &[u8] = br#"
 #include <stdint.h>
 #include <stdio.h>
@@ -66,7 +66,7 @@ fn v3_program_matches_host() {
         let found = ended.out.matches(expected.trim()).count();
         assert_eq!(found, 2, "{expected}{}", ended.out);
     }
-    // Host programs need no option, except in the setup of earlier releases.
+    // Host programs get x86-64-v3 by default, except with `--setup=minimal`.
     let host_program = |setup| {
         let mut command = boot(&["--cold", "--direct=off", setup, "--", "./program"]);
         RunOutput::from(command.current_dir(given.dir()).output().unwrap())

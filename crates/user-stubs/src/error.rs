@@ -15,7 +15,8 @@ pub enum StubError {
     /// The host could not provide a file or a process.
     #[error("a stub process cannot be started or reached")]
     Host(#[from] io::Error),
-    /// The host refused a mapping (`vm.max_map_count`), or guest code requested one of its own.
+    /// The host refused a mapping (`vm.max_map_count`), or guest code attempted to create a mapping
+    /// itself.
     #[error("a stub process could not map memory")]
     Refused,
     /// Guest code has entered the stub's own pages.

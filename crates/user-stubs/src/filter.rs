@@ -1,8 +1,8 @@
 //! The seccomp filters of a stub process. They allow six system calls, each from a single call
 //! site. All others raise a signal.
 //!
-//! The system call that reports a stop is handled by the VMM, which needs a second filter. If the
-//! filters disagree, the signal takes precedence.
+//! A second filter forwards the system call that reports a stop to the VMM. If the two filters
+//! disagree, the signal takes precedence.
 
 use libc::{SECCOMP_RET_ALLOW, SECCOMP_RET_TRAP, SECCOMP_RET_USER_NOTIF, sock_filter};
 use vmm_sandbox::bpf::{Condition, Filter, called_from, equal, equal64};
@@ -28,7 +28,8 @@ pub(crate) fn filter(sites: &Sites) -> Vec<sock_filter> {
         for start in [WINDOW, WINDOW - REACH] {
             filter.add(number, &[upper_half(0, start)], SECCOMP_RET_TRAP);
         }
-        // Shorter mappings cannot reach the stub's own pages from outside.
+        // Allow only lengths below 4 GiB. Such a range cannot reach the stub's own pages from an
+        // allowed start address.
         filter.add(number, &[low, high, upper_half(1, 0)], SECCOMP_RET_ALLOW);
     }
     for (number, option) in [

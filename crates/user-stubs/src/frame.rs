@@ -170,7 +170,7 @@ fn exit(bytes: &[u8; FRAME], told: &StopReport, context: &mut Context) -> Exit {
         libc::SIGSYS => {
             let from = word(bytes, CALLED_FROM);
             if from & !0xfff == VSYSCALL {
-                // The host's kernel has already returned from the vsyscall page.
+                // Undo the return that the host kernel has already emulated for the vsyscall.
                 context.rip = from;
                 context.gpr[4] = context.gpr[4].wrapping_sub(8);
             } else {
@@ -182,14 +182,15 @@ fn exit(bytes: &[u8; FRAME], told: &StopReport, context: &mut Context) -> Exit {
             address: word(bytes, CR2),
             error: word(bytes, ERROR) as u32,
         },
-        // INT1: the only event for which the host's kernel reports this reason.
+        // This is INT1, the only debug event for which the host kernel reports `TRAP_BRKPT`.
         _ if vector == DEBUG && word(bytes, REASON) as i32 == libc::TRAP_BRKPT => {
             context.rip = context.rip.wrapping_sub(1);
             Exit::Exception { vector: BREAKPOINT }
         }
         _ => {
             if matches!(vector, BREAKPOINT | OVERFLOW) {
-                // The last byte of `INT n` is its vector, and it has two bytes.
+                // Distinguish the two-byte `INT n` from INT3 and INTO by its last byte, which is
+                // the vector.
                 let length = if told.last_byte as u8 == vector { 2 } else { 1 };
                 context.rip = context.rip.wrapping_sub(length);
             }

@@ -9,8 +9,8 @@
 /// Start address of the stub's pages. Address sanitizers, Go and Linux's own layouts do not use
 /// this area.
 pub(crate) const WINDOW: u64 = 0x4242_0000_0000;
-/// The minimum distance between the guest's mappings and the stub's pages. The upper 32 bits of an
-/// address then show that a call of up to 4 GiB cannot reach those pages.
+/// The minimum distance between guest mappings and the stub's pages. It lets the seccomp filter
+/// check only the upper 32 bits of an address, since a range of up to 4 GiB cannot span the gap.
 pub(crate) const REACH: u64 = 1 << 32;
 
 /// Offsets from [`WINDOW`]. The image comes first.

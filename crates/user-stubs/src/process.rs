@@ -41,7 +41,8 @@ impl Remote {
     pub(crate) fn signal(&self, signal: i32) {
         let pid = self.pid.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(pid) = *pid {
-            // SAFETY: the process is not waited for while the lock is held.
+            // SAFETY: the process cannot be reaped while the lock is held, so its PID is still
+            // valid.
             unsafe { libc::kill(pid, signal) };
         }
     }
@@ -131,7 +132,8 @@ impl Process {
         // waits for the stub.
         move || {
             if let Ok(Some(pid)) = pid.try_lock().as_deref() {
-                // SAFETY: the process is not waited for while the lock is held.
+                // SAFETY: the process cannot be reaped while the lock is held, so its PID is still
+                // valid.
                 unsafe { libc::kill(*pid, libc::SIGALRM) };
             }
         }

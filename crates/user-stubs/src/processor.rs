@@ -12,8 +12,8 @@ fn taken() -> MutexGuard<'static, CpuSet> {
     TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Pins this thread, and the stubs that it creates from now on, to one processor: waking another
-/// one takes several times as long as a stop. Dropping this value releases the thread.
+/// Pins this thread, and all stubs that it creates from now on, to one CPU. Waking a different CPU
+/// would take several times as long as a stop. Dropping this value unpins the thread.
 #[derive(Debug)]
 pub struct OneProcessor {
     before: CpuSet,
@@ -27,7 +27,7 @@ impl OneProcessor {
     ///
     /// # Errors
     ///
-    /// The host's error.
+    /// Returns the host's error if the thread cannot be pinned.
     pub fn here() -> io::Result<Self> {
         let before = sched_getaffinity(None)?;
         let mut all = taken();
@@ -52,7 +52,8 @@ impl Drop for OneProcessor {
         if let Some(number) = self.taken {
             taken().unset(number);
         }
-        // This can only fail if processors were removed; the host has moved the thread itself then.
+        // Ignore errors. This fails only if CPUs were removed, in which case the host has already
+        // moved the thread.
         let _ = sched_setaffinity(None, &self.before);
     }
 }

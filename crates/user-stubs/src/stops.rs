@@ -63,7 +63,8 @@ impl Stops {
             if self.call.is_some() {
                 return Ok(true);
             }
-            // A signal has interrupted the call, or the process has ended.
+            // The wait was interrupted by a signal or by the end of the process. Retry with the
+            // remaining time.
             left = end.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 break;

@@ -175,7 +175,8 @@ impl Stub {
         match self.run_until_stop(Self::expect_stop)?.signal {
             OBEYED => Ok(()),
             REFUSED => Err(self.end(StubError::Refused)),
-            // A signal arrived in between: guest code had entered the stub's own code.
+            // Any other status means that a signal was raised because guest code had entered the
+            // stub's own code.
             _ => Err(self.end(StubError::Trespass)),
         }
     }
@@ -184,9 +185,9 @@ impl Stub {
     ///
     /// # Errors
     ///
-    /// The process has ended then, with all that it had mapped, and cannot be entered again.
-    /// [`StubError::Refused`]: nothing has run, and `context` is as it was.
-    /// [`StubError::Trespass`]: `context` says where. For other errors see
+    /// After an error, the process and its mappings are gone, and the stub cannot be entered again.
+    /// With [`StubError::Refused`], no guest code has run and `context` is unchanged. With
+    /// [`StubError::Trespass`], `context` shows where the guest code was. For other errors, see
     /// [`has_lost_registers`](Self::has_lost_registers).
     pub fn enter(&mut self, context: &mut Context, limit: Duration) -> Result<Exit, StubError> {
         self.enter_unless(context, limit, None)
@@ -254,9 +255,9 @@ impl Stub {
         self.process.remote_alarm()
     }
 
-    /// The segment selectors of guest code when it last stopped. If they differ from those that
-    /// [`enter`](Self::enter) loads, the caller must run it in another way: they are lost at the
-    /// next entry, and CS may select 32-bit code.
+    /// The segment selectors of guest code when it last stopped. If they differ from the defaults
+    /// that [`enter`](Self::enter) loads, the caller must run the code outside the stub, because
+    /// the next entry would overwrite them and CS may select 32-bit code.
     #[must_use]
     pub fn selectors(&self) -> Selectors {
         self.selectors
@@ -307,7 +308,7 @@ impl Stub {
         Err(self.end(StubError::Ended))
     }
 
-    /// Waits for a stub that has nothing left to do but stop.
+    /// Waits for a stub that is about to stop without running any more guest code.
     fn expect_stop(&mut self) -> Result<(), StubError> {
         // Count the grace period down in steps, so that time in which the VMM is frozen does not
         // use it up.
@@ -349,12 +350,13 @@ fn executable_file() -> Result<OwnedFd, StubError> {
     })
 }
 
-/// How often to resume a stub that stops without a status. Guest code can fake such stops forever.
+/// The maximum number of times to resume a stub that stops without a status. Guest code could
+/// otherwise fake such stops forever.
 const RESUME_ATTEMPTS: usize = 64;
 /// Interval for checking a starting process.
 const STEP: Duration = Duration::from_millis(20);
 /// Interval for checking a process that should stop.
 const SHORT_STEP: Duration = Duration::from_millis(2);
-/// The CPU time after a signal beyond which a program must have blocked it, since a signal stops it
-/// before its next instruction. Hosts measure processor time in ticks of up to 10 ms.
+/// If a program uses more CPU time than this after being signalled, it must have blocked the
+/// signal. The value allows for hosts that account CPU time in ticks of up to 10 ms.
 pub(crate) const BLOCKED_SIGNAL_CPU_TIME: Duration = Duration::from_millis(10);

@@ -179,7 +179,7 @@ fn cpuid_is_trapped_unless_the_monitor_allows_it() {
     assert_eq!(test.run().unwrap(), Exit::SystemCall);
     let vendor = std::arch::x86_64::__cpuid(0).ebx;
     assert_eq!(test.context.gpr[3], u64::from(vendor));
-    // With all slots for commands in use.
+    // Fill all command slots, to check that the trap can still be changed then.
     for page in 0..crate::layout::ORDERS_MAX as u64 - 2 {
         test.stub
             .unmap(0x1000_0000 + 2 * page * PAGE, PAGE)

@@ -93,7 +93,8 @@ impl Shared {
             let now = Instant::now();
             state.wakes_at = match &mut state.entry {
                 Some(entry) => Some(entry.enforce(process, now)),
-                // The next entry will probably have the same deadline.
+                // Keep the timer between entries, because the next entry will probably have the
+                // same deadline.
                 None => state.wakes_at.filter(|&at| at > now),
             };
             let time = state.wakes_at.map_or(Duration::MAX, |at| at - now);

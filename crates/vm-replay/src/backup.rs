@@ -36,7 +36,8 @@ pub struct Progress {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Backup {
     role: BackupRole,
-    /// Whether the primary may have released output that this backup does not know about.
+    /// Whether this backup has joined a running primary and is not paired yet. Until it is, the
+    /// primary may release output that the backup cannot reproduce.
     joins: bool,
     received: Progress,
     played: Progress,
@@ -80,9 +81,9 @@ impl Backup {
         })
     }
 
-    /// Returns the position up to which the machine may replay. That is the newest event and never
-    /// further, since the primary may have received other input after it. `None` if the machine
-    /// must wait, or has gone live.
+    /// Returns the position up to which the machine may replay, or `None` if it must wait or has
+    /// gone live. The limit is the newest event received, because the primary may have had further
+    /// input after it.
     #[must_use]
     pub fn run_to(&self) -> Option<Progress> {
         let plays = !matches!(self.role, BackupRole::Live | BackupRole::Halted);
@@ -109,8 +110,8 @@ impl Backup {
         self.role != BackupRole::Halted && events > self.left
     }
 
-    /// Handles a timeout of the primary. Returns whether to ask the arbiter now: a test-and-set
-    /// that only one of the two wins. A backup that was not paired yet halts instead.
+    /// Handles a timeout of the primary. Returns whether to ask the arbiter now. The arbiter is a
+    /// test-and-set that only one replica can win. A backup that is not paired yet halts instead.
     #[must_use]
     pub fn silence(&mut self) -> bool {
         if self.role != BackupRole::Following {

@@ -22,7 +22,7 @@ pub enum Ending {
     /// The checksum is correct, but the data is invalid.
     #[error("the log has an invalid event after {0} bytes")]
     Invalid(usize),
-    /// That part of the log was dropped.
+    /// The requested part of the log has been discarded.
     #[error("the log is kept from event {0} on")]
     Forgotten(u64),
 }
@@ -85,7 +85,8 @@ pub(crate) fn put_block(log: &mut Vec<u8>, index: u64, events: u64, bytes: &[u8]
     log[start..start + 8].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// The checksum also covers the block's position: if a block is missing, the next one is invalid.
+/// Computes a block's checksum, seeded with its event index so that a missing block invalidates the
+/// next one.
 fn checksum(index: u64, covered: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(index, covered)
 }
@@ -140,7 +141,8 @@ impl Head {
             let next = head.index.checked_add(block.events);
             let after = block.end(head.at);
             match next {
-                // The last block must be decoded, as it shows whether the log is complete.
+                // Skip a block only if another one follows. The last block must be decoded to find
+                // out whether the log is complete.
                 Some(next) if next < events && Block::read(log, after).is_ok() => {
                     head.index = next;
                     head.at = after;

@@ -47,7 +47,8 @@ impl<T> Outbox<T> {
     #[must_use]
     pub fn left(&self) -> u64 {
         match self.waiting.front() {
-            // Other output made at the same event may still be waiting.
+            // Report only up to the previous event, because more output from this event is still
+            // waiting.
             Some((events, _)) => self.left.min(events.saturating_sub(1)),
             None => self.left,
         }

@@ -83,9 +83,9 @@ impl Primary {
         }
     }
 
-    /// Tries to pair an unpaired primary with the new backup that sent `ack`. If the backup has
-    /// caught up enough, output waits for it from now on, and it must be notified through
-    /// [`Backup::paired`](crate::Backup::paired).
+    /// Tries to pair an unpaired primary with the new backup that sent `ack`. Returns `true` if the
+    /// backup lags by at most `lag_ns`. Output is then held until the backup acknowledges it, and
+    /// the backup must be notified through [`Backup::paired`](crate::Backup::paired).
     #[must_use]
     pub fn pair(&mut self, ack: Ack, lag_ns: u64) -> bool {
         let behind = self.newest.ns.saturating_sub(ack.ran_to.ns);
@@ -139,8 +139,8 @@ impl Primary {
         self.role == PrimaryRole::Paired && behind > self.lag_ns
     }
 
-    /// Handles a timeout of the backup. Returns whether to ask the arbiter now: a test-and-set that
-    /// only one of the two wins.
+    /// Handles a timeout of the backup. Returns whether to ask the arbiter now. The arbiter is a
+    /// test-and-set that only one replica can win.
     #[must_use]
     pub fn silence(&mut self) -> bool {
         let ask = self.role == PrimaryRole::Paired;

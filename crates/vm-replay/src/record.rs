@@ -111,8 +111,8 @@ impl Recorder {
     }
 
     /// Records the result of polling a network backend at `now`: its next deadline, and frames for
-    /// the guest. Results without changes take no space. Every call counts, including those that
-    /// only send, if the deadline may change.
+    /// the guest. An unchanged result takes no space in the log. Call this for every backend call
+    /// that may change the deadline, even one that only sends.
     ///
     /// Returns the deadline that the machine must use: a past one becomes `now`, as it will be in a
     /// replay.

@@ -86,8 +86,8 @@ impl<L: AsRef<[u8]>> Replayer<L> {
         let index = self.stops.index;
         let next = self.stops.next(self.log.as_ref(), self.header.ns_per_tick);
         let (pos, event) = next.ok()?;
-        // All earlier events must have been replayed. Otherwise the machine has polled its network
-        // backends too rarely.
+        // Check that all earlier events have been replayed. If not, the machine has polled its
+        // network backends less often than in the recording.
         if index != self.mark.events {
             self.diverged.get_or_insert(pos);
         }
@@ -169,8 +169,8 @@ impl<L: AsRef<[u8]>> Replayer<L> {
         (head.pos(), ending)
     }
 
-    /// Returns the offset of bytes that are not a complete event, if there are any. In a log that
-    /// is still being written, more may follow; a file is damaged there.
+    /// Returns the offset of any bytes that do not form a complete event. If the log is still being
+    /// written, the event may yet be completed. In a finished file, they indicate damage.
     pub fn unreadable(&self) -> Option<usize> {
         let at = self.last().0.offset();
         (at < self.log.as_ref().len()).then_some(at)

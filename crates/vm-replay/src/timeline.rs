@@ -15,9 +15,9 @@ pub struct Spacing {
     /// Number of snapshot intervals before the current position within which all snapshots are
     /// kept.
     pub dense: u64,
-    /// Number of instructions between the current position and the previous snapshot, after
-    /// [`Timeline::go`]: this is the cost of the next step back, or slightly more if `limit` leaves
-    /// no room for that snapshot.
+    /// The number of instructions from the nearest earlier snapshot to the position reached by
+    /// [`Timeline::go`]. This is the cost of the next step back, which can be slightly higher if
+    /// `limit` leaves no room for that snapshot.
     pub step: u64,
 }
 
@@ -170,7 +170,7 @@ impl<I: Clone> Timeline<I> {
         let near = iter::successors(Some(step), |back| back.checked_mul(4));
         let near = near.take_while(|back| *back < ticks);
         let near = near.map(|back| to.saturating_sub(back));
-        // Further back, normal execution already has its snapshots.
+        // For larger distances, use the same snapshot positions as normal execution.
         let doubled = iter::successors(Some(dense.max(1)), |back| back.checked_mul(2));
         let far = (0..dense).chain(doubled.take_while(|back| *back <= to / ticks));
         let far = far.map(|back| (to / ticks).saturating_sub(back) * ticks);

@@ -45,7 +45,7 @@ impl WireState {
         }
         Some(match answer {
             None => Deadline::Never,
-            // The deadline is the same as before, so it is a timer.
+            // An unchanged deadline indicates a timer, so record it as an absolute time.
             Some(ns) if self.answered == answer => Deadline::At(ns),
             Some(ns) => Deadline::After(ns.saturating_sub(now)),
         })

@@ -478,7 +478,8 @@ fn is_one_machine(transcript: &[(u8, Option<u8>)]) -> bool {
             None => recorder.invoke(question.into(), question),
             Some(count) => recorder.respond(question.into(), count),
         };
-        // Two different answers to one request must come from different machines.
+        // Recording fails if one request gets two different answers, which can only come from two
+        // diverged machines.
         if noted.is_err() {
             return false;
         }

@@ -55,10 +55,10 @@ fn follow(machine: &mut Machine, replayer: &mut Replayer<Vec<u8>>, to: Pos) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// A machine that was copied in the middle reaches the same state as the original, continues
-    /// from there, and is followed by a third.
+    /// A machine that is copied in the middle of a run reaches the same state as the original. It
+    /// then takes over, and a third machine replays its log.
     #[test]
-    fn late_joiner_converges(
+    fn backup_joining_mid_run_reaches_primary_state(
         before in prop::collection::vec(any::<Turn>(), 0..60),
         after in prop::collection::vec(any::<Turn>(), 1..200),
         later in prop::collection::vec(any::<Turn>(), 1..60),
@@ -139,7 +139,8 @@ fn cannot_seek_into_discarded_log() {
     assert_eq!(replayer.go_to(&start), Err(Ending::Forgotten(6)));
     assert_eq!(replayer.go_to(&middle), Ok(()));
     assert_eq!(replayer.play().unwrap().1, Event::End);
-    // The rest of the log is available to a machine that continues.
+    // After going live, the recorder still returns the part of the log that was not discarded, so
+    // another machine can join from it.
     let mut rest = Replayer::joining(&HEADER, &middle);
     rest.push(&replayer.go_live().take());
     assert_eq!(rest.play().unwrap().1, Event::End);

@@ -65,7 +65,7 @@ fn idle_run_logs_nothing() {
     }
     recorder.record(Pos::at(5_000_000_000, now), &Event::End);
     length += recorder.take().len();
-    // 0.01 bytes per 1000 instructions would be 50,000.
+    // For comparison, a budget of 0.01 bytes per 1000 instructions would allow 50,000 bytes.
     assert!(length < 2_500, "{length} bytes after the header's {header}");
 }
 
@@ -112,7 +112,7 @@ fn forged_marks_are_handled_safely() {
 }
 
 #[test]
-fn differences_are_listed() {
+fn header_differences_are_listed() {
     let other = Header {
         seed: 8,
         family: 25,
@@ -126,7 +126,7 @@ fn differences_are_listed() {
 }
 
 #[test]
-fn other_files_are_refused() {
+fn non_log_files_are_rejected() {
     let mut log = record(&[]);
     assert_eq!(Replayer::new(&log[..79]).unwrap_err(), OpenError::NotALog);
     log[8] = 2;
@@ -192,10 +192,10 @@ fn event(kind: u8, bytes: &[u8]) -> Event<'_> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// Each event is returned at its position, and each query gets the recorded answer; also from a
-    /// mark in the middle, and after going live there.
+    /// Replay must return each event at its recorded position, and each poll's recorded result. The
+    /// same holds when starting from a mark in the middle, and after going live there.
     #[test]
-    fn runs_round_trip(steps in prop::collection::vec(step(), 0..60), middle in 0_usize..60) {
+    fn replay_matches_run(steps in prop::collection::vec(step(), 0..60), middle in 0_usize..60) {
         let mut recorder = Recorder::new(&HEADER);
         let (mut log, mut pos, mut answers, mut marks) = (Vec::new(), Pos::default(), Vec::new(), Vec::new());
         for (ticks, faults, idle, step) in &steps {

@@ -52,7 +52,8 @@ fn seek_starts_at_preceding_snapshot() {
     // A snapshot at exactly this position.
     let plan = timeline.go(at(3_000)).unwrap();
     assert_eq!((plan.restore, plan.keep_at), (3, vec![]));
-    // A fault and idle time come after the snapshot at the same instruction.
+    // A position with a fault or idle time comes after the snapshot at the same instruction count,
+    // so that snapshot is used.
     let plan = timeline
         .go(Pos {
             ticks: 3_000,
@@ -85,7 +86,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Compared with a plain list of all snapshots that were not dropped.
+    /// Checks the timeline against a model, which is a plain list of all snapshots that were not
+    /// dropped.
     #[test]
     fn step_back_after_seek_is_cheap(steps in steps(), limit in 16_usize..50) {
         let spacing = Spacing { limit, ticks: 1_000, dense: 8, step: 10 };

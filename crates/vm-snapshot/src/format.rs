@@ -155,8 +155,8 @@ fn array<const N: usize, const M: usize>(bytes: &[u8; M], at: usize) -> [u8; N] 
     std::array::from_fn(|index| bytes[at + index])
 }
 
-/// Corrects the checksums of header and index, so that tests can reach the code behind them with
-/// malicious data. Files that are too short are not changed.
+/// Recomputes the checksums of the header and index, so that tests can get malformed data past the
+/// checksum checks. Files that are too short are left unchanged.
 #[doc(hidden)]
 pub fn seal(file: &mut [u8]) {
     let Some((header, rest)) = file.split_first_chunk_mut::<HEADER>() else {

@@ -72,8 +72,8 @@ impl<S: ReadAt> Memory<S> {
         &self.snapshots[0]
     }
 
-    /// Returns the next range of pages, at or after number `from`, that may contain data. It spans
-    /// at most 2 MiB, and is best read in one call. Returns `None` if none is left.
+    /// Returns the next range of pages, at or after page `from`, that may contain data. The range
+    /// spans at most 2 MiB, and should be read in one call. Returns `None` if there are no more.
     pub fn next_data(&self, from: u64) -> Option<Range<u64>> {
         let runs = self.snapshot().runs();
         let mut at = from;
@@ -192,7 +192,8 @@ fn load<S: ReadAt>(source: &S, run: &Run, bytes: &mut [u8]) -> Result<(), ReadEr
             source.read_at(offset, &mut block)?;
             XxHash3_64::oneshot(&block) == checksum && crate::lz4::decompress(&block, bytes)
         }
-        // Files with such runs are rejected when they are opened.
+        // Unreachable in practice: without the `lz4` feature, files with compressed runs are
+        // rejected when they are opened.
         #[cfg(not(feature = "lz4"))]
         Pages::Lz4 { .. } => false,
     };

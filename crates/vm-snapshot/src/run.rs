@@ -120,7 +120,7 @@ impl Run {
             if offset < HEADER as u64 || after.is_none_or(|after| after > end) {
                 return Err(OpenError::Invalid("a run lies outside the file"));
             }
-            // Limits the memory use of a reader.
+            // Reject oversized runs, to bound the reader's memory use.
             if count > RUN_PAGES || stored > RUN_PAGES * PAGE as u64 {
                 return Err(OpenError::Invalid("a run is too long"));
             }

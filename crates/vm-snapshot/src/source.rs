@@ -8,7 +8,7 @@ pub trait ReadAt {
     ///
     /// # Errors
     ///
-    /// The host's error.
+    /// Returns any I/O error from the host.
     fn size(&self) -> io::Result<u64>;
 
     /// Fills `buffer` with the bytes from `offset` on.

@@ -89,7 +89,7 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     ///
-    /// The output's error.
+    /// Returns any error from writing to the output.
     pub fn new(
         out: W,
         configuration: [u8; 16],
@@ -103,7 +103,7 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     ///
-    /// The output's error.
+    /// Returns any error from writing to the output.
     #[cfg(feature = "lz4")]
     pub fn with_lz4(
         out: W,
@@ -141,7 +141,7 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     ///
-    /// The output's error, and for names that are too long or already exist.
+    /// If writing fails, the name is too long, or the section already exists.
     pub fn section(&mut self, section: Section, bytes: &[u8]) -> Result<(), WriteError> {
         if section.name.is_empty() || section.name.len() > usize::from(u8::MAX) {
             return Err(WriteError::Name(section.name));
@@ -174,7 +174,7 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     ///
-    /// The output's error, and for pages that were already written or are incomplete.
+    /// If writing fails, a page was already written, or the data does not consist of whole pages.
     pub fn pages(&mut self, first: u64, bytes: &[u8]) -> Result<(), WriteError> {
         let (mut rest, part) = bytes.as_chunks::<PAGE>();
         if !part.is_empty() {
@@ -224,8 +224,8 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Sets the content of those pages in `pages` that were not written so far. All pages of a
-    /// machine must be written or filled: others do not exist for readers.
+    /// Sets the content of all pages in `pages` that have not been written yet. Every page of a
+    /// machine must be either written or filled, or readers treat it as nonexistent.
     ///
     /// # Errors
     ///
@@ -258,7 +258,7 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     ///
-    /// The output's error.
+    /// Returns any error from writing to the output.
     pub fn finish(mut self) -> Result<(SnapshotId, W), WriteError> {
         let mut index = Vec::with_capacity(self.runs.len() * Run::ENTRY);
         for section in &self.sections {

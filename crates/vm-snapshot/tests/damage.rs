@@ -30,7 +30,8 @@ fn corruption_is_detected_or_harmless() {
         }
         file[at] ^= 1 << (at % 8);
     }
-    // The padding between the first section and the page, which is aligned.
+    // Only corruption of the alignment padding between the first section and the page goes
+    // unnoticed.
     assert_eq!(unnoticed, 4096 - 64 - "registers".len());
 }
 

@@ -14,7 +14,8 @@ fn forged(before_end: usize, value: &[u8]) -> OpenError {
     Snapshot::open(&file[..]).map(|_| ()).unwrap_err()
 }
 
-/// The trailer has 48 bytes, each of the three runs 40.
+/// The offset of the last run's index entry from the end of the file. The trailer takes 48 bytes,
+/// and each run takes 40.
 const LAST_RUN: usize = 48 + 40;
 
 #[test]
@@ -47,7 +48,8 @@ fn out_of_range_values_are_reported() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Any index results in an error or a snapshot, without using more memory than the file has.
+    /// A forged index must yield either an error or a valid snapshot, and must not use more memory
+    /// than the file's size.
     #[test]
     fn forged_indexes_are_handled_safely(changes in prop::collection::vec((1_usize..300, any::<u8>()), 1..8)) {
         let mut file = small();

@@ -36,7 +36,7 @@ fn pages_are_aligned_and_zeros_omitted() {
 }
 
 #[test]
-fn page_runs_are_cut_every_two_mebibytes() {
+fn page_runs_are_split_at_2_mib() {
     let mut writer = writer();
     let memory = vec![0x55; 1025 * PAGE];
     writer.pages(7, &memory).unwrap();

@@ -50,8 +50,8 @@ fn ecam(sink: &mut dyn AmlSink) {
     Scope::new("_SB_".into(), vec![&board]).to_aml_bytes(sink);
 }
 
-/// Describes the device of Microsoft's Virtual Machine Generation ID (2012). It uses the second
-/// hardware ID, which has the maximum length that ACPI allows.
+/// Describes the device of Microsoft's Virtual Machine Generation ID (2012). It uses the
+/// specification's second hardware ID, which has the maximum length that ACPI allows.
 fn generation_id(sink: &mut dyn AmlSink) {
     let address = [GENERATION_ID & 0xffff_ffff, GENERATION_ID >> 32];
     let address = address.map(|half| u32::try_from(half).expect("32 bits"));
@@ -75,8 +75,8 @@ fn generation_id(sink: &mut dyn AmlSink) {
 fn pci_root(sink: &mut dyn AmlSink) {
     let bus = AddressSpace::new_bus_number(0_u16, 0);
     let configuration = IO::new(0xcf8, 0xcf8, 1, 8);
-    // An IDE function has its channels at the legacy ports, below those of the configuration
-    // mechanism.
+    // Add a window for the ports below those of the configuration mechanism, because an IDE
+    // function uses the legacy ports there.
     let old_ports = AddressSpace::new_io(0_u16, 0xcf7, None);
     let ports = AddressSpace::new_io(*PCI_PORTS.start(), *PCI_PORTS.end(), None);
     let memory = AddressSpace::new_memory(
@@ -90,7 +90,8 @@ fn pci_root(sink: &mut dyn AmlSink) {
     let settings = Name::new("_CRS".into(), &settings);
     let id = Name::new("_HID".into(), &EISAName::new("PNP0A03"));
     let number = Name::new("_UID".into(), &0_u8);
-    // Any function of the slot, INTA#, no link device, a global system interrupt.
+    // Each routing entry maps INTA# of any function in the slot directly to a global system
+    // interrupt, without a link device.
     let routes: Vec<_> = (0..32)
         .filter_map(|slot| Some((u32::from(slot) << 16 | 0xffff, pci_interrupt(slot)?)))
         .collect();

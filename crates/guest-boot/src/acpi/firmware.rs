@@ -1,5 +1,5 @@
-//! The tables for firmware that places them itself, such as SeaBIOS: files, and instructions for
-//! loading them into memory (QEMU, `hw/acpi/bios-linker-loader.c`).
+//! ACPI tables for firmware that places them in memory itself, such as SeaBIOS. They are passed as
+//! files, along with a loader script (QEMU, `hw/acpi/bios-linker-loader.c`).
 
 use super::AcpiTables;
 use crate::layout::{ACPI_TABLES, MP_TABLE};

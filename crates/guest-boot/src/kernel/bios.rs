@@ -1,9 +1,9 @@
 //! The data that kernels expect a PC's firmware to leave in memory: the BIOS data area, and valid
 //! interrupt vectors.
 //!
-//! Loaders such as QEMU's run a BIOS before a kernel, so kernels rely on its data: Xen and xv6 read
-//! the end of conventional memory here, and Xen calls the BIOS for a better memory map than its
-//! loader's.
+//! Loaders such as QEMU's run a BIOS before the kernel, so kernels rely on BIOS data. Xen and xv6
+//! read the end of conventional memory from it, and Xen also calls the BIOS for a better memory
+//! map.
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError};
 

@@ -30,7 +30,7 @@ pub(super) fn load(
         return Err(LoadError::No64BitEntry { name: name() });
     }
     let (needed, found) = (header.image_length(), length(bytes));
-    // The last paragraph may be incomplete, as in memtest86+.
+    // Round up to a 16-byte paragraph, because the last one may be incomplete, as in memtest86+.
     if found.next_multiple_of(16) < needed {
         return Err(LoadError::Truncated {
             name: name(),

@@ -1,8 +1,8 @@
 //! Firmware: a ROM that ends at 4 GiB, whose last 128 KiB are also below 1 MiB, started at the
 //! reset vector.
 //!
-//! In a PC, firmware selects whether the low window contains ROM or RAM; here it is always RAM,
-//! initialized with the ROM's bytes, which is what firmware does first.
+//! On a real PC, firmware selects whether the window below 1 MiB maps ROM or RAM, and begins by
+//! copying the ROM into that RAM. Here the window is always RAM and already contains the copy.
 
 use vm_memory::{Bytes, GuestAddress};
 
@@ -28,9 +28,10 @@ pub fn load_firmware(size: u64, firmware: &KernelImage) -> Result<(Ram, StartSta
     // format.
     let reset_vector = &rom[rom.len() - 16..];
     let is_other = match Format::of(rom) {
-        // UEFI would wait for flash memory that does not exist here.
+        // Reject UEFI firmware, which would hang waiting for flash memory that this machine lacks.
         Some(Format::UefiFirmware) => true,
-        // A ROM may begin with another format's signature by chance.
+        // A ROM may start with another format's signature by chance, so also check the code at the
+        // reset vector.
         Some(_) => !matches!(reset_vector[0], NEAR_JUMP | FAR_JUMP),
         None => reset_vector == [0; 16] || reset_vector == [0xff; 16],
     };

@@ -61,8 +61,8 @@ fn read<H: FileHeader<Endian = LittleEndian>>(bytes: &[u8]) -> Option<Image> {
             address: segment.p_paddr(LittleEndian).into(),
             memory: segment.p_memsz(LittleEndian).into(),
         };
-        // If the virtual and physical addresses differ, the entry point is a virtual address:
-        // paging is off, or maps addresses to themselves.
+        // Translate the entry point to a physical address. It is a virtual address, but the kernel
+        // starts with paging off or with an identity mapping.
         let start: u64 = segment.p_vaddr(LittleEndian).into();
         let is_code = segment.p_flags(LittleEndian) & elf::PF_X != 0;
         let own: u64 = header.e_entry(LittleEndian).into();

@@ -169,7 +169,8 @@ impl Protocol {
         }
         let notes = Notes::of(bytes);
         if is_elf_64 && notes.pvh {
-            // PVH cannot pass an RNG seed or a framebuffer, while Linux supports both protocols.
+            // Prefer the Linux boot protocol if a Linux kernel is given an RNG seed or a
+            // framebuffer, because PVH cannot pass either.
             let is_told_more = notes.linux && is_linux;
             return Some(if is_told_more { Self::Linux } else { Self::Pvh });
         }

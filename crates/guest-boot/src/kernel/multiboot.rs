@@ -94,7 +94,7 @@ fn write_information(
         .into_iter()
         .zip((MULTIBOOT_INFO + MEMORY_MAP_AT..).step_by(24))
     {
-        // "size" does not include itself.
+        // The entry's "size" field does not count its own four bytes.
         ram.write_obj(20u32, GuestAddress(at))?;
         ram.write_obj(entry.start, GuestAddress(at + 4))?;
         ram.write_obj(entry.size, GuestAddress(at + 12))?;

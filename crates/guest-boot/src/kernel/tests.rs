@@ -316,7 +316,7 @@ fn out_of_memory_error_reports_the_required_size() {
 }
 
 #[test]
-fn command_lines_are_checked() {
+fn invalid_command_lines_are_rejected() {
     let ram = allocate_ram(64 << 20).unwrap();
     let kernel = image(bzimage(&[]));
     let refusal = |command_line: &str| {
@@ -373,7 +373,7 @@ fn text(ram: &Ram, at: u64, length: usize) -> String {
 }
 
 #[test]
-fn linux_is_given_its_seed_by_setup_data() {
+fn linux_receives_rng_seed_in_setup_data() {
     let ram = allocate_ram(64 << 20).unwrap();
     let kernel = image(bzimage(&[]));
     let seed = std::array::from_fn(|at| u8::try_from(at).unwrap());
@@ -413,7 +413,7 @@ fn multiboot_modules_keep_command_lines() {
 }
 
 #[test]
-fn linux_takes_one_module() {
+fn linux_boot_rejects_more_than_one_module() {
     let ram = allocate_ram(64 << 20).unwrap();
     let kernel = image(bzimage(&[]));
     let loader = Loader::new(guest(&kernel)).with_module(b"disk", "");

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn payloads_are_unpacked() {
+    fn compressed_bzimage_payloads_are_unpacked() {
         let kernel = kernel();
         for payload in [lz4(&kernel), gzip(&kernel), zstd(&kernel)] {
             assert_eq!(image(&payload).unpacked().unwrap().bytes, kernel);
@@ -173,14 +173,14 @@ mod tests {
     }
 
     #[test]
-    fn a_32_bit_kernel_stays_in_its_bzimage() {
+    fn bzimage_with_32_bit_kernel_is_not_unpacked() {
         let mut kernel = kernel();
         (kernel[4], kernel[18]) = (1, 3);
         assert!(image(&lz4(&kernel)).unpacked().is_none());
     }
 
     #[test]
-    fn a_file_compressed_as_a_whole_is_unpacked() {
+    fn compressed_kernel_file_is_decompressed() {
         let named = |bytes| KernelImage {
             name: "xen.gz".into(),
             bytes,

@@ -78,7 +78,7 @@ fn to_kvm(channel: &ChannelState) -> kvm_pit_channel_state {
         mode,
         bcd: 0,
         gate: channel.gate.into(),
-        // KVM sets it when it loads the count.
+        // KVM sets the load time itself when it loads the count.
         count_load_time: 0,
     }
 }

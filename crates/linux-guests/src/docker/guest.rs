@@ -139,8 +139,8 @@ fn resumed(
         }
         Ok(engine)
     };
-    // A snapshot created on tmpfs omits zero pages, so it cannot be mapped even if copied
-    // elsewhere.
+    // Try to map the snapshot, and fall back to reading it. A snapshot created on tmpfs omits zero
+    // pages, so it cannot be mapped even if it is copied elsewhere.
     let point = match system.direct || is_on_tmpfs(&file) {
         true => None,
         false => ForkPoint::open(File::open(saved)?).ok(),

@@ -50,8 +50,8 @@ struct Port {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Binding {
     address: SocketAddr,
-    /// Forwarded connections arrive at the guest's 127.0.0.1, where this port is not published, so
-    /// a proxy is needed.
+    /// Whether a proxy is needed in the guest. Forwarded connections arrive at the guest's
+    /// 127.0.0.1, but the port is published on another address.
     needs_proxy: bool,
     /// A bind failure is ignored: Docker adds `::` by itself, even if the host has no IPv6.
     is_optional: bool,
@@ -83,7 +83,7 @@ impl Container {
                     (Ipv6Addr::LOCALHOST.into(), !has_ipv4)
                 }
                 ip if ip.is_loopback() => (ip, true),
-                // An address that only the guest has, such as a bridge's.
+                // Skip addresses that exist only in the guest, such as that of a bridge.
                 _ => return None,
             };
             Some(Binding {

@@ -1,6 +1,6 @@
-//! The daemon's socket on the host. Bytes pass unchanged, so that streams and upgraded connections
-//! work; only the response to a request that starts or stops a container is held back until the
-//! host's ports match, and errors about mounts get advice.
+//! Relays Docker's API from a socket on the host. Data passes through unchanged, so that streams
+//! and upgraded connections work. There are two exceptions: responses to container start and stop
+//! requests are delayed until the host's ports are updated, and advice is added to mount errors.
 
 use std::borrow::Cow;
 use std::io::{self, Read, Write};
@@ -63,7 +63,7 @@ impl Relay {
                     Ok(_) => drop(relay.responses(&daemon, &client, &changed)),
                     Err(error) => refuse(&client, &format!("cannot serve a connection: {error}")),
                 }
-                // This ends the other thread, too.
+                // Shut down both sockets, which also ends the thread for the other direction.
                 let _ = (
                     daemon.shutdown(Shutdown::Both),
                     client.shutdown(Shutdown::Both),
@@ -82,7 +82,8 @@ impl Relay {
         copy(client, daemon, |bytes| {
             if let Some(reason) = mounts::copy_refusal(&self.api, bytes) {
                 refuse(client, &reason);
-                // A client that cannot send its archive reports a broken pipe instead.
+                // Drain the client's archive. Otherwise the client would report a broken pipe
+                // instead of our error.
                 let _ = io::copy(&mut &*client, &mut io::sink());
                 return None;
             }

@@ -15,7 +15,8 @@ pub(super) fn reserve_or_limit(disk: &Path) -> Option<u64> {
     let free = free_bytes(disk)?.saturating_add(reserved);
     if free < 2 * RESERVE_BYTES {
         let _ = fs::remove_file(&reserve);
-        // The rest is for the journal, and for further attempts.
+        // Give the guest a quarter of the free space, and leave the remainder for the journal and
+        // for later attempts.
         return Some(free / 4);
     }
     if reserved < RESERVE_BYTES

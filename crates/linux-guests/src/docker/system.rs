@@ -182,9 +182,10 @@ const ON_DEMAND: &str = "iptable_raw iptable_mangle ip6table_filter ip6table_nat
     xt_owner tun fuse loop dummy macvlan ipvlan vxlan sch_netem binfmt_misc";
 const SCRIPT: &str = include_str!("guest.sh");
 const RUNTIME: &str = include_str!("runtime.sh");
-/// Docker refuses to start containers if the kernel has `apparmor` and its tools are missing.
-/// With random addresses each process needs new translations, and `docker run` takes twice as long.
-/// Retpolines are slow in translated code, and do not cover the translator's own indirect jumps.
+/// The kernel command line. It disables `apparmor`, because Docker refuses to start containers if
+/// its tools are missing. It disables address randomization, which forces new translations for each
+/// process and doubles the time of `docker run`. It also disables retpolines, which are slow in
+/// translated code and do not cover the translator's own indirect jumps.
 const COMMAND_LINE: &str = "console=ttyS0 quiet cryptomgr.notests panic=-1 apparmor=0 norandmaps \
     transparent_hugepage=madvise mitigations=off init_on_alloc=0 randomize_kstack_offset=off";
 const BOOTED: &str = "softmetal: ready for Docker";

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_files_are_derived_from_the_link_or_mean_utc() {
+    fn time_zone_falls_back_to_localtime_link_and_then_utc() {
         let etc = tempfile::tempdir().unwrap();
         let etc = etc.path();
         assert_eq!(read(etc), ("Etc/UTC".into(), utc()));

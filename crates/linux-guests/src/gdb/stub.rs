@@ -135,7 +135,8 @@ impl MultiThreadResume for DebugTarget<'_> {
     }
 }
 
-/// gdb locks the scheduler to step one thread over its breakpoint. That thread runs next anyway.
+/// gdb locks the scheduler to step one thread over its breakpoint. Nothing needs to be done,
+/// because that thread runs next anyway.
 impl MultiThreadSchedulerLocking for DebugTarget<'_> {
     fn set_resume_action_scheduler_lock(&mut self) -> Result<(), Failure> {
         Ok(())

@@ -362,7 +362,8 @@ const BEGIN: Stopped = Stopped::ReplayLog {
     pos: ReplayLogPosition::Begin,
 };
 
-/// The first watched byte of an access: gdb ignores a hit at an address outside its watchpoints.
+/// Returns the first watched address within an access. gdb ignores a hit that is reported outside
+/// its watchpoints.
 fn watched_address(watchpoints: &[Watchpoint], (linear, length): (u64, u64), write: bool) -> u64 {
     let other_kind = match write {
         true => x86_dbt::debug::WatchKind::Read,

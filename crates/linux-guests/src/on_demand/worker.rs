@@ -53,7 +53,8 @@ impl Worker {
             registry.register(&mut listener, Token(number), Interest::READABLE)?;
             ports.push(Port {
                 listener,
-                // Clients may have come while the server booted.
+                // Poll immediately, because clients may have connected while the server was
+                // booting.
                 next_poll: Some(Instant::now()),
                 guest: None,
             });

@@ -16,7 +16,8 @@ type Client = (SocketAddrV4, u16);
 #[derive(Debug)]
 pub(super) struct Forwarder {
     servers: Vec<SocketAddr>,
-    /// The server that answered last: a guest repeats a query over TCP after a truncated answer.
+    /// The server that answered most recently. It gets TCP queries, with which a guest retries
+    /// after a truncated answer.
     pub(super) tcp_server: SocketAddr,
     /// Names that are answered here, in wire format.
     local_names: Vec<(Vec<u8>, Ipv4Addr)>,
@@ -31,7 +32,7 @@ struct Query {
     sockets: Vec<(UdpSocket, SocketAddr)>,
     next_server: usize,
     sent_at: u64,
-    /// The response if no server has a better one.
+    /// The response to send if no server returns a usable one.
     fallback: Vec<u8>,
 }
 
@@ -216,7 +217,8 @@ const REFUSED: u8 = 5;
 /// The maximum number of name servers, as in the C library.
 const SERVERS_MAX: usize = 3;
 const QUERIES_MAX: usize = 256;
-/// Short enough to try all servers within a resolver's usual timeout of 5 s.
+/// How long to wait before trying the next server. It is short enough to try all servers within a
+/// resolver's usual timeout of 5 s.
 const NEXT_SERVER_NS: u64 = 1_500_000_000;
 const EXPIRY_NS: u64 = 30_000_000_000;
 

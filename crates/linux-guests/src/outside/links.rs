@@ -140,8 +140,8 @@ impl Links {
                 let is_active =
                     link.is_open && link.pass(id, nat, &mut self.buffer) == LinkState::Active;
                 let is_blocked = is_active && !link.can_write;
-                // The guest may have had more data for a slow peer, which must then not see a clean
-                // EOF.
+                // Reset the connection if the peer was slow. The guest may have had more data to
+                // send, so a clean EOF would hide the truncation.
                 let is_truncated = (was_blocked || is_blocked) && !link.sent_eof_to_peer;
                 let _ = set_socket_linger(&link.socket, is_truncated.then_some(Duration::ZERO));
                 is_blocked

@@ -12,7 +12,7 @@ use crate::{Error, Result};
 /// Boots a server with generation ID `id` until it accepts connections and is idle. Also returns
 /// the host time of guest time zero.
 pub(crate) fn boot(server: Description, id: [u8; 16]) -> Result<(Machine, Instant)> {
-    // Images that do not need the time ignore this argument.
+    // Pass the boot time on the command line. Images that do not need it ignore the argument.
     let (began, command_line) = stamp_boot_time(&server.command_line);
     let network = Network::default();
     let mut builder = Machine::builder(server.kernel)

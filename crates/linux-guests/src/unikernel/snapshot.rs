@@ -105,7 +105,8 @@ pub fn restore(file: &Path, ports: Option<(u16, u16)>, name: Option<&str>) -> Re
     }
     let inner = metadata.ports.1;
     let (own, asked) = ports.unwrap_or(metadata.ports);
-    // A single port on the command line arrives as both host and guest port.
+    // Reject a different guest port. Equal host and guest ports are allowed, because they result
+    // from a single port on the command line.
     if asked != inner && asked != own {
         return Err(invalid(format!("serves port {inner}, not {asked}")));
     }

@@ -109,7 +109,8 @@ impl Apt {
 
     /// The directory with the newest kernel of a flavour and its modules.
     pub(super) fn kernel(&self, flavour: Flavour) -> Result<PathBuf> {
-        // Debian's and Ubuntu's names; apt ignores the one that it does not know.
+        // List the package names for both Debian and Ubuntu. apt ignores the one that it does not
+        // know.
         let named = match flavour {
             Flavour::Full => ["linux-image-amd64", "linux-image-generic"],
             _ => ["linux-image-cloud-amd64", "linux-image-virtual"],
@@ -300,7 +301,8 @@ impl Apt {
     fn command_with(&self, program: &str, lists: Option<&Path>) -> Result<Command> {
         let mut command = programs::command(program)?;
         command.env("LC_ALL", "C");
-        // Signatures are checked in temporary files, and `/tmp` may be read-only in a container.
+        // Point TMPDIR at our directory. apt checks signatures in temporary files, and `/tmp` may
+        // be read-only in a container.
         command.env("TMPDIR", &self.cache);
         // Downloads go to our own directory, which apt's sandbox user may not be able to write.
         command.args(["-o", "APT::Sandbox::User=root", "-o", "Debug::NoLocking=1"]);
@@ -373,7 +375,7 @@ pub(super) fn has_sources() -> bool {
     {
         return true;
     }
-    // Otherwise apt reads all indexes first, which takes a second.
+    // Hide the indexes from apt, which would otherwise spend a second reading them all.
     apt.args([
         "-oDir::State::lists=/nonexistent",
         "-oDir::State::status=/dev/null",

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failing_command_gives_its_last_line() {
+    fn command_error_contains_last_stderr_line() {
         let error =
             run(Command::new("sh").args(["-c", "echo one >&2; echo two >&2; exit 3"])).unwrap_err();
         assert_eq!(error.to_string(), "sh: two");

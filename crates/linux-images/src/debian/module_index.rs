@@ -98,7 +98,7 @@ fn parse_device(line: &str) -> Option<(String, u32, u32)> {
 }
 
 struct Module {
-    /// In the guest: absolute, or relative to the index.
+    /// The module's path in the guest, either absolute or relative to the index.
     path: String,
     dependencies: Vec<String>,
     aliases: Vec<String>,
@@ -111,10 +111,11 @@ fn write_index(modules: &Modules, tree: &Path, directory: &Path) -> io::Result<(
     for (name, module) in &all {
         let mut order = Vec::new();
         load_order(name, &all, &mut Vec::new(), &mut order);
-        // The module itself comes first, and modprobe loads from the end of the line.
+        // Reverse the order, so that the module itself comes first. modprobe loads dependencies
+        // from the end of the line.
         order.reverse();
         let _ = writeln!(dependencies, "{}: {}", module.path, order[1..].join(" "));
-        // Aliases with a colon are for udev.
+        // Skip aliases that contain a colon, which are hardware aliases for udev.
         for alias in module.aliases.iter().filter(|alias| !alias.contains(':')) {
             let _ = writeln!(aliases, "alias {alias} {name}");
         }
@@ -202,7 +203,8 @@ fn read_module(name: &str, file: &Path, tree: &Path, directory: &Path) -> io::Re
         let path = format!("/{}/{}", ModuleIndex::TREE, relative.display());
         (path, modinfo(&ReadCache::new(File::open(file)?))?)
     } else {
-        // Busybox cannot unpack zstd, and makes the kernel log an error for other formats.
+        // Decompress the module on the host. Busybox cannot unpack zstd, and other formats make the
+        // kernel log an error.
         let (path, unpacked) = (format!("{name}.ko"), modules::read(file)?);
         fs::write(directory.join(&path), &unpacked)?;
         (path, modinfo(&unpacked[..])?)

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn each_module_comes_after_those_it_depends_on() {
+    fn modules_are_ordered_after_their_dependencies() {
         let tree = tempfile::tempdir().unwrap();
         let dir = tree.path().join("kernel/drivers");
         fs::create_dir_all(&dir).unwrap();

@@ -62,7 +62,7 @@ pub(super) fn kernel_of(host: &Apt, version: &str, flavour: Flavour) -> Result<P
     if let Some(directory) = host.kernel_of(version, flavour)? {
         return Ok(directory);
     }
-    // A version that was found before needs no network.
+    // Search the cached indexes first, so that a previously found version needs no network.
     for suite in SUITES {
         if let Ok(apt) = open(host, suite)
             && apt.has_private_index()

@@ -23,7 +23,8 @@ const KERNEL_MOUNTS: [(&str, &str); 6] = [
 ];
 /// Devices that udev opens to all users.
 const PUBLIC_DEVICES: [&str; 2] = ["fuse", "net/tun"];
-/// The host's root without the guest's mounts, which may hide the modules.
+/// The directory that shows the host's root without the guest's own mounts, which could hide the
+/// kernel modules.
 pub(super) const HOST_FILES: &str = "host-files";
 
 impl<'a> RamDisk<'a> {
@@ -119,13 +120,15 @@ impl<'a> RamDisk<'a> {
             let _ = writeln!(script, "umount {base}{path} 2> /dev/null");
         }
         if self.user.is_some() {
-            // Opening /dev/stdout checks the permissions of the pipe or terminal.
+            // Make the streams accessible to all users, because opening /dev/stdout checks the
+            // permissions of the pipe or terminal.
             script += "chmod a+rw /dev/stdin /dev/stdout /dev/stderr\n";
         }
         let (mut root, mut shell) = ("/", "/bin/sh /etc/commands");
         if !base.is_empty() {
-            // Linux refuses user namespaces unless the process's root is the topmost mount on `/`,
-            // which `/..` resolves to. Init and the kernel's modprobe stay in the initramfs.
+            // Chroot to `/..`, which resolves to the topmost mount on `/`. Linux refuses to create
+            // user namespaces for a process with any other root. Init and the kernel's modprobe
+            // stay in the initramfs.
             (root, shell) = ("/..", "/bin/sh /run/commands");
             let _ = writeln!(
                 script,
@@ -164,7 +167,8 @@ impl<'a> RamDisk<'a> {
         if groups.is_empty() {
             return format!("nsenter -F -r{root} -w{root} -S {uid} -G $gid {shell}");
         }
-        // Busybox sets supplementary groups only from an account.
+        // Create an account for the caller, because busybox takes supplementary groups only from an
+        // account.
         *script += "echo caller:x:0:$gid::/: >> /etc/passwd\n";
         for group in groups {
             let _ = writeln!(script, "echo caller{group}:x:{group}:caller >> /etc/group");
@@ -199,7 +203,8 @@ fn on_host(path: &Path) -> Vec<u8> {
     [b"/", HOST_FILES.as_bytes(), path].concat()
 }
 
-/// The configuration for the host's modprobe, which needs none for a kernel that is installed.
+/// Returns the configuration path for the host's modprobe, or `None` if the kernel is installed on
+/// the host and needs none.
 pub(super) fn kmod_config(index: &ModuleIndex) -> Option<Vec<u8>> {
     let installed = format!("/lib/modules/{}/modules.dep.bin", index.release);
     let config = on_host(&index.directory.join(ModuleIndex::KMOD_CONFIG));
@@ -224,8 +229,8 @@ fn add_module_index(archive: &mut Archive, index: &ModuleIndex) -> io::Result<()
     Ok(())
 }
 
-/// Returns the mount points of [`KERNEL_MOUNTS`] that `commands` mount themselves, as commands for
-/// the minimal setup have to. A second mount would fail with `EBUSY`.
+/// Returns the mount points in [`KERNEL_MOUNTS`] that the user's `commands` mount explicitly, as
+/// scripts written for the minimal setup do. Mounting them a second time would fail with `EBUSY`.
 pub(super) fn mounted_by(commands: &str) -> impl Iterator<Item = &'static str> {
     let mounts = KERNEL_MOUNTS.into_iter().filter(|&(kind, path)| {
         commands.split(['\n', ';', '&', '|']).any(|command| {

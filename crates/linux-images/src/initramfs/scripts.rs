@@ -258,7 +258,8 @@ pub(super) const INITTAB_SHELL: &str = "\
 ::respawn:/bin/busybox cttyhack /bin/sh -l
 ::shutdown:/bin/busybox sync
 ";
-/// The end of a session hangs up its terminal, which discards unsent output: `stty` waits for that.
+/// The inittab for running commands. `stty` waits for pending output, which would otherwise be
+/// discarded when the session ends and hangs up its terminal.
 pub(super) const INITTAB_RUN: &str = "\
 ::sysinit:/etc/rc
 ::wait:/bin/busybox cttyhack /bin/sh -c 'trap : INT QUIT; /etc/run; exec /bin/busybox stty cs8'

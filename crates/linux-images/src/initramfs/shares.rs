@@ -37,7 +37,7 @@ impl RamDisk<'_> {
 
     pub(super) fn options_9p(&self) -> String {
         match self.uncached_9p {
-            // By default, Linux asks for a contended lock only every 30 s.
+            // Set `locktimeout`, because by default Linux retries a contended lock only every 30 s.
             true => format!("{OPTIONS_9P},cache=none,locktimeout=1"),
             false => format!("{OPTIONS_9P},cache=mmap"),
         }
@@ -76,8 +76,8 @@ impl HostFiles {
             let at = quoted(&format!("{base}{at}"));
             script += &format!("mkdir -p {at}\n");
             script += &format!("{mount} {tag} {at} || cannot 'mount the shared folder'\n");
-            // The first open shows the 9P server how this kernel caches writes. The minimal setup
-            // must not change, because stored counts depend on it.
+            // Open the share once, so that the 9P server learns how this kernel caches writes. Skip
+            // this in the minimal setup, where it would change stored counts.
             if disk.is_full() && !disk.virtio_fs {
                 script += &format!("true 2> /dev/null < {at} || true\n");
             }

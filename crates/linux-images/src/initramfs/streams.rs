@@ -49,13 +49,13 @@ impl Streams {
     pub const SYNC: &str = "sync";
     /// The answer to [`SYNC`](Self::SYNC).
     pub const SYNCED: &str = "flushed";
-    /// The prefix of the host's question whether a thread that waits for virtio-fs has a pending
-    /// signal. The thread's ID and the request's ID follow.
+    /// The prefix of a host query that asks whether a thread blocked on virtio-fs has a pending
+    /// signal. It is followed by the thread ID and the request ID.
     pub const WAITER: &str = "waiter ";
     /// The prefix of the positive answer to [`WAITER`](Self::WAITER), which repeats both IDs.
     pub const SIGNALLED: &str = "signalled ";
-    /// The prefix of the host's request to open a file, which drops its outdated pages. The shared
-    /// directory's number, starting at 1, and a name in it follow.
+    /// The prefix of a host request to open a file, which makes the guest drop the file's stale
+    /// pages. It is followed by the share's number (starting at 1) and the file name.
     pub const REFRESH: &str = "refresh ";
     /// Sent by a guest with virtio-fs before its commands. It then waits for a line with the
     /// seconds since 1970 (nanoseconds for a supervisor), or with [`NO_TIME`](Self::NO_TIME).
@@ -69,8 +69,8 @@ impl Streams {
     pub const SIGNAL: &str = "signal ";
     /// The host's request that a supervisor kill all processes of the commands.
     pub const KILL: &str = "kill";
-    /// The prefix of a name in an [`Overlay`](super::Overlay) below which the commands have changed
-    /// something. Reported before the exit code.
+    /// The prefix of a report that the commands have changed files under the named entry of an
+    /// [`Overlay`](super::Overlay). Sent before the exit code.
     pub const DISCARDED: &str = "discarded ";
 
     pub(super) fn inittab(self) -> String {
@@ -91,7 +91,8 @@ impl Streams {
     /// The script that runs `/etc/run`, reports its exit code and powers off. `virtio_fs` has the
     /// quoted mount points of the directories that use this protocol.
     ///
-    /// Stored digests and counts depend on each byte of it. New features belong in the supervisor.
+    /// Do not change this script: stored digests and counts depend on every byte of it. Add new
+    /// features to the supervisor instead.
     pub(super) fn script(self, is_full: bool, virtio_fs: &[String]) -> String {
         let has_virtio_fs = !virtio_fs.is_empty();
         let agent = VIRTIO_FS_AGENT.replace("@VIRTIO_FS@", VIRTIO_FS_REQUESTS);
@@ -223,8 +224,8 @@ const VIRTIO_FS_REQUESTS: &str = "            sync) sync; echo flushed ;;
             waiter) read -r state < /proc/$number/stat &&
                 case ${state##*) } in D*) echo signalled $number $id ;; esac ;;
 ";
-/// Like [`READERS`], and handles the requests for virtio-fs. Echoed digits could become part of the
-/// exit code.
+/// Like [`READERS`], but also handles virtio-fs requests. It turns echo off, because echoed digits
+/// could become part of the exit code.
 const VIRTIO_FS_AGENT: &str = "\
 (
     stty -echo
@@ -259,7 +260,8 @@ code=$?
 /// Drains the console: `stty` waits for pending output. SIGTTOU is ignored because a killed shell
 /// may have left one of its jobs in the foreground.
 const DRAIN_CONSOLE: &str = "trap '' TTOU\nstty cs8\n";
-/// Reports causes of failure that the kernel logs below the level that a quiet console shows.
+/// Searches the kernel log for illegal instructions and refused allocations, and reports them. A
+/// quiet console does not show those messages.
 const REPORT_CAUSES: &str = "\
 log=$(dmesg -r)
 case $log in *'trap invalid opcode'*) echo illegal > /dev/ttyS3 ;; esac

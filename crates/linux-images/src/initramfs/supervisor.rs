@@ -31,8 +31,8 @@ impl RamDisk<'_> {
     /// Like [`start`](Self::start), for a guest with a [supervisor](Self::with_supervisor). The
     /// guest reseeds its kernel with `seed`, and asks for the time.
     ///
-    /// Send the plan on the control port, in chunks as for input. The last is the first that is
-    /// shorter than [`Streams::PIECE`].
+    /// Send the plan on the control port, in chunks like those for input. A chunk shorter than
+    /// [`Streams::PIECE`] ends the plan.
     #[must_use]
     pub fn plan(&self, seed: &[u8; 32]) -> Vec<u8> {
         let mut plan = Plan::default();
@@ -55,7 +55,7 @@ impl RamDisk<'_> {
             Some(Streams::Apart { virtio: true, .. }) => "/bin/guest-agent --supervise hvc",
             _ => "/bin/guest-agent --supervise ttyS",
         };
-        // The third line ends a guest whose supervisor was killed.
+        // The third inittab entry powers the guest off if its supervisor is killed.
         let inittab = format!(
             "::sysinit:/etc/rc\n::wait:{command}\n::wait:/bin/busybox poweroff -f\n\
              ::shutdown:/bin/busybox sync\n"
@@ -112,7 +112,7 @@ impl RamDisk<'_> {
             }
             .or_fail("mount the shared directory");
             if !self.virtio_fs {
-                // The first open shows the 9P server how this kernel caches writes.
+                // Open the share once, so that the 9P server learns how this kernel caches writes.
                 plan.step(code::PROBE, &[Text(&at)]);
             }
         }
@@ -150,7 +150,7 @@ impl RamDisk<'_> {
             plan.create_directory("/host/run/modprobe.d")
                 .call(Call::Symlink, &[Bytes(&config), Text(link)]);
         }
-        // The host's programs must resolve the guest's name.
+        // Add the guest's hostname to `/etc/hosts`, so that the host's programs can resolve it.
         let (hosts, copy) = ("/host/etc/hosts", "/etc/hosts.tools");
         plan.step(code::COPY, &[hosts, copy].map(Text))
             .append(copy, FILE, "127.0.0.1 softmetal\n")
@@ -204,11 +204,12 @@ impl RamDisk<'_> {
             caller.apply(plan);
         }
         if self.user.is_some() {
-            // Opening /dev/stdout checks the permissions of the pipe or terminal.
+            // Make the streams accessible to all users, because opening /dev/stdout checks the
+            // permissions of the pipe or terminal.
             for stream in 0..3 {
                 plan.call(Call::Fchmod, &[Number(stream), Number(0o666)]);
             }
-            // Busybox looks the account up.
+            // Switch users through a shell, so that busybox looks up the account.
             let command = self.as_user(&mut exports, root, &format!("/bin/sh {file}"));
             let script = format!("{exports}exec {command}");
             plan.command(code::EXECUTE, &["/bin/sh", "-c", &script]);

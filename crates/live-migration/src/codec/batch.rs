@@ -73,8 +73,9 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// The contents of the page. They are written to `scratch`, which must be as long as a page,
-    /// unless the page was sent raw; for a delta, `old` is called to get the destination's version.
+    /// Decodes the page and returns its contents. A raw page is returned directly. Other forms are
+    /// decoded into `scratch`, which must be one page long. For a delta, `old` is called to get the
+    /// destination's current version.
     pub fn content<'s>(
         &self,
         scratch: &'s mut [u8],

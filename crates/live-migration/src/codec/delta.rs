@@ -53,7 +53,7 @@ impl DeltaCache {
         self.order.push_back(page);
     }
 
-    /// Removes all versions, when it is unknown which ones the other side has.
+    /// Clears the cache. Call this when it is no longer known which versions the destination holds.
     pub fn clear(&mut self) {
         self.pages.clear();
         self.order.clear();
@@ -62,9 +62,9 @@ impl DeltaCache {
 
 const WORD: usize = 8;
 
-/// Appends the delta from `old` to `new`: the hash of `new`, then alternately the number of equal
-/// words, and the number and exclusive or of different ones. Returns `false`, with incomplete data
-/// in `out`, if it is longer than `max`.
+/// Appends the delta from `old` to `new` to `out`. A delta is the hash of `new`, followed by
+/// alternating runs: a count of equal words, then a count of differing words and their XOR. Returns
+/// `false` if the delta is longer than `max`, leaving incomplete data in `out`.
 pub(super) fn encode(old: &[u8], new: &[u8], max: usize, out: &mut Vec<u8>) -> bool {
     let start = out.len();
     out.extend_from_slice(&XxHash3_64::oneshot(new).to_le_bytes());

@@ -59,10 +59,11 @@ impl PageEncoder {
         encoder
     }
 
-    /// Sends repeated pages as deltas if those are shorter. For this, `pages` versions are cached.
+    /// Enables delta encoding of resent pages, with a cache of `pages` previously sent versions. A
+    /// delta is used only if it is shorter than the page.
     ///
-    /// Use one encoder for all channels then, and [`reset`](Self::reset) it whenever the connection
-    /// was lost.
+    /// With deltas, use one encoder for all channels, and [`reset`](Self::reset) it whenever the
+    /// connection was lost.
     #[must_use]
     pub fn with_deltas(mut self, pages: usize) -> Self {
         self.cache = Some(DeltaCache::new(pages));
@@ -131,7 +132,7 @@ impl PageEncoder {
 
     /// Builds the frame's header and trailer, so that the raw pages of `batch` can be sent directly
     /// from guest memory. The pages must not change meanwhile. `read` copies a page for inspection.
-    /// Also returns the pages to send, in this order.
+    /// Returns the header, the raw pages to send and the trailer.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
     pub(crate) fn frame_around(
         &mut self,
@@ -223,7 +224,8 @@ fn encode_shortest(
 fn compress(page: &[u8], level: Option<i32>, packed: &mut Vec<u8>) -> bool {
     let Some(level) = level else { return false };
     packed.resize(page.len() * 3 / 4, 0);
-    // This fails for lack of space if the page hardly gets shorter.
+    // Compression fails if the result does not fit into the buffer, that is, if it saves too
+    // little.
     let length = zstd::bulk::compress_to_buffer(page, packed, level);
     length.is_ok_and(|length| {
         packed.truncate(length);

@@ -26,9 +26,10 @@ impl Destination {
         self.is_awaited = hello.features.has(Features::PREPARED_AHEAD);
         self.connected = true;
         let holds = match self.phase {
-            // A source that has sent pages has completed a handshake with this destination, and
-            // knows that it started empty. A source that has sent none may still assume the state
-            // of an earlier destination, which this one has replaced.
+            // Report `Nothing` until pages arrive. This destination may have replaced an earlier
+            // one, and the source must not assume that it holds that one's pages. Once the source
+            // has sent pages, it has completed a handshake and knows that this destination started
+            // empty.
             DestinationPhase::Receiving if !self.has_pages => Holds::Nothing,
             DestinationPhase::Receiving | DestinationPhase::Loading => Holds::Pages,
             DestinationPhase::Prepared | DestinationPhase::Fencing => Holds::Prepared,
@@ -68,7 +69,8 @@ impl Destination {
         self.connected = false;
         self.writing.clear();
         self.written = 0;
-        // The source runs the guest again, and will pause it again.
+        // Abandon the load. After a lost connection the source resumes the guest, and will pause it
+        // again later.
         if self.phase == DestinationPhase::Loading {
             self.phase = DestinationPhase::Receiving;
         }

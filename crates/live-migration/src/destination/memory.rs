@@ -32,7 +32,8 @@ impl Destination {
         Ok(())
     }
 
-    /// Pages that are present may have been written by the guest since.
+    /// Filters `pages` down to those that are still missing. The guest may have modified the
+    /// others, so they must not be overwritten.
     fn only_missing(&self, pages: &[PageRange]) -> Vec<PageRange> {
         let mut missing = Vec::new();
         pages
@@ -65,8 +66,8 @@ impl Destination {
         }
     }
 
-    /// Handles the complete set of missing pages from the source. A device from an earlier load
-    /// that waits for one of them keeps waiting.
+    /// Discards the pages that the source has listed as missing. Faults that are still pending from
+    /// an earlier device load are handled again.
     pub(super) fn discard(&mut self, out: &mut Vec<DestinationAction>) {
         if !self.missing.is_empty() {
             out.push(DestinationAction::Discard);

@@ -29,8 +29,8 @@ impl Destination {
 
     pub(super) fn handle_state(&mut self, bytes: &[u8]) -> Result<(), LinkError> {
         let state = match self.phase {
-            // This may also be preparation data, if the source resumed the guest after a
-            // disconnect.
+            // Buffer the data as input for the guest. It may instead be preparation data, if the
+            // source resumed the guest after a disconnect.
             DestinationPhase::Prepared => &mut self.arrivals,
             // The source hands the guest over a second time, after a lost connection.
             DestinationPhase::Fencing | DestinationPhase::Running => return Ok(()),

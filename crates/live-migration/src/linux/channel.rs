@@ -17,8 +17,8 @@ pub struct Channel {
     pub(super) reader: Box<dyn Read + Send>,
     pub(super) writer: Box<dyn Write + Send>,
     pub(super) close: Close,
-    /// The underlying socket, if both directions use it directly: pages can then be transferred
-    /// between it and guest memory.
+    /// The underlying socket, if both directions use it directly. This allows pages to be
+    /// transferred straight between the socket and guest memory.
     pub(super) socket: Option<OwnedFd>,
 }
 
@@ -48,9 +48,10 @@ impl Channel {
 
     /// A TCP connection.
     pub fn tcp(stream: TcpStream) -> io::Result<Self> {
-        // A page for which the guest waits must not be delayed to fill a packet.
+        // Disable Nagle's algorithm, so that a page that the guest is waiting for is sent
+        // immediately.
         stream.set_nodelay(true)?;
-        // A host that has lost power or its network sends nothing: without this, its connection
+        // Enable keepalive. Otherwise the connection to a host that has lost power or its network
         // would stay open for hours.
         sockopt::set_socket_keepalive(&stream, true)?;
         sockopt::set_tcp_keepidle(&stream, PEER_TIMEOUT / 2)?;

@@ -22,8 +22,8 @@ impl Clock {
     }
 }
 
-/// Locks data that is consistent even if a thread panicked while it held the lock: each change is a
-/// single step.
+/// Locks a mutex, ignoring poisoning. The data stays consistent after a panic, because each change
+/// is a single step.
 pub(super) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

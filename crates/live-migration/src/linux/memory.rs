@@ -16,11 +16,11 @@ use crate::{Body, PageBatch, PageRange, PageSet};
 pub(super) struct Memory {
     ram: GuestRam,
     page_size: usize,
-    /// Pages that may not be zero.
+    /// The pages that may contain nonzero data.
     touched: Mutex<PageSet>,
-    /// Set once pages are missing.
+    /// The page fault handler, which is created once pages are discarded for post-copy.
     faults: Mutex<Option<Arc<Faults>>>,
-    /// The pages that have not arrived yet, and the one expected next.
+    /// The set of pages that have not arrived yet, and the page that is expected next.
     due: Mutex<(PageSet, u64)>,
 }
 
@@ -53,7 +53,7 @@ impl Memory {
         is_due.then_some(range)
     }
 
-    /// Reads these pages, which the next batch is predicted to hold, from a socket.
+    /// Reads the next batch from a socket directly into the pages that it is predicted to contain.
     pub(super) fn receive(
         &self,
         socket: &OwnedFd,
@@ -64,7 +64,7 @@ impl Memory {
         socket::receive(socket, &self.ram, pages, sum)
     }
 
-    /// Returns the bytes that were received into these pages after a misprediction, so that they
+    /// After a misprediction, returns the bytes that were received into these pages, so that they
     /// can be written to the right place.
     pub(super) fn misplaced(&self, pages: PageRange) -> Vec<u8> {
         let mut bytes = vec![0; self.page_size * pages.count as usize];
@@ -94,8 +94,8 @@ impl Memory {
         if let Some(new) = &watched {
             *faults = Some(Arc::clone(new));
         }
-        // This includes pages that were never written here: with huge pages of the kernel, a
-        // neighbour's zeros would otherwise prevent faults.
+        // Discard all missing pages, even those never written here. With transparent huge pages,
+        // writing a neighbour populates them with zeros, and they would not fault.
         let mut touched = lock(&self.touched);
         for range in missing.ranges() {
             self.ram.discard(range)?;
@@ -223,6 +223,6 @@ impl Memory {
     }
 }
 
-/// The length of the records if all pages of a batch are raw and consecutive: the batch's number,
-/// the length of the rest, a position and a count.
+/// The possible lengths of the metadata for a batch of consecutive raw pages. It consists of the
+/// batch number, the records' length, a position and a count.
 const RECORDS: std::ops::RangeInclusive<usize> = 10..=20;

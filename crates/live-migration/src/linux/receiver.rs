@@ -34,11 +34,11 @@ pub trait DestinationVmm: Send + Sync + 'static {
     /// A source [with preparation](super::Sender::with_preparation) leaves the guest running until
     /// this returns.
     fn prepare(&self, _ahead: Vec<Section>) {}
-    /// Run the guest. This must return without waiting for it.
+    /// Start the guest. This must return immediately, while the guest keeps running.
     fn run(&self);
-    /// The guest is about to run here, and the source has released the resources that only one side
-    /// can have: open its disks. `false` means that this has failed, that all are closed again, and
-    /// that the guest returns to the source. With a fence, this is called before
+    /// Open the guest's disks and other exclusive resources. This is called just before the guest
+    /// runs here, after the source has released them. On failure, close them all again and return
+    /// `false`, which returns the guest to the source. With a fence, this is called before
     /// [`ask_fence`](Self::ask_fence), and a side that does not get the guest closes them again.
     fn take_over(&self) -> bool {
         true
@@ -63,7 +63,7 @@ pub struct Receiver<V>(Arc<Shared<V>>);
 
 #[derive(Debug)]
 struct Shared<V> {
-    /// Locked while its messages are sent, to keep their order.
+    /// The state machine. It stays locked while its messages are sent, to preserve their order.
     destination: Mutex<Destination>,
     link: Mutex<Link>,
     memory: Memory,
@@ -140,9 +140,9 @@ impl<V: DestinationVmm> Receiver<V> {
             .handle_event(DestinationEvent::Fence(is_ours), Pages::None);
     }
 
-    /// Accepts as many streams from `accept` as the source has opened, and continues the migration
-    /// over them until it is over or they end. A socket connection without a message is closed
-    /// after two seconds; other kinds of streams must have time limits of their own.
+    /// Accepts the source's streams from `accept`, and runs the migration over them until it
+    /// finishes or the connection ends. A socket that sends no message is closed after two seconds.
+    /// Other kinds of stream must enforce their own timeouts.
     pub fn run(&self, mut accept: impl FnMut() -> io::Result<Channel>) -> io::Result<End> {
         let shared = &self.0;
         let (hello, first) = read_hello(accept()?)?;
@@ -159,7 +159,8 @@ impl<V: DestinationVmm> Receiver<V> {
         let mut readers = Vec::new();
         for (hello, stream) in streams {
             link.close.push(stream.close);
-            // With several channels, the pages of one channel are not consecutive.
+            // Receive directly into guest memory only with a single channel. With several, each
+            // channel's pages are not consecutive and cannot be predicted.
             let socket = stream.socket.filter(|_| hello.channels == 1);
             readers.push((stream.reader, socket, stream.frames));
             if hello.channel == 0 {
@@ -219,7 +220,8 @@ fn read_hello(mut channel: Channel) -> io::Result<(Hello, AcceptedStream)> {
     if message.is_err()
         && let Some(rest) = frames.sealed()
     {
-        // If data is left unread, closing the stream could discard the answer.
+        // Read the rest of the handshake before replying. Closing a stream with unread data could
+        // discard our reply.
         channel.reader.read_exact(&mut vec![0; rest])?;
         channel.writer.write_all(&NO_SECRET.to_le_bytes())?;
         let kind = io::ErrorKind::PermissionDenied;
@@ -270,7 +272,7 @@ impl<V: DestinationVmm> Shared<V> {
             let mut destination = lock(&self.destination);
             for action in destination.step(event, self.clock.now()) {
                 if self.perform(action, &destination, &mut writes).is_err() {
-                    // The reader thread sees the closed connection too.
+                    // Close the connection. The reader thread notices that and reports it.
                     lock(&self.link).close(Shutdown::Both);
                 }
             }
@@ -327,7 +329,8 @@ impl<V: DestinationVmm> Shared<V> {
                 pages,
                 replace,
             }),
-            // Loading may wait for a page, which this thread may have to read.
+            // Load on another thread, because loading may block on a page that this thread has to
+            // receive.
             DestinationAction::Load(state) => {
                 self.answer(move |shared| DestinationEvent::Loaded(shared.vmm.load(state)));
             }
@@ -368,8 +371,8 @@ impl<V: DestinationVmm> Shared<V> {
         });
     }
 
-    /// Writes pages. If that fails, the connection ends; the next one begins with the current state
-    /// of the pages.
+    /// Writes pages to guest memory. A failure ends the connection, and the next connection resumes
+    /// from the pages that are present.
     fn write(&self, write: &Write, pages: Pages<'_>) -> Option<DestinationEvent> {
         let written = match pages {
             Pages::None => return None,

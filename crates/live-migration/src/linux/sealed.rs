@@ -13,7 +13,7 @@ impl Channel {
     /// Encrypts a new stream to a destination, which must call
     /// [`sealed_by_destination`](Self::sealed_by_destination).
     ///
-    /// A destination with another secret or without one causes
+    /// If the destination has a different secret or none, this fails with
     /// [`PermissionDenied`](io::ErrorKind::PermissionDenied): further connections would fail in the
     /// same way.
     pub fn sealed_by_source(mut self, secret: &Secret) -> io::Result<Self> {
@@ -28,8 +28,8 @@ impl Channel {
         self.with(sealer, opener)
     }
 
-    /// Encrypts a new stream of a source. A source without a secret, or with another, is rejected
-    /// and notified, with [`PermissionDenied`](io::ErrorKind::PermissionDenied) here.
+    /// Encrypts a new stream from a source. If the source has a different secret or none, it is
+    /// sent a rejection and this fails with [`PermissionDenied`](io::ErrorKind::PermissionDenied).
     pub fn sealed_by_destination(mut self, secret: &Secret) -> io::Result<Self> {
         self.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
         let mut begin = [0; SEAL.len()];

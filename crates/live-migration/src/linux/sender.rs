@@ -34,19 +34,20 @@ pub trait SourceVmm: Send {
     fn first(&mut self) -> Vec<u64> {
         Vec::new()
     }
-    /// Stop the guest and its devices, and save them. Pages that are written meanwhile must be in
-    /// the next [`read_dirty`](Self::read_dirty), which follows.
+    /// Stop the guest and its devices, and save them. Pages that are written during this call must
+    /// be reported by the [`read_dirty`](Self::read_dirty) call that follows it.
     fn pause(&mut self) -> io::Result<Vec<Section>>;
     /// Run the guest again, with all resources that [`give_away`](Self::give_away) released.
     fn resume(&mut self);
     /// Hand the paused guest over to the destination: release exclusive resources, such as disks
-    /// that are written in place. Everything written to them must be on the storage since
-    /// [`pause`](Self::pause). This may be called again after a lost connection, and
-    /// [`resume`](Self::resume) may follow if the destination cannot run the guest.
+    /// that are written in place. [`pause`](Self::pause) must already have flushed all writes to
+    /// them. This may be called again after a lost connection, and [`resume`](Self::resume) may
+    /// follow if the destination cannot run the guest.
     fn give_away(&mut self) {}
-    /// All data that has reached the guest from outside since [`pause`](Self::pause), such as
-    /// network frames. Called after [`give_away`](Self::give_away), with [`Sender::with_arrivals`];
-    /// after a lost connection again, for the same data and more.
+    /// Return all external input, such as network frames, that has reached the guest since
+    /// [`pause`](Self::pause). Called after [`give_away`](Self::give_away) if
+    /// [`Sender::with_arrivals`] is set. It is called again after a lost connection, and must then
+    /// include the data that it returned before.
     fn arrivals(&mut self) -> Vec<u8> {
         Vec::new()
     }
@@ -122,26 +123,28 @@ impl Control {
     }
 
     fn send_event(&self, event: SourceEvent) {
-        // There is no receiver when the migration is over.
+        // Ignore the error, which means that the migration is over and the receiver is gone.
         let _ = self.0.send(Some(event));
     }
 }
 
 /// The channels of one connection.
 struct Link<'a> {
-    /// Several threads write to channel 0; each of the others has its own thread.
+    /// The writer and encoder for channel 0, which several threads share. Every other channel has
+    /// its own thread.
     first: Mutex<(Writer, PageEncoder)>,
     others: Vec<mpsc::Sender<Batch>>,
     close: &'a [Close],
     /// Preparation data for the destination's VMM.
     ahead: Vec<u8>,
-    /// The destination was notified that the guest is paused. Changes while `first` is locked.
+    /// Whether the destination has been told that the guest is paused. Only modified while `first`
+    /// is locked.
     has_switched: AtomicBool,
 }
 
 impl Link<'_> {
-    /// Sends the preparation data, unless the guest is paused: it would be mistaken for device
-    /// state.
+    /// Sends the preparation data. Does nothing once the guest is paused, because the destination
+    /// would mistake the data for device state.
     fn send_ahead(&self) -> io::Result<()> {
         let writer = &mut lock(&self.first).0;
         if self.ahead.is_empty() || self.has_switched.load(Ordering::Acquire) {
@@ -157,8 +160,8 @@ impl Link<'_> {
 }
 
 impl<V: SourceVmm> Sender<V> {
-    /// Creates a sender that waits for its first connection. `machine` must be the same number on
-    /// both sides, and `session` a number that no other migration has ever had.
+    /// Creates a sender that waits for its first connection. `machine` must be the same on both
+    /// sides, and `session` must be unique to this migration.
     pub fn new(
         config: Config,
         ram: GuestRam,
@@ -200,8 +203,8 @@ impl<V: SourceVmm> Sender<V> {
     }
 
     /// Leaves the guest running until [`DestinationVmm::prepare`](super::DestinationVmm::prepare)
-    /// has returned, if [`SourceVmm::ahead`] returned any data. The delay is limited to `most`
-    /// after the time at which the guest could have moved, plus up to a second.
+    /// has returned, if [`SourceVmm::ahead`] returned any data. This delays the switchover by at
+    /// most `most`, plus up to one second.
     #[must_use]
     pub fn with_preparation(mut self, most: Duration) -> Self {
         self.shared.preparation = nanoseconds(most);
@@ -278,7 +281,7 @@ impl<V: SourceVmm> Sender<V> {
                     shared.handle_event(event, &other);
                 }
             });
-            // The state machine is notified of any result.
+            // Ignore the result, because any end of the stream is reported as `LinkDown` below.
             let _ = shared.read(&mut BufReader::new(readers.swap_remove(0)), &link);
             link.close(Shutdown::Both);
             shared.handle_event(SourceEvent::LinkDown, &link);
@@ -313,7 +316,7 @@ impl<V: SourceVmm> Sender<V> {
     }
 }
 
-/// How long the other side has to read the last message, in nanoseconds, and the interval at which
+/// How long the peer is given to read the last message, in nanoseconds. Also the interval at which
 /// deadlines are checked.
 const GRACE: u64 = 1_000_000_000;
 
@@ -381,7 +384,8 @@ impl<V: SourceVmm> Shared<V> {
                     let (writer, encoder) = &mut *lock(&link.first);
                     self.send_pages(writer, encoder, &batch)?;
                 }
-                // The channel's thread has ended if its stream failed.
+                // Ignore a send error, which means that the channel's stream has failed and its
+                // thread has ended.
                 other => drop(
                     link.others
                         .get(other - 1)
@@ -402,15 +406,16 @@ impl<V: SourceVmm> Shared<V> {
                 }));
             }
             SourceAction::Resume => {
-                // A frame in progress may then be inconsistent. Usually the connection ends
-                // together with the pause.
+                // Guest memory can change again, so a frame that is being sent directly from it may
+                // become inconsistent. Usually the connection has already ended when the guest
+                // resumes.
                 self.is_quiescent.store(false, Ordering::Release);
                 lock(&self.vmm).vmm.resume();
             }
             SourceAction::Throttle(thousandths) => lock(&self.vmm).vmm.throttle(thousandths),
             SourceAction::Report(round) => lock(&self.vmm).vmm.report(round),
             SourceAction::Close(_) => link.close(Shutdown::Both),
-            // The other side reads all messages, and then closes the connection.
+            // Close only the write side. The peer closes the connection after reading all messages.
             SourceAction::Finished(_) => link.close(Shutdown::Write),
         }
         Ok(None)
@@ -496,7 +501,7 @@ impl<V: SourceVmm> Shared<V> {
         loop {
             let deadline = lock(&self.source).next_deadline();
             let now = self.clock.now();
-            // Deadlines change during this wait, and new ones may begin.
+            // Cap the wait, because deadlines may be changed or added meanwhile.
             let wait = deadline.map_or(GRACE, |deadline| deadline.saturating_sub(now).min(GRACE));
             if is_over.recv_timeout(Duration::from_nanos(wait)) != Err(RecvTimeoutError::Timeout) {
                 return;
@@ -504,7 +509,8 @@ impl<V: SourceVmm> Shared<V> {
             self.handle_event(SourceEvent::Tick, link);
             let over = !matches!(self.end(), End::LinkLost);
             if over && std::mem::replace(&mut last, over) {
-                // The other side has had time to read the last message.
+                // Close the connection one tick after the migration has ended, so that the peer has
+                // had time to read the last message.
                 link.close(Shutdown::Both);
             }
         }

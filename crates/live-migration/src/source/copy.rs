@@ -51,7 +51,7 @@ impl Source {
             out.push(SourceAction::TrackDirty);
         }
         self.round = Round {
-            // A round that was interrupted by a lost connection continues.
+            // Keep the round number, so that a round interrupted by a lost connection is continued.
             number: self.round.number.max(1),
             ..Round::default()
         };

@@ -76,7 +76,8 @@ impl Source {
                 }
                 self.begin_round(now, out);
             }
-            // The destination also reports `Prepared` while it waits for the fence.
+            // Resend the commit. The destination reports `Prepared` both before it has seen the
+            // commit and while it waits for the fence.
             (SourcePhase::Committed | SourcePhase::Serving, Holds::Prepared) => {
                 out.push(SourceAction::Send(Message::Commit));
             }
@@ -86,7 +87,8 @@ impl Source {
                     let said = missing;
                     return Err(LinkError::Missing { found, said });
                 }
-                // Pages in transit may have arrived or not: only the destination knows.
+                // Adopt the destination's list of missing pages, since only it knows which of the
+                // pages in transit have arrived.
                 self.left =
                     std::mem::replace(&mut self.reported_missing, PageSet::new(self.layout.pages));
                 self.phase = SourcePhase::Serving;

@@ -71,7 +71,8 @@ impl Source {
     ) -> Result<(), LinkError> {
         match self.phase {
             SourcePhase::Committed => {}
-            // Already known from the fence or the reconnect handshake.
+            // Nothing to do, because the fence or the reconnect handshake has already shown that
+            // the guest runs there.
             SourcePhase::Serving => return Ok(()),
             _ => return Err(LinkError::Unexpected("that the guest runs")),
         }
@@ -121,7 +122,8 @@ impl Source {
     }
 
     pub(super) fn resume(&mut self, out: &mut Vec<SourceAction>) {
-        // Without a dirty log, later writes of the guest would be unknown.
+        // Without a dirty log, we cannot tell which pages the resumed guest writes, so resend all
+        // of them.
         if !self.tracking {
             self.left = PageSet::full(self.layout.pages);
         }

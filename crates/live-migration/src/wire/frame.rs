@@ -202,9 +202,9 @@ impl FrameReader {
         Ok(())
     }
 
-    /// The length of a payload with pages, if only the header of the frame was received. If the
-    /// payload is then read to another place than [`buffer`](Self::buffer), call
-    /// [`read_elsewhere`](Self::read_elsewhere).
+    /// Returns the payload length if this is a frame with pages and only its header has been
+    /// received. If the payload is then read into a buffer other than [`buffer`](Self::buffer),
+    /// call [`read_elsewhere`](Self::read_elsewhere).
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
     pub(crate) fn pages_due(&self) -> Option<usize> {
         let (length, kind) = self.announced?;
@@ -256,8 +256,7 @@ impl FrameReader {
         Ok(false)
     }
 
-    /// Whether the data so far ends with a complete frame, or is empty: only there may a channel
-    /// end.
+    /// Whether the reader is between two frames, which is the only place where a channel may end.
     pub fn at_boundary(&self) -> bool {
         self.have == 0 || self.is_whole()
     }

@@ -10,7 +10,7 @@ pub const VERSION: u16 = 1;
 pub const SEALED_VERSION: u16 = 0x8000 | VERSION;
 /// The first bytes of an encrypted connection. No frame begins with them.
 pub const SEAL: [u8; 8] = *b"\xffsealed1";
-/// Sent by a destination instead of the length of its first record, if it has another secret.
+/// Sent in place of the first record's length by a destination that has a different secret.
 pub const OTHER_SECRET: u16 = 0;
 /// Sent in place of the first record's length by a destination that has no secret.
 pub const NO_SECRET: u16 = u16::MAX;

@@ -27,8 +27,8 @@ pub enum Holds {
 pub enum Message {
     /// The first message on each channel.
     Hello(Hello),
-    /// The guest is paused, and the following messages belong to this pause: drop earlier missing
-    /// pages and devices.
+    /// The guest is paused. The destination must drop the missing pages and device state of any
+    /// earlier pause.
     Switch,
     /// Pages that the destination lacks, or has in an old version. The destination also sends this
     /// when a connection begins while the guest runs there.

@@ -80,7 +80,7 @@ impl Processor {
     /// Checks a page, and writes to three places in it.
     fn step(&mut self, memory: &GuestMemoryMmap) {
         seeded_rng::xorshift64(&mut self.random);
-        // Few pages are written often.
+        // Direct many writes to a small set of hot pages.
         let limit = if self.random.is_multiple_of(16) {
             PAGES * 2 / 3
         } else {

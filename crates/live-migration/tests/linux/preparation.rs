@@ -67,7 +67,7 @@ impl DestinationVmm for DestinationSide {
 }
 
 #[test]
-fn the_source_pauses_its_guest_when_the_destination_has_prepared() {
+fn source_pauses_guest_only_after_destination_has_prepared() {
     let (here, there) = (guest::memory(), guest::memory());
     let (ram, target) = (
         GuestRam::new(&here).unwrap(),

@@ -73,7 +73,7 @@ fn encrypted_migration_survives_repeated_disconnects() {
     });
 }
 
-/// Checks the result at both ends, for each pair of secrets.
+/// Checks the result on both sides for each combination of secrets.
 #[test]
 fn wrong_secret_is_rejected_before_memory_transfer() {
     let (one, other) = (

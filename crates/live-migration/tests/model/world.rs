@@ -350,7 +350,7 @@ impl World {
                 world.source_does(actions);
             });
         }
-        // An operator who has checked both sides.
+        // Model an operator who resolves an unconfirmed hand-over after checking both sides.
         let doubt = self.source.as_ref().map(Source::phase) == Some(SourcePhase::Committed);
         let another = self.destination.as_ref().map(Destination::phase);
         let idle = matches!(another, None | Some(DestinationPhase::Receiving));
@@ -493,7 +493,7 @@ impl World {
             match action {
                 DestinationAction::Send(message) if self.link => {
                     let epoch = match &message {
-                        // A rejection is sent over the connection that it rejects.
+                        // The model's destination never rejects its source.
                         Message::Refuse(_) => panic!("refused"),
                         _ => self
                             .source

@@ -35,7 +35,8 @@ impl BootPhase {
 }
 
 impl DbtEngine {
-    /// Notes whether the BSP runs firmware. Call before the clock catches up.
+    /// Records whether the BSP is running firmware. Call this before advancing the clock to catch
+    /// up.
     fn update_boot_phase(&mut self, board: &Board) {
         let has_paging = self.processors.bootstrap().state().cr0 & CR0_PG != 0;
         self.boot_phase.update(board.now(), has_paging);
@@ -81,7 +82,8 @@ impl DbtEngine {
         due.min((requested + requested / 8).saturating_sub(self.slept))
     }
 
-    /// Ends a partial sleep and returns the guest time that it reached, if any time passed.
+    /// Ends a sleep that has not reached its deadline. Returns the guest time reached, or `None` if
+    /// no time has passed.
     pub(crate) fn take_wakeup_time(&mut self, board: &Board) -> Option<u64> {
         let slept = std::mem::take(&mut self.slept);
         let deadline = board.next_deadline()?;
@@ -103,7 +105,8 @@ impl DbtEngine {
     }
 
     /// Advances the guest clock to `now`, and from then on keeps it close to the host clock even
-    /// while the guest is busy: an instruction takes 1 ns, and the clock jumps over the rest.
+    /// while the guest is busy. Each instruction counts as 1 ns, and the clock jumps forward to
+    /// make up the remaining lag.
     ///
     /// Call between runs with [`IdleTime::CatchUp`], once the kernel has selected its clock source.
     pub fn track_host_clock(&mut self, board: &mut Board, now: Duration) {
@@ -163,7 +166,8 @@ impl DbtEngine {
             let jitter = nanoseconds(late) % JITTER_NS;
             self.update_boot_phase(board);
             let passed = match board.now() <= CALIBRATION_NS || self.boot_phase.is_calibrating() {
-                // A booting guest counts every timer tick.
+                // Skip no extra time during boot, when the kernel counts timer ticks to calibrate
+                // its clocks.
                 true => 0,
                 false => nanoseconds(idle_clock_step(late, requested)).saturating_sub(jitter),
             };
@@ -180,14 +184,15 @@ impl DbtEngine {
         };
         let sleep_time = wait.min(end.saturating_duration_since(Instant::now()));
         thread::sleep(sleep_time);
-        // The next run sleeps for the remainder.
+        // Advance the guest clock only in proportion to the time slept. The next run sleeps for the
+        // remainder.
         board.skip_idle_to(deadline - prorate_ns(requested, wait - sleep_time, wait));
     }
 }
 
-/// Advances a busy guest's clock by `step`, or by less if that takes too much host time. Devices
-/// run all timers that a jump passes. If they are slower than real time, a complete jump would
-/// leave a larger lag for the next one, and starve the guest.
+/// Advances a busy guest's clock by `step`, but stops early if that takes too much host time.
+/// Devices process every timer that expires during the jump. If that is slower than real time,
+/// completing each jump would only increase the lag and starve the guest.
 fn advance_busy_clock(board: &mut Board, step: Duration) {
     let target = board.now().saturating_add(nanoseconds(step));
     let began = Instant::now();
@@ -201,9 +206,9 @@ fn advance_busy_clock(board: &mut Board, step: Duration) {
     }
 }
 
-/// The host time to sleep for a `requested` idle period whose deadline is `due` from now on the
-/// host clock. Translated code can outrun the host clock; the cap keeps the guest from paying back
-/// its whole lead in one sleep.
+/// Returns how long the host should sleep for a `requested` idle period whose deadline is `due`
+/// from now on the host clock. Translated code can run ahead of the host clock, so the sleep is
+/// capped to reduce the guest's lead gradually.
 fn capped_sleep(requested: Duration, due: Duration) -> Duration {
     due.min(requested + requested / 8)
 }
@@ -220,8 +225,8 @@ fn busy_clock_step(late: Duration) -> Duration {
 /// suspend, but Linux's watchdogs (20 s or more) must not trigger. They ignore idle CPUs, so a
 /// large lag allows longer steps, up to the range of the clock source.
 ///
-/// A guest that `requested` a single tick may be waiting for background work that needs several, so
-/// it gets short steps.
+/// If the `requested` idle period is a single tick, the step stays short, because the guest may be
+/// waiting for background work that takes several ticks.
 fn idle_clock_step(late: Duration, requested: Duration) -> Duration {
     match late < MINUTE || requested <= TICK {
         true => late.min(IDLE_STEP_SHORT),
@@ -240,7 +245,7 @@ fn prorate_ns(requested: Duration, left: Duration, whole: Duration) -> u64 {
 }
 
 const CR0_PG: u64 = 1 << 31;
-/// Guest time in which a kernel selects its clock source. Debian's kernels need 0.5 s.
+/// The guest time allowed for a kernel to select its clock source. Debian's kernels need 0.5 s.
 const CALIBRATION_NS: u64 = 800_000_000;
 /// Instructions between checks of the host clock, for a guest clock that tracks it.
 const CATCH_UP_SLICE: u64 = 100_000;
@@ -255,14 +260,15 @@ const BUSY_STEP_MAX: Duration = Duration::from_millis(16);
 const JUMP_HOST_TIME_MAX: Duration = Duration::from_micros(200);
 /// How long to sleep when only input can wake the guest.
 const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Extra time per poll for a lagging guest that only input can wake.
+/// How far the clock of a lagging guest catches up per poll while only input can wake the guest.
 const CATCH_UP: Duration = Duration::from_millis(100);
 /// Upper bound of the jitter in an idle clock step.
 const JITTER_NS: u64 = 1 << 20;
 /// The longest common kernel tick period.
 const TICK: Duration = Duration::from_millis(10);
 const MINUTE: Duration = Duration::from_secs(60);
-/// Linux's slowest clock source, the ACPI PM timer, wraps after 4.7 s.
+/// A step that is safely below 4.7 s, the wrap-around period of the ACPI PM timer (Linux's slowest
+/// clock source).
 const IDLE_STEP_SHORT: Duration = Duration::from_secs(2);
 const IDLE_STEP: Duration = Duration::from_secs(10);
 const IDLE_STEP_MAX: Duration = Duration::from_secs(300);

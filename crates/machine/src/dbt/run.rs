@@ -54,8 +54,8 @@ impl DbtEngine {
         self.processors.ticks()
     }
 
-    /// Like [`run`](Self::run), but an idle guest's clock jumps to the next deadline or not at all,
-    /// so that the run depends only on the positions of its inputs.
+    /// Like [`run`](Self::run), but for recordings. An idle guest's clock advances only when a
+    /// device deadline is reached, so that a replay needs only the positions of the inputs.
     pub(crate) fn run_recorded(&mut self, board: &mut Board, limit: Duration) -> Stop {
         let end = Instant::now() + limit;
         loop {
@@ -95,7 +95,8 @@ impl DbtEngine {
     }
 
     /// Runs to instruction count `ticks`, then skips idle time up to `ns`. Returns the reason if
-    /// the guest stopped earlier. Multiple vCPUs finish their round unless `exactly` is set.
+    /// the guest stopped earlier. With multiple vCPUs, the current scheduling round is completed
+    /// unless `exactly` is set.
     pub(crate) fn run_to(
         &mut self,
         board: &mut Board,
@@ -124,7 +125,8 @@ impl DbtEngine {
             let exit = match left {
                 0 if !exactly && self.processors.round().is_some() => self.processors.run(board, 0),
                 0 if board.now() >= ns => return None,
-                // Only an idle guest's clock may skip ahead.
+                // Stop here if the guest is awake, because the clock may skip ahead only while it
+                // is idle.
                 0 if self.processors.is_woken(board) => return None,
                 0 => ExitReason::Halt,
                 left if exactly => self.processors.run_exactly(board, left),
@@ -163,7 +165,7 @@ impl DbtEngine {
 
     fn run_budget(&mut self, board: &mut Board, instructions: u64) -> Option<Stop> {
         let end = self.processors.retired() + instructions;
-        // Charge for idle skips, so that the loop ends even if the guest never wakes.
+        // Limit the number of idle skips, so that the loop ends even if the guest never wakes.
         let mut idle_skips = instructions / IDLE_SKIP_COST + 1;
         while idle_skips > 0 {
             let left = end.saturating_sub(self.processors.retired());

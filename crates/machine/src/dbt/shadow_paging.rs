@@ -10,19 +10,21 @@ impl DbtEngine {
     /// directly on the guest's page tables. Snapshots do not store this setting; it stays when one
     /// is restored.
     ///
-    /// Make all other settings first: a later one that conflicts with this one panics. So do
-    /// recording, replay and replication, since a restored guest may not repeat the saved run.
+    /// Call this after all other settings, because a later setting that conflicts with shadow
+    /// paging panics. Recording, replay and replication also panic, since a restored guest may not
+    /// repeat the saved run.
     ///
     /// # Errors
     ///
-    /// With several vCPUs, threads, native execution, SVM, VMX or
-    /// [outside writes](Self::expect_outside_writes), and if `config` is out of range.
+    /// Fails if the engine has several vCPUs, threads, native execution, SVM, VMX or [outside
+    /// writes](Self::expect_outside_writes), or if `config` is out of range.
     pub fn set_shadow_paging(&mut self, config: Option<Config>) -> Result<(), ShadowError> {
         if config.is_some() {
             if self.direct.is_some() {
                 return Err(ShadowError::Native);
             }
-            // Standby vCPUs would count as other processors.
+            // Drop the standby vCPUs, because shadow paging would treat them as additional
+            // processors.
             self.ahead = None;
         }
         self.processors

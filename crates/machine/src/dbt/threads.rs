@@ -21,7 +21,8 @@ pub enum ThreadsError {
     Engine(#[from] EngineError),
 }
 
-/// A larger clock lag at the start of a run counts as a pause, and is not caught up.
+/// If the guest clock lags by more than this at the start of a run, the VM is assumed to have been
+/// paused, and the clock does not catch up.
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl DbtEngine {

@@ -73,7 +73,7 @@ pub trait MachineEngine: private::Sealed + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// In lockstep, which has two copies of memory.
+    /// Fails for the lockstep engine, which has two copies of memory.
     fn guest_ram(&self) -> Result<&Ram, MachineStateError>;
 
     /// Saves vCPU and device state.

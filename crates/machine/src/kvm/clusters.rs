@@ -1,5 +1,5 @@
-//! Exit clustering: if more exiting instructions closely follow an exit, the VMM interprets up to
-//! the last of them before re-entering the guest.
+//! Exit clustering. When a VM exit is closely followed by more instructions that would exit, the
+//! VMM interprets the code up to the last of them before it re-enters the guest.
 
 mod interpreter;
 

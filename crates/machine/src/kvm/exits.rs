@@ -19,11 +19,13 @@ impl KvmEngine {
             }
             Err(error) => return Err(failed("run the vCPU")(error)),
         };
-        // A vector is queued only between instructions, so an exit follows its delivery. Only an
-        // earlier EOI can be reported without an entry.
+        // Any exit means that a queued PIC vector has been delivered, since vectors are queued only
+        // between instructions. The exception is an EOI exit, which KVM can report without entering
+        // the guest.
         self.is_extint_queued &= matches!(exit, VcpuExit::IoapicEoi(_));
         if self.irqchip.is_split() {
-            // The guest calibrates its TSC against the board's PIT.
+            // Update the board's clock first, because the guest calibrates its TSC against the
+            // board's PIT.
             board.skip_idle_to(time_since(self.started));
         }
         let is_mmio = matches!(exit, VcpuExit::MmioRead(..) | VcpuExit::MmioWrite(..));
@@ -55,7 +57,8 @@ impl KvmEngine {
         if is_mmio || is_pio {
             self.accesses += 1;
             if self.irqchip.is_split() {
-                // The instruction may exit again before any entry, so wait for an interrupt window.
+                // Clear the ready flag to wait for an interrupt window, because this instruction
+                // may exit again before the guest is re-entered.
                 self.vcpu.get_kvm_run().ready_for_interrupt_injection = 0;
             }
             if let Some(mut clusters) = self.clusters.take() {
@@ -74,7 +77,7 @@ impl KvmEngine {
         let finished = loop {
             match self.enter(board) {
                 Ok(ExitOutcome::Interrupted) => break Ok(()),
-                // The next part of the same access.
+                // The same access has caused another exit, so keep going until it is complete.
                 Ok(_) => {}
                 Err(error) => break Err(error),
             }

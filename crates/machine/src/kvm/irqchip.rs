@@ -77,7 +77,7 @@ impl Irqchip {
 /// Forwards the IRQ levels that differ from `known` to KVM, which routes them to the PIC and I/O
 /// APIC.
 fn update_irq_lines(vm: &VmFd, known: &mut u32, lines: u32) -> Result<(), EngineError> {
-    // The in-kernel PIT drives IRQ 0.
+    // Mask out IRQ 0, which the in-kernel PIT drives.
     let lines = lines & !1;
     let changed = *known ^ lines;
     for irq in (0..24u32).filter(|irq| changed & 1 << irq != 0) {

@@ -11,7 +11,8 @@ use vm_memory::{GuestMemoryBackend, GuestMemoryRegion, MemoryRegionAddress};
 use crate::stop::EngineError;
 use guest_boot::kernel::Ram;
 
-/// Maps every region of `ram` into `vm`. The caller keeps `ram` as long as `vm`.
+/// Maps every region of `ram` into `vm`. The caller must keep `ram` alive for as long as `vm`
+/// exists.
 pub(super) fn map(vm: &VmFd, ram: &Ram) -> Result<(), EngineError> {
     for (slot, region) in (0..).zip(ram.iter()) {
         let host = region
@@ -24,8 +25,8 @@ pub(super) fn map(vm: &VmFd, ram: &Ram) -> Result<(), EngineError> {
             userspace_addr: u64::try_from(host.addr()).expect("host addresses have 64 bits"),
             flags: 0,
         };
-        // SAFETY: `host` is the start of a mapping of `region.len()` bytes, which `KvmEngine` keeps
-        // alive by its clone of `ram` until after its `vm`, and the regions do not overlap.
+        // SAFETY: `host` is the start of a mapping of `region.len()` bytes. `KvmEngine` holds a
+        // clone of `ram`, so the mapping outlives `vm`. The regions do not overlap.
         unsafe { vm.set_user_memory_region(slot) }.map_err(|source| EngineError::Kvm {
             step: "map guest memory",
             source,

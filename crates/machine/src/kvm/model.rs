@@ -21,7 +21,8 @@ pub(super) fn table(processor: &Cpuid) -> CpuId {
         _ => vec![(leaf, None)],
     });
     let extended = (0x8000_0000..=0x8000_0008).map(|leaf| (leaf, None));
-    // On Intel, a missing leaf would return the data of the highest basic leaf.
+    // Add the hypervisor leaves explicitly. On Intel, a missing leaf would return the data of the
+    // highest basic leaf.
     let hypervisor = [(0x4000_0000, None)];
     let entry = |(function, index): (u32, Option<u32>)| {
         let [eax, ebx, ecx, edx] = processor.leaf(function, index.unwrap_or(0), 0);

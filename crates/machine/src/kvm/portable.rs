@@ -282,9 +282,11 @@ impl KvmEngine {
         board: &mut Board,
         saved: &SavedState,
     ) -> Result<(), MachineStateError> {
-        // Otherwise KVM would complete the pending I/O into the restored registers.
+        // Complete any pending I/O first, or KVM would later write its result into the restored
+        // registers.
         self.complete_pending_io(board)?;
-        // A queued PIC vector would be delivered to the restored guest.
+        // Refuse to restore while a PIC vector is queued, because it would be delivered to the
+        // restored guest.
         if self.holds_extint() {
             return Err(KvmStateError::Busy.into());
         }
@@ -313,7 +315,7 @@ impl KvmEngine {
         if let Irqchip::Full { lines } = &mut self.irqchip {
             *lines = board.lines() & !1;
         }
-        // The flag describes the state before the restore.
+        // Clear the ready flag, which still describes the state before the restore.
         self.vcpu.get_kvm_run().ready_for_interrupt_injection = 0;
         self.set_clock(board.now());
         Ok(())
@@ -391,7 +393,7 @@ fn host_clock() -> i64 {
 
 /// Maximum number of guest entries while quiescing.
 const ATTEMPTS: usize = 1000;
-/// The TSC rate may differ by one part in this many (250 ppm), as in KVM.
+/// The allowed TSC frequency error, as a divisor. It amounts to 250 ppm, as in KVM.
 const TOLERANCE: u32 = 4000;
 /// The PIT's device name on the board.
 const TIMER: &str = DeviceKind::I8254.name();

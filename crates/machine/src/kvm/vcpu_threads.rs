@@ -92,7 +92,8 @@ impl VcpuThreads {
                 irqchip.forward(vm, board)
             };
             let mut serve = |board: &mut Board, wait: Duration| {
-                // Respond to the vCPU even after a failure, or its thread could not be joined.
+                // Reply to the vCPU even after a failure, or its thread would block forever and
+                // could not be joined.
                 let forwarded = forward(board);
                 let Ok((index, pending)) = pending.recv_timeout(wait) else {
                     return forwarded.map(|()| None);
@@ -207,7 +208,8 @@ impl PauseBarrier {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Kicks the BSP at each call until it has seen the interrupt, because it can miss a signal.
+    /// Signals a pending PIC interrupt to the BSP. The BSP can miss a signal, so every call kicks
+    /// it until it has seen the interrupt.
     fn set_extint(&self, is_pending: bool) {
         let mut state = self.state();
         state.has_extint = is_pending;
@@ -307,7 +309,8 @@ impl VcpuChannel {
                     self.request(ExitRequest::EndOfInterrupt(vector)).is_some()
                 }
                 Ok((VcpuExit::Intr | VcpuExit::IrqWindowOpen | VcpuExit::SetTpr, _)) => true,
-                // KVM also returns this when the guest has just started the AP.
+                // Retry on EINTR, and on EAGAIN, which KVM returns when the guest has just started
+                // this AP.
                 Err(error) if matches!(error.errno(), libc::EINTR | libc::EAGAIN) => true,
                 Ok((
                     VcpuExit::Shutdown

@@ -12,7 +12,8 @@ use crate::{HotCode, MachineEngine};
 /// full speed. The source supplies [`Machine::recent_code`](crate::Machine::recent_code) and
 /// [`Machine::hot_code`](crate::Machine::hot_code).
 ///
-/// A failure only ends the translation: the guest translates the rest when it runs.
+/// Errors only stop the pre-translation. The remaining code is translated on demand when the guest
+/// runs.
 #[derive(Debug)]
 pub struct Pretranslator<E> {
     machine: Arc<Running<E>>,
@@ -75,7 +76,8 @@ impl<E: MachineEngine + 'static> Pretranslator<E> {
     }
 }
 
-/// Small, because the batch in progress delays the restore and adds to the downtime.
+/// The number of blocks to translate at a time. It is small because a batch in progress delays the
+/// restore, which adds to the downtime.
 const BLOCKS_PER_BATCH: usize = 16;
 const RECENT_CODE_INTERVAL: Duration = Duration::from_millis(2);
 const HOT_CODE_INTERVAL: Duration = Duration::from_millis(10);

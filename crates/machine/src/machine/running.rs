@@ -121,7 +121,8 @@ impl<E: MachineEngine + 'static> Running<E> {
     ) -> Result<T, RunningError> {
         self.call(|runner| {
             let reply = action(&mut runner.machine);
-            // `action` may have restored a terminated guest.
+            // Clear the recorded end of the run if `action` has revived a terminated guest by
+            // restoring it.
             if runner.machine.ended.is_none() && runner.machine.failure.is_none() {
                 runner.end = None;
                 runner.machine.output.set_end(None);

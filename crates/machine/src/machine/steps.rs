@@ -44,7 +44,8 @@ impl Machine {
         if let Some(stop) = self.ended {
             return Progress::Ended(stop);
         }
-        // Detectors call this a million times a second, so reuse the engine's timing.
+        // Reuse the engine's timing instead of reading the clock again, because detectors call this
+        // a million times per second.
         let before = self.engine.busy;
         let progress = self.run_to_event(instructions);
         self.spent += self.engine.busy - before;
@@ -61,7 +62,8 @@ impl Machine {
     /// Like [`run_to`](Self::run_to), but returns whether the guest is idle afterwards.
     pub(crate) fn go_to(&mut self, ns: u64) -> bool {
         let began = Instant::now();
-        // A single vCPU stops at the alarm.
+        // A single vCPU stops exactly at the alarm, so it needs no budget. Multiple vCPUs run one
+        // round at a time.
         let budget = if self.board.processors() > 1 {
             1
         } else {

@@ -16,9 +16,10 @@ pub(super) struct Node {
     checkpoints: BTreeMap<u64, Checkpoint>,
     /// Whether to record history for [`look_back`](crate::cluster::Machines::look_back).
     pub(super) records_history: bool,
-    /// Replay data since the last non-network input.
+    /// The data needed to replay the machine from its last non-network input.
     pub(super) history: Option<NodeHistory>,
-    /// Machines from before restarts, retained for their checkpoints.
+    /// The machine's instances from before each restart. They are kept so that their checkpoints
+    /// stay usable.
     incarnations: Vec<(Machine, BTreeMap<u64, Checkpoint>)>,
 }
 

@@ -25,7 +25,8 @@ impl Machines {
         let put = self.with_node(number, move |node| node.put(&saved, now))?;
         let status = &mut self.status[number];
         (status.ended, status.paused_until, status.suspended_until) = (None, 0, 0);
-        // The snapshot brings its own console, which may be shorter.
+        // Clamp the search offset, because the snapshot's console output may be shorter than the
+        // old one.
         status.read = status.read.min(self.outputs[number].len());
         put.map_err(|source| ClusterCheckpointError::State {
             machine: number,

@@ -161,7 +161,8 @@ impl RunState {
             ];
             let all = all.iter().filter(|(pending, _)| *pending);
             let pending = all.fold(0, |pending, (_, bit)| pending | bit);
-            // Stores of the same value would take the cache line from a vCPU that polls it.
+            // Skip the store if the value is unchanged, to avoid invalidating the cache line of a
+            // vCPU that polls it.
             let before = handle.pending.load(Ordering::SeqCst);
             if pending != before {
                 handle.pending.store(pending, Ordering::SeqCst);
@@ -207,7 +208,8 @@ impl RunState {
             });
             if !is_awake {
                 let begun = Instant::now();
-                // A pending but masked event would end the poll immediately, so park instead.
+                // Poll briefly before parking, unless a masked event is already pending, which
+                // would end the poll immediately.
                 if !(polls && !handle.has_event() && handle.poll(begun + HALT_POLL)) {
                     self.sleep(processor);
                 }
@@ -231,7 +233,8 @@ impl RunState {
                     let has_nmi = self.with_board(number, |board| board.lapic(number).has_nmi());
                     processor.activity = Activity::Halted {
                         maskable: processor.is_interruptible(),
-                        // An NMI that is still pending at HLT must be blocked.
+                        // If an NMI is still pending at HLT, NMIs are blocked and cannot wake the
+                        // vCPU.
                         nmi: !has_nmi,
                     };
                 }

@@ -142,7 +142,7 @@ impl Vcpu {
         if exit == ExitReason::Halt {
             self.activity = Activity::Halted {
                 maskable: self.is_interruptible(),
-                // An NMI that is still pending at HLT must be blocked.
+                // If an NMI is still pending at HLT, NMIs are blocked and cannot wake the vCPU.
                 nmi: !board.lapic(round.number).has_nmi(),
             };
         }

@@ -14,8 +14,9 @@ pub enum Schedule {
     #[default]
     Even,
     /// Pseudorandom lengths. Three in eight seeds give uniform lengths up to 10,000 instructions,
-    /// for races with narrow windows. Three give powers of two up to 65,536, for races that need a
-    /// long delay. Two give each vCPU slow and fast phases, so that one falls far behind.
+    /// for races with narrow windows. Another three give powers of two up to 65,536, for races that
+    /// need a long delay. The remaining two give each vCPU slow and fast phases, so that one falls
+    /// far behind.
     Seeded(u64),
     /// Preempts at these ordered points, each a vCPU index and its instruction count. Slices
     /// otherwise last up to 131,072 instructions.

@@ -19,8 +19,9 @@ pub struct Replay {
     source: Rc<RefCell<EventLog>>,
     /// The machine runs on without input after the end of the log.
     runs_past_end: bool,
-    /// The recorded vCPUs invalidated only 4 KiB of a large page. Their TLBs are part of the
-    /// recorded digests, and the guest may have used the stale entries.
+    /// Whether the log was recorded when INVLPG invalidated only 4 KiB of a large page. Replay must
+    /// do the same, because TLB contents are part of the digests and the guest may have used the
+    /// stale entries.
     has_legacy_invlpg: bool,
 }
 
@@ -115,13 +116,15 @@ impl Replay {
                 Some(next) if next.ticks > ticks => Pos::at(ticks, 0),
                 Some(next) => next,
             };
-            // Events were recorded at round boundaries.
+            // Stop mid-round only at the caller's target, because events were recorded at round
+            // boundaries.
             let exactly = exactly && Some(goal) != next;
             set_legacy_invlpg(engine, self.has_legacy_invlpg);
             let stop = engine.run_to(board, (goal.ticks, goal.ns), exactly);
             set_legacy_invlpg(engine, false);
             if let Some(stop) = stop {
-                // Events at this position, such as the final digest, must still be replayed.
+                // Report the stop only after replaying all events at this position, such as the
+                // final digest.
                 if next.is_none_or(|next| next != position(engine, board)) {
                     return Ok(ReplayOutcome::Stopped(stop));
                 }
@@ -212,8 +215,8 @@ fn set_legacy_invlpg(engine: &mut DbtEngine, is_enabled: bool) {
     }
 }
 
-/// Executes the next instruction and returns whether it triple-faulted. Such an instruction takes
-/// no tick, so the states before and after it share one log position.
+/// Executes the next instruction and returns whether it triple-faulted. A triple fault takes no
+/// tick, so the states before and after it share one log position.
 fn triple_faults_next(engine: &mut DbtEngine, board: &mut Board) -> bool {
     let here = engine.ticks();
     let stop = engine.run_to(board, (here + 1, 0), true);

@@ -376,7 +376,7 @@ fn hash(before: u64, outputs: &[Output]) -> u64 {
     outputs.iter().fold(before, next)
 }
 
-/// The guest's time between two comparisons, in nanoseconds.
+/// The guest time between two state checks, in nanoseconds.
 const CHECK_NS: u64 = 500_000_000;
 /// Number of state checks retained for diagnosis.
 const RETAINED_CHECKS: usize = 32;

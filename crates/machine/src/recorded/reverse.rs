@@ -258,7 +258,8 @@ impl Travel {
                     StopReason::Address(_) => {
                         found = Some((ticks, reason, engine.processors.stopped()));
                     }
-                    // Watchpoints trigger after the access.
+                    // Ignore a watchpoint hit past the end of the search range. Watchpoints trigger
+                    // after the access.
                     _ if ticks > end => break,
                     _ => {
                         let before = ticks.saturating_sub(1).max(from.ticks);
@@ -323,7 +324,7 @@ impl Travel {
         let checkpoint = self.checkpoints[number].as_ref();
         let (checkpoint, mark) = checkpoint.expect("the timeline has it");
         checkpoint.go_back(engine, board)?;
-        // Replay prints the later output again.
+        // Discard console output after the checkpoint, because the replay prints it again.
         self.output.truncate(checkpoint.memory.printed);
         self.replay.go_to(mark);
         Ok(())

@@ -339,15 +339,16 @@ impl<S> std::fmt::Debug for FileMemory<S> {
     }
 }
 
-/// Allocates a page-aligned buffer for one run of pages. At the usual 16-byte offset of a large
-/// allocation, reading a file takes four times as long on some AMD processors.
+/// Allocates a page-aligned buffer for one run of pages. On some AMD processors, file reads take
+/// four times as long if the buffer has the usual 16-byte offset of a large allocation.
 pub(super) fn run_buffer(storage: &mut Vec<u8>) -> &mut [u8] {
     *storage = vec![0; RUN_BYTES + PAGE];
     let start = storage.as_ptr().addr().wrapping_neg() % PAGE;
     &mut storage[start..]
 }
 
-/// Rejects overlapping regions, with which a small file could demand unbounded memory.
+/// Whether the regions are sorted and do not overlap. With overlapping regions, a small file could
+/// demand unbounded memory.
 fn are_sorted_and_disjoint(regions: &[(u64, u64)]) -> bool {
     let mut free = 0;
     regions.iter().all(|&(start, length)| {

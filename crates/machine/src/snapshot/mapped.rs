@@ -56,7 +56,8 @@ fn contiguous_offset(runs: &[Run], start: u64, length: u64) -> Option<u64> {
     let from = runs.partition_point(|run| run.range().end <= pages.start);
     let mut runs = runs[from..].iter().take_while(|run| run.first < pages.end);
     let place = |run: &Run| match run.pages {
-        // The file offset that GPA 0 would have; contiguous runs agree on it.
+        // Compute the file offset that GPA 0 would have. The runs are contiguous if they all yield
+        // the same value.
         Pages::Raw { offset, .. } => Some(offset.wrapping_sub(run.first * PAGE as u64)),
         _ => None,
     };

@@ -30,12 +30,13 @@ impl StoredMachine<File> {
         Ok(())
     }
 
-    /// Like [`put`](Self::put), for an engine whose memory is new. With native execution on one
-    /// thread, the host then loads each page when the guest uses it.
+    /// Like [`put`](Self::put), for an engine with newly allocated memory. If the engine uses
+    /// native execution on one thread, each page is loaded from the file only when the guest
+    /// accesses it.
     ///
-    /// Such pages are not checked, so [verify](Self::verify) the file first, and replace it only by
-    /// renaming. The machine must have no balloon, and no device in another thread or process. It
-    /// can be saved, but not restored again.
+    /// The checksums of pages loaded on demand are not checked, so [verify](Self::verify) the file
+    /// first, and replace it only by renaming. The machine must have no balloon, and no device in
+    /// another thread or process. It can be saved, but not restored again.
     ///
     /// # Errors
     ///

@@ -124,7 +124,8 @@ pub(super) fn read_all<S: ReadAt>(
                     let mut bytes = vec![0; count * PAGE];
                     memory.read(pages.start, &mut bytes)?;
                     bytes.truncate(usize::try_from(length).unwrap_or(0));
-                    // Mappable files store zero pages as data.
+                    // Drop chunks that are all zero, because mappable snapshot files store zero
+                    // pages as data.
                     if !is_zero(&bytes) {
                         chunks.push((at, ByteBuf::from(bytes)));
                     }

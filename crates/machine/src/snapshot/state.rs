@@ -24,7 +24,8 @@ impl SavedState {
     ///
     /// If a device cannot be saved.
     pub fn of(engine: &mut DbtEngine, board: &mut Board) -> Result<Self, MachineStateError> {
-        // The caller may read the memory through its files.
+        // Load any on-demand memory first, because the caller may read guest memory through its
+        // backing files.
         if let Some(programs) = engine.native_programs() {
             programs.load_lazy_memory();
         }

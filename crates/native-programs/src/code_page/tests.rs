@@ -110,7 +110,7 @@ fn sensitive_bytes_in_jit_data_are_ignored_unless_reachable() {
 }
 
 #[test]
-fn every_offset_of_masked_page_is_hlt_or_unchanged_and_harmless() {
+fn masked_page_executes_only_hlt_or_safe_original_instructions() {
     let mut seed = 1_u64;
     for _ in 0..200 {
         let mut code = [(); 80].map(|()| {

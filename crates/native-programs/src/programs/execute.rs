@@ -58,7 +58,7 @@ impl NativePrograms {
             .is_some_and(|space| space.stub.has_lost_registers())
         {
             user.registers.rip = NON_CANONICAL_RIP;
-            // The guest can only report a segmentation fault, which hides the cause.
+            // Print the real cause, because the guest will only report a segmentation fault.
             let _ = writeln!(io::stderr(), "{KILLED}");
         }
         if let Ok(NativeStop::Segments(_, selectors)) = stop {
@@ -233,8 +233,8 @@ impl NativePrograms {
         context.rip = space.guest_rip(context.rip);
         let exit = exit?;
         let selectors = space.stub.selectors();
-        // Registers that the guest lacks would silently lose their values. The translator raises
-        // #UD at their next use.
+        // Check for registers that the guest's CPU lacks, whose values would be silently lost. The
+        // translator raises #UD at their next use.
         let has_absent_registers =
             space.stub.has_used_avx512() || !self.has_v3 && context.ymm_upper != [[0; 2]; 16];
         Ok(Some(match exit {
@@ -296,7 +296,8 @@ fn run_page(cpu: &mut Cpu, platform: &mut dyn NativePlatform) -> Option<ExitReas
             return exit;
         }
     }
-    // A loop, for which short runs are too slow.
+    // The program is still in the page, so it is probably in a loop. Give the translator a larger
+    // budget, since short runs would be too slow.
     exit_for_caller(cpu.resume(platform, LOOP_BUDGET), cpu)
 }
 
@@ -339,7 +340,7 @@ enum NativeStop {
 }
 
 const DEBUG: StubExit = StubExit::Exception { vector: 1 };
-/// Resuming at this address faults, so the guest kernel kills the program.
+/// A non-canonical address. Resuming there faults, which makes the guest kernel kill the program.
 const NON_CANONICAL_RIP: u64 = 1 << 47;
 /// The upper and lower bounds of a native run's time limit.
 const RUN_MAX: Duration = Duration::from_millis(4);

@@ -18,8 +18,8 @@ const READ_LENGTH: usize = 5;
 const JMP: u8 = 0xe9;
 const TRAMPOLINE_BYTES: usize = 128;
 const READS_MAX: usize = PAGE_BYTES / TRAMPOLINE_BYTES;
-/// Distances from the vDSO to try for the trampolines. Each makes the jump's fourth byte a HLT,
-/// because a program can resume at the NOP that was there.
+/// The candidate distances from the vDSO to the trampolines. Each is chosen so that the jump's
+/// fourth byte is a HLT, because a program may resume at the NOP that used to be at that address.
 const DISTANCES: [i64; 4] = [0x76f4_8000, -0x760b_8000, 0x32f4_8000, -0x320b_8000];
 
 /// The counter reads in one page that are replaced by jumps.

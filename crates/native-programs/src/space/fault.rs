@@ -116,7 +116,8 @@ impl AddressSpace {
         let mapped = self.mappings.region(page / REGION).unwrap_or(&[0; 512]);
         for near in fault_around(index(page), entries) {
             let (linear, entry) = (page - page % REGION + near as u64 * PAGE, entries[near]);
-            // Whether such a page holds code or data is known only at its first use.
+            // Do not premap writable, executable neighbours. Whether they hold code or data is
+            // known only at their first use.
             let is_ambiguous = execute && entry & (WRITE | NO_EXECUTE) == WRITE;
             let is_wanted = entry & ACCESSED != 0
                 && !is_ambiguous
@@ -197,7 +198,7 @@ fn release_code(cpu: &mut Cpu, gpa: u64, rip: u64) -> bool {
         return false;
     }
     cpu.memory_written(gpa, PAGE);
-    // Other vCPUs invalidate their translations later.
+    // The page may still count as code, because other vCPUs invalidate their translations later.
     !cpu.native().has_code(gpa)
 }
 

@@ -22,8 +22,8 @@ use crate::code_page::{CodePage, Mask};
 pub(super) const MASKED: u64 = 1 << 52;
 /// The number of copies for one stub. Further pages are translated.
 const COPIES_MAX: usize = 1024;
-/// The number of emulated loads after which a page is mapped as data. After the same number of
-/// stops for its code, it is masked again.
+/// The number of emulated loads after which a masked page is mapped as data instead. It is masked
+/// again after the same number of stops caused by executing it.
 const READS_MAX: u32 = 64;
 /// For tests: imitates a host without protection keys.
 const DISABLE_VARIABLE: &str = "NATIVE_PROGRAMS_NO_MASKS";

@@ -13,9 +13,8 @@ use crate::sensitive::Traps;
 /// Software PTE bits of a translated page that could run natively with these traps.
 const NEEDS_CPUID_TRAP: u64 = 1 << 10;
 const NEEDS_RDTSC_TRAP: u64 = 1 << 11;
-/// The number of avoidable stops that turns a trap on. It is lower than the number of stops after
-/// which a program is translated as a whole, and higher than the number after which a page is
-/// masked again.
+/// The number of avoidable stops after which a trap is enabled. It is below the threshold for
+/// translating the whole program, and above the threshold for masking a page again.
 const AVOIDABLE_STOPS_MAX: u32 = 256;
 
 /// The PTE bits for the fewest traps with which a sensitive page could run natively, or 0.
@@ -44,7 +43,8 @@ impl AddressSpace {
             return self.unmap(vec![page]);
         }
         if mapping & (NEEDS_CPUID_TRAP | NEEDS_RDTSC_TRAP) == 0 {
-            // A page with both hot code and hot data is masked half of the time.
+            // Do not count stops in masked pages against the trap. A page with both hot code and
+            // hot data is masked half of the time.
             let is_other = mapping & MASKED == 0;
             self.avoidable_stops = self.avoidable_stops.saturating_sub(is_other.into());
             return Ok(());

@@ -123,7 +123,8 @@ impl Board {
 
     /// Like [`skip_idle`](Self::skip_idle), but with the wakeup condition `woken`, for SMP guests.
     pub fn skip_idle_until(&mut self, woken: impl Fn(&Self) -> bool) -> bool {
-        // `woken` may inspect this crate's devices, so the chipset's own loop cannot call it.
+        // Run the loop here rather than in the chipset, because `woken` may inspect this crate's
+        // devices.
         for _ in 0..Self::IDLE_STEPS {
             if woken(self) || self.outcome().is_some() {
                 return true;
@@ -150,7 +151,8 @@ impl Board {
     }
 }
 
-// The lint keeps a trait's default from replacing a method that the chipset implements.
+// The lint ensures that every method is forwarded, so that a trait's default cannot hide the
+// chipset's implementation.
 #[warn(clippy::missing_trait_methods)]
 impl PortIo for Board {
     forward! { &self =>

@@ -78,7 +78,7 @@ impl Board {
     ///
     /// # Panics
     ///
-    /// Where [`try_new`](Self::try_new) fails.
+    /// In the cases where [`try_new`](Self::try_new) returns an error.
     #[must_use]
     pub fn new(config: BoardConfig) -> Self {
         Self::try_new(config).unwrap_or_else(|error| panic!("{error}"))
@@ -100,7 +100,8 @@ impl Board {
         base.x2apic = config.x2apic;
         base.iommu = config.iommu;
         let mut board = Self(pc_chipset::Board::try_new(base)?);
-        // Snapshots identify devices by their order.
+        // Keep the order in which devices are added, because snapshots identify devices by
+        // position.
         if let Some(network) = config.network {
             let (place, kind) = (place(NETWORK_SLOT, 0), Some(DeviceKind::Network));
             let make = |socket: &Socket| Network::new(network, socket);
@@ -121,7 +122,7 @@ impl Board {
     ///
     /// # Panics
     ///
-    /// If there is one already.
+    /// If the board already has an IDE controller.
     pub fn attach_ata(&mut self, disk: AtaDisk) {
         assert!(
             self.device::<AtaDisk>().is_none(),
@@ -139,7 +140,7 @@ impl Board {
     ///
     /// # Panics
     ///
-    /// If there is one already.
+    /// If the board already has an IDE controller.
     #[cfg(feature = "boot")]
     #[deprecated(since = "0.1.0", note = "use `attach_ata`")]
     #[expect(deprecated, reason = "so is its argument")]

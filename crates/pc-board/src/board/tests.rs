@@ -9,7 +9,7 @@ fn board() -> Board {
 }
 
 #[test]
-fn the_ide_function_has_its_enable_bits() {
+fn ide_config_space_has_channel_enable_bits() {
     let mut board = board();
     board.attach_ata(vec![0; 512].into());
     let mut timing = |value: Option<u16>| {

@@ -63,7 +63,7 @@ impl AtaDisk {
     ///
     /// # Panics
     ///
-    /// With more than [`MAX`](Self::MAX).
+    /// If there would be more than [`MAX`](Self::MAX) disks.
     #[must_use]
     pub fn and(mut self, image: disk_image::DiskImage) -> Self {
         let number = self.disks.len();

@@ -51,7 +51,8 @@ fn blocks(count: u64) -> BTreeSet<u64> {
     if count <= WHOLE {
         return (0..count).collect();
     }
-    // Multiples of the golden ratio spread evenly and avoid file system strides.
+    // Sample at multiples of the golden ratio, which spread evenly and do not align with regular
+    // file system structures.
     let spread = (1..=SPREAD).map(|nth| nth.wrapping_mul(0x9e37_79b9_7f4a_7c15) % count);
     let ends = (0..AT_ENDS).chain(count - AT_ENDS..count);
     let partition = FIRST_PARTITION..FIRST_PARTITION + AT_ENDS;

@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn restored_e1000_keeps_its_compat() {
+    fn restore_preserves_e1000_compatibility_mode() {
         let modes = [Compat::Datasheet, Compat::Qemu];
         for (saved, own) in modes.into_iter().zip(modes.into_iter().rev()) {
             let [mut source, mut target] = [(); 2].map(|()| board(AdapterKind::E1000));

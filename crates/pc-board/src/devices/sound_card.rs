@@ -55,7 +55,8 @@ impl Claimed for SoundCard {
             device,
             revision: 1,
             class: [0x04, 0x01, 0x00],
-            // These IDs identify a VM, in which Linux does not read the DMA position twice.
+            // These subsystem IDs tell Linux that it runs in a VM, so that it does not read the DMA
+            // position twice.
             subsystem_vendor: 0x1af4,
             subsystem: 0x1100,
             ..Header::default()

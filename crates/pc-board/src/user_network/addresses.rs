@@ -75,7 +75,7 @@ impl UserAddresses {
     ///
     /// # Errors
     ///
-    /// As those of [`with_router`](Self::with_router).
+    /// Fails for the same reasons as [`with_router`](Self::with_router).
     pub fn with_guest(self, guest: Ipv4Addr) -> Result<Self, AddressError> {
         Self { guest, ..self }.checked()
     }
@@ -84,7 +84,7 @@ impl UserAddresses {
     ///
     /// # Errors
     ///
-    /// As those of [`with_router`](Self::with_router).
+    /// Fails for the same reasons as [`with_router`](Self::with_router).
     pub fn with_names(self, names: Ipv4Addr) -> Result<Self, AddressError> {
         Self { names, ..self }.checked()
     }

@@ -232,7 +232,8 @@ impl Nat {
     /// Sends the guest a FIN after all queued data.
     pub fn finish(&mut self, id: ConnectionId) {
         if let Some((_, socket)) = self.socket(id) {
-            // A socket in TIME-WAIT is dropped at once, so it must not owe an ACK.
+            // Disable delayed ACKs, because a socket in TIME-WAIT is dropped immediately and could
+            // not send a pending one.
             socket.set_ack_delay(None);
             socket.close();
         }

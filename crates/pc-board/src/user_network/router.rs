@@ -92,8 +92,8 @@ impl Router {
 
     pub(super) fn work(&mut self, now: u64) {
         let time = instant(now);
-        // Services may reply to what a poll received, so repeat. The bound stops a guest that never
-        // pauses.
+        // Poll repeatedly, because services may reply to data that a poll has received. The number
+        // of rounds is bounded in case the guest never stops sending.
         for _ in 0..ROUNDS {
             self.interface
                 .poll(time, &mut self.queues, &mut self.sockets);

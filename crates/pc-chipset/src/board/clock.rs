@@ -31,7 +31,7 @@ impl InstructionClock {
         if self.ns_per_instruction == 0 || self.sharers == 0 {
             return Err("it does not advance");
         }
-        // Otherwise a single instruction could fire thousands of timers.
+        // Limit the time per instruction, or a single instruction could fire thousands of timers.
         if self.ns_per_instruction > MAX_LATENCY_NS {
             return Err("the time per instruction exceeds 1 ms");
         }

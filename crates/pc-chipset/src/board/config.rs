@@ -116,7 +116,7 @@ impl Board {
     ///
     /// # Panics
     ///
-    /// Where [`try_new`](Self::try_new) fails.
+    /// In the cases where [`try_new`](Self::try_new) returns an error.
     #[must_use]
     pub fn new(config: BoardConfig) -> Self {
         Self::try_new(config).unwrap_or_else(|error| panic!("{error}"))
@@ -206,7 +206,7 @@ impl Board {
     ///
     /// # Panics
     ///
-    /// Without [`Chipset::Acpi`], and if the board has these devices already.
+    /// If the chipset is not [`Chipset::Acpi`], or the board already has these devices.
     pub fn add_test_devices(&mut self, ram: &Ram) {
         self.pci.honour_low_address_bits();
         self.add_builtin(DeviceKind::Test, TestDevice::new());
@@ -223,7 +223,7 @@ impl Board {
     ///
     /// # Panics
     ///
-    /// Without [`Chipset::Acpi`], and if there is one already.
+    /// If the chipset is not [`Chipset::Acpi`], or a device is already assigned.
     #[cfg(feature = "iommu")]
     pub fn assign(&mut self, config: AssignedConfig) -> Result<(), AssignError> {
         assert_eq!(self.chipset, Chipset::Acpi, "a function needs PCI");
@@ -260,5 +260,5 @@ fn fw_cfg(ram: u64, processors: u8, files: Vec<(String, Vec<u8>)>) -> Result<FwC
     Ok(device)
 }
 
-/// In seconds since 1970.
+/// The start of the year 2000, in seconds since the Unix epoch.
 const YEAR_2000: i64 = 946_684_800;

@@ -14,7 +14,8 @@ pub(super) struct InterruptTrace {
     /// The IRR at the last poll.
     requested: [u32; 8],
     external: bool,
-    /// When each vector was requested, in instructions, if the guest was running.
+    /// For each vector, the instruction count at which it was requested, if the guest was running
+    /// then.
     since: [Option<u64>; 256],
     /// The vCPU is halted.
     pub(super) idle: bool,

@@ -38,7 +38,7 @@ struct Apics {
     remapping: Option<Remapping>,
     /// MSIs for the hypervisor's local APICs, if those replace `lapics`.
     diverted: Option<Vec<MsiMessage>>,
-    /// The I/O APIC's messages are diverted too, because the hypervisor has none.
+    /// Whether the I/O APIC's messages are diverted too, because the hypervisor has no I/O APIC.
     is_split: bool,
 }
 

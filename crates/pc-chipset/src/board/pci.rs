@@ -77,7 +77,7 @@ impl Board {
     ///
     /// # Errors
     ///
-    /// Without [`Chipset::Acpi`].
+    /// If the chipset is not [`Chipset::Acpi`].
     pub fn enable_ecam(&mut self) -> Result<(), BoardError> {
         if self.chipset == Chipset::Legacy {
             return Err(BoardError::NeedsAcpi("ECAM"));

@@ -247,7 +247,8 @@ impl Board {
                 continue;
             }
             changed.push((index, saved));
-            // This drops the cached state, which is stale even if the restore fails.
+            // Mutable access drops the slot's cached state, which becomes stale even if the restore
+            // fails.
             let device = self.slots.slot(index).device_mut();
             let failed = |source| SaveError::Device {
                 device: saved.device.clone(),
@@ -296,7 +297,7 @@ impl Board {
     ///
     /// # Errors
     ///
-    /// Names the disk whose image has changed.
+    /// If a disk image has changed. The error names the disk.
     pub fn compare_contents(&mut self, saved: &[(usize, u64)]) -> Result<(), SaveError> {
         for (index, slot) in self.slots.iter_mut().enumerate() {
             let saved = saved.iter().find(|(saved, _)| *saved == index);

@@ -73,7 +73,7 @@ fn ioapic_route(board: &mut Board, pin: u8, entry: u32) {
 }
 
 #[test]
-fn the_timer_interrupts_at_its_deadline_in_both_chipsets() {
+fn pit_interrupts_at_deadline_in_both_chipsets() {
     for chipset in [Chipset::Legacy, Chipset::Acpi] {
         let (mut board, _) = board(chipset);
         init_pic(&mut board);
@@ -89,8 +89,8 @@ fn the_timer_interrupts_at_its_deadline_in_both_chipsets() {
                 ticks += 1;
             }
         }
-        // Programming the timer causes one edge. The last of the next 100 is 16 us too late to
-        // count.
+        // Expect 100 ticks. Programming the timer causes one edge, and the last of the next 100
+        // arrives 16 microseconds too late to be counted.
         assert_eq!(ticks, 100, "{chipset:?}");
         assert!(retired > 99_000_000);
     }
@@ -152,7 +152,7 @@ fn legacy_chipset_has_no_apic() {
 }
 
 #[test]
-fn the_serial_line_prints_and_interrupts() {
+fn serial_port_prints_output_and_raises_interrupt() {
     let (mut board, output) = board(Chipset::Acpi);
     init_pic(&mut board);
     "hello"
@@ -166,7 +166,7 @@ fn the_serial_line_prints_and_interrupts() {
 }
 
 #[test]
-fn power_off_needs_the_s5_type() {
+fn acpi_power_off_requires_s5_sleep_type() {
     let (mut board, _) = board(Chipset::Acpi);
     board.port_write(0x604, &0x3400u16.to_le_bytes());
     assert_eq!(board.outcome(), Some(Outcome::PowerOff));
@@ -189,7 +189,7 @@ fn the_power_button_raises_the_sci() {
     board.port_write(0x602, &0x0100u16.to_le_bytes());
     board.press_power_button();
     assert_eq!(board.acknowledge(), Some(0x39));
-    // Level triggered: again after EOI until the status is cleared.
+    // The SCI is level-triggered, so it fires again after each EOI until the status bit is cleared.
     out(&mut board, 0xa0, 0x20);
     out(&mut board, 0x20, 0x20);
     assert!(board.interrupt_pending());
@@ -198,7 +198,7 @@ fn the_power_button_raises_the_sci() {
 }
 
 #[test]
-fn debug_ports_report() {
+fn debug_port_writes_are_reported() {
     let (mut board, _) = board(Chipset::Legacy);
     board.set_retired(7);
     out(&mut board, 0x3f0, 123);

@@ -329,7 +329,8 @@ impl PciFunction for Assigned {
                 counts: &mut self.counts,
                 done: Ok(()),
             };
-            // Tables that cannot be shadowed map nothing, so the guest sees device errors.
+            // Ignore errors. If the tables cannot be shadowed, nothing is mapped and the guest sees
+            // device errors.
             let _ = remapping.copy(shadow, scope, &mut copy);
             self.failure = copy.done.err();
         }
@@ -376,7 +377,8 @@ impl MappingObserver for DmaMapper<'_> {
         for range in ranges(self.ram, iova.0, &mapping) {
             self.counts.unmaps += 1;
             self.try_call(|device| device.unmap(&range));
-            // The device may have written to the range without the board noticing.
+            // Log a writable range as written, because the device may have modified it without the
+            // board noticing.
             if range.write {
                 self.memory.log_write(range.address, range.size);
             }

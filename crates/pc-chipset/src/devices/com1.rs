@@ -60,7 +60,7 @@ pub struct SerialPort {
     resources: PortResources,
     serial: Serial<NoTrigger, NoEvents, BlockingConsole>,
     input: VecDeque<u8>,
-    /// Reads of the line status since any other access.
+    /// The number of consecutive reads of the line status register.
     polls: u8,
     level: bool,
 }
@@ -138,7 +138,7 @@ impl SerialPort {
         for (at, &byte) in (port..).zip(data) {
             if let Some(offset) = self.offset_of(at) {
                 self.polls = 0;
-                // A console that cannot be written to loses output; the guest continues.
+                // Ignore console write errors. The output is lost, but the guest continues.
                 let _ = self.serial.write(offset, byte);
                 self.requeue_unread(offset, byte);
             }
@@ -198,8 +198,8 @@ impl SerialPort {
             return;
         }
         let state = self.serial.state();
-        // With DLAB set the data register is the divisor; in loopback mode it holds the guest's own
-        // output.
+        // Requeue only real input. With DLAB set the data register is the divisor, and in loopback
+        // mode it holds the guest's own output.
         if state.line_control & LCR_DIVISOR == 0 && state.modem_control & MCR_LOOP == 0 {
             for &unread in state.in_buffer.iter().rev() {
                 self.serial.read(DATA);
@@ -213,7 +213,7 @@ impl SerialPort {
         let (front, _) = self.input.as_slices();
         let room = self.rx_capacity().min(front.len());
         if room > 0 {
-            // In loopback mode nothing is taken, and the input waits.
+            // In loopback mode the UART accepts no bytes, so the input stays queued.
             let taken = self.serial.enqueue_raw_bytes(&front[..room]).unwrap_or(0);
             self.input.drain(..taken);
         }

@@ -239,7 +239,8 @@ const WINDOW: u64 = 1 << 20;
 const BUFFER: u64 = 0x4_0000;
 const BUFFER_LENGTH: usize = 4096;
 const FACTORIAL_INTERRUPT: u32 = 0x80;
-/// Beyond 34 a factorial is a multiple of 2^32.
+/// The maximum number of multiplications. From 34 on, a factorial is a multiple of 2^32, so the
+/// 32-bit result is 0.
 const FACTORIAL_STEPS: usize = 34;
 const START: u64 = 1 << 0;
 const TO_MEMORY: u64 = 1 << 1;

@@ -44,7 +44,8 @@ impl GenerationId {
     }
 
     fn write_id(&mut self, id: [u8; 16]) {
-        // A VM without RAM at this address has no ACPI tables either.
+        // Ignore write errors. A VM without RAM at this address has no ACPI tables either, so its
+        // guest never reads the ID.
         let _ = self.memory.write_slice(&id, GuestAddress(GENERATION_ID));
     }
 }

@@ -233,7 +233,8 @@ impl<D: VirtioFunction> Device for VirtioSlot<D> {
 
 impl<D: VirtioFunction> PciFunction for VirtioSlot<D> {
     fn interrupt(&mut self, board: &mut Context<'_>, send: &mut dyn FnMut(MsiMessage)) -> bool {
-        // A guest access has already processed the queues; a timer or host event has not.
+        // Process the queues after a timer or host event. A guest access has already processed
+        // them.
         if !self.is_served {
             self.serve(board);
         }

@@ -36,7 +36,7 @@ fn header_layout_matches_spec() {
 }
 
 #[test]
-fn memory_bar_size_probe() {
+fn memory_bar_reports_size_when_probed() {
     let mut space = function();
     space
         .add_bar(
@@ -76,8 +76,8 @@ fn bar_is_disabled_during_size_probe() {
         assert_eq!(bar.enabled, !space.is_size_probe(2));
         bar.enabled.then_some(bar.address)
     };
-    // OpenBSD does this while decoding is enabled: it writes ones to all bits but those of the
-    // kind.
+    // Probe the size as OpenBSD does, by writing ones to all but the type bits while decoding is
+    // enabled.
     assert_eq!(set(0x18, 0xc000_0000), Some(0xc000_0000));
     assert_eq!(set(0x18, 0xffff_fff0), None);
     assert_eq!(set(0x18, 0xc000_0000), Some(0xc000_0000));
@@ -109,7 +109,7 @@ fn restore_distinguishes_size_probe_from_address_above_4_gib() {
 }
 
 #[test]
-fn io_bar_size_probe() {
+fn io_bar_reports_size_when_probed() {
     let mut space = function();
     space.add_bar(1, BarKind::Io, 64).unwrap();
     put(&mut space, 0x14, u32::MAX);
@@ -230,7 +230,7 @@ fn reads_past_the_end_are_all_ones() {
 }
 
 #[test]
-fn restore_rejects_other_function() {
+fn restore_rejects_state_of_different_function() {
     let mut space = function();
     space
         .add_bar(

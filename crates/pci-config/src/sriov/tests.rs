@@ -223,7 +223,7 @@ fn pf_reset_removes_vfs() {
 }
 
 #[test]
-fn layouts_that_collide_are_refused() {
+fn colliding_vf_requester_ids_are_rejected() {
     let with = |total, first_offset, stride| {
         let config = SriovConfig {
             total,

@@ -97,8 +97,8 @@ impl Parser {
                 });
             }
             "virtserialport" | "virtconsole" => self.port(properties)?,
-            // The rest is built in or not needed: controllers, watchdogs, display and input
-            // devices.
+            // Ignore all other devices, such as controllers, watchdogs, and display and input
+            // devices. They are either built in or not needed.
             _ => {}
         }
         Ok(())

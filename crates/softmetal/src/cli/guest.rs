@@ -1,8 +1,9 @@
-//! `run`, `count` and `races`. Each option is defined once, in [`Config`], and each subcommand
-//! selects those that it honours.
+//! The `run`, `count` and `races` subcommands. Each option is defined once, in [`Config`], and each
+//! subcommand selects the options that it supports.
 //!
-//! A line is parsed twice. [`command`] has only the selected options, and rejects all others.
-//! [`parse`] then applies the complete definition, which has the conflicts and all defaults.
+//! A command line is parsed twice. The first pass uses [`command`], which has only the subcommand's
+//! options and rejects all others. The second pass, [`parse`], uses the complete definition, which
+//! includes the conflicts and all defaults.
 
 use std::ffi::OsString;
 
@@ -69,13 +70,14 @@ fn spec(mode: Mode) -> Spec {
     }
 }
 
-/// The subcommand as the user sees it.
+/// Builds the clap definition of the subcommand, with only the options that it supports.
 pub(super) fn command(mode: Mode) -> Command {
     let spec = spec(mode);
     let definition = definition(mode);
     let options = definition.get_arguments().filter_map(|option| {
         let is_in = |list: &str| list.split(' ').any(|id| option.get_id() == id);
-        // Conflicts and requirements may name options that this subcommand lacks.
+        // Drop the option's conflicts and requirements, which may refer to options that this
+        // subcommand lacks.
         let option = option.clone().conflicts_with(Reset).requires(Reset);
         if is_in(spec.common) {
             Some(option.help_heading(None))
@@ -92,7 +94,8 @@ pub(super) fn command(mode: Mode) -> Command {
     help::with_help_all(command)
 }
 
-/// Parses the arguments of a subcommand, which [`command`] has accepted.
+/// Parses a subcommand's arguments into a configuration. The arguments must already have been
+/// validated with [`command`].
 pub(super) fn parse(mode: Mode, arguments: &[OsString]) -> Result<Config, clap::Error> {
     Config::parse_with(definition(mode).override_usage(usage(mode)), arguments)
 }
@@ -106,7 +109,8 @@ fn usage(mode: Mode) -> String {
     format!("softmetal {} [OPTIONS] [--] {program}...", spec(mode).name)
 }
 
-/// The options of `boot`, with the subcommand in place of `--count` or `--races`.
+/// Builds the complete option definition for `mode`. It matches that of `boot`, except that the
+/// subcommand replaces `--count` or `--races`.
 fn definition(mode: Mode) -> Command {
     Config::command().mut_args(|option| match (mode, option.get_id().as_str()) {
         (_, "command") => program(option, mode),

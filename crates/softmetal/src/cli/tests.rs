@@ -36,7 +36,7 @@ fn help_starts_with_example_and_fits_a_screen() {
 }
 
 #[test]
-fn subcommands_reject_options_that_they_ignore() {
+fn subcommands_reject_unsupported_options() {
     for (line, reason) in [
         ("run --count x", "unexpected argument '--count'"),
         ("run --pairs", "unexpected argument '--pairs'"),

@@ -20,7 +20,7 @@ impl Config {
     /// Adds the settings that a host program implies: the host's root, the current directory, and a
     /// script that starts it.
     pub(super) fn with_command(mut self) -> Result<Self> {
-        // Do this before the environment is added to the script.
+        // Look for kernel module names now, before environment variables are added to the script.
         self.payload.has_distribution_module = self.names_distribution_module();
         if self.program.command.is_empty() {
             // A recording must not depend on this host's environment.
@@ -40,8 +40,8 @@ impl Config {
             );
         }
         self.program.quiet = !self.program.verbose;
-        // virtio-console needs one exit per buffer, not per byte. A custom kernel may lack its
-        // driver.
+        // Prefer virtio-console away from a terminal, because it needs one exit per buffer rather
+        // than one per byte. A custom kernel may lack its driver.
         let at_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         if !at_terminal && self.payload.custom_kernel().is_none() {
             self.devices.console = ConsoleArg::Virtio;
@@ -63,7 +63,8 @@ impl Config {
                 "--isolate shares only the directories that you name: add --share . or --share .:ro"
             );
         }
-        // Otherwise the program starts in the first shared directory.
+        // Start the program in the current directory if that is shared, or else in the first shared
+        // directory.
         let (mut script, mut directory) = (String::new(), self.shared_dirs()?.swap_remove(0).at);
         if self.is_shared(&here)? {
             text(&here)?.clone_into(&mut directory);
@@ -81,7 +82,8 @@ impl Config {
                 self.program.direct_program = Some(program);
                 script + &exec_with(variables, &self.program.command)
             }
-            // The guest sets LANG, which the caller may not have.
+            // Unset the guest's default LANG first, because the caller's environment may not have
+            // it.
             false => format!("unset LANG\n{}{script}{exec}", environment(variables)),
         });
         Ok(self)
@@ -89,8 +91,9 @@ impl Config {
 
     fn add_implied_shares(&mut self, here: &Path) -> Result<()> {
         let home = exports::home();
-        // A share that contains the current directory replaces the project's directories. A
-        // snapshot has none, because the user must name its shares again.
+        // Share the project's directories implicitly, unless the user has already shared the
+        // current directory. Skip this when saving a snapshot, because the user must name every
+        // share again to restore it.
         if self.mirrors_host() && self.state.save.is_none() && !self.is_shared(here)? {
             for dir in project::writable_dirs(here, home.as_deref(), &self.program.command) {
                 self.add_share(&dir, "")?;
@@ -112,7 +115,8 @@ impl Config {
         Ok(())
     }
 
-    /// Returns `None` if the overlay would hide one of the guest's own file systems.
+    /// Returns the overlay mount for a directory, or `None` if it would hide one of the guest's own
+    /// file systems.
     fn overlay(&self, dir: &Path) -> Option<Overlay> {
         if GUEST_DIRECTORIES
             .iter()
@@ -148,12 +152,12 @@ impl Config {
         Ok(!self.mirrors_host() || self.shared_dirs()?.iter().any(is_between))
     }
 
-    /// The first path among the command's arguments that is in one of the guest's own temporary
-    /// directories, where a write succeeds but never reaches the host.
+    /// Finds the first command argument that is a path in one of the guest's own temporary
+    /// directories. Writes to those directories succeed, but never reach the host.
     pub(crate) fn unshared_argument(&self) -> Option<PathBuf> {
         let shares = self.shared_dirs().ok()?;
         let mounts = shares.iter().map(|share| Path::new(&share.at));
-        // The overlay reports its own changes.
+        // Treat the home overlay as a share, because its discarded writes are reported separately.
         let mounts = mounts.chain(self.storage.home.iter().map(|home| Path::new(home.path())));
         let var_tmp = self.has_full_setup().then_some("/var/tmp");
         let own = GUEST_MOUNTS.into_iter().chain(["/dev/shm"]).chain(var_tmp);
@@ -186,7 +190,8 @@ impl Config {
     }
 }
 
-/// The absolute path in `PATH`, `-oPATH`, `NAME=PATH` or `FORMAT:PATH`.
+/// Extracts the absolute path from an argument of the form `PATH`, `-oPATH`, `NAME=PATH` or
+/// `FORMAT:PATH`.
 fn named_path(argument: &str) -> Option<PathBuf> {
     let (prefix, path) = argument.split_at(argument.find('/')?);
     let is_short_option = prefix.len() == 2 && prefix.starts_with('-');
@@ -195,8 +200,9 @@ fn named_path(argument: &str) -> Option<PathBuf> {
     ((prefix.is_empty() || is_short_option || is_value) && !is_url).then(|| path.into())
 }
 
-/// The directory to share if the guest's own `/tmp` or `/run` would hide `program`. It is the
-/// topmost one below these, because a program may need its whole project.
+/// Returns the directory to share if the guest's own `/tmp` or `/run` would hide `program`. This is
+/// the program's topmost ancestor below that mount point, because the program may need other files
+/// of its project.
 pub(crate) fn hidden_program_dir(here: &Path, program: &Path) -> Option<PathBuf> {
     hidden_in(&GUEST_MOUNTS, here, program)
 }
@@ -209,8 +215,8 @@ fn hidden_in(places: &[&str], here: &Path, program: &Path) -> Option<PathBuf> {
     (dir != program && !dir.starts_with(here)).then_some(dir)
 }
 
-/// The environment for the minimal setup, as shell commands: without `TMPDIR`, and without the
-/// variables that a shell cannot name.
+/// Returns shell commands that export the environment in the minimal setup. Skips `TMPDIR` and
+/// variables whose names are not valid in a shell.
 fn environment(variables: impl Iterator<Item = (OsString, OsString)>) -> String {
     let mut script = String::new();
     for (name, value) in variables {
@@ -224,8 +230,8 @@ fn environment(variables: impl Iterator<Item = (OsString, OsString)>) -> String 
     script
 }
 
-/// Shell commands that export the user's `PATH` and locale. Rust's tools also need their
-/// directories, because the guest's home is empty.
+/// Returns shell commands that export the user's `PATH` and locale. The directories of the Rust
+/// toolchain are exported too, because the guest's home directory is empty.
 fn export_user_paths(variable: impl Fn(&str) -> Option<String>) -> String {
     let path = variable("PATH").unwrap_or_default();
     let dirs = env::split_paths(&path).filter(|dir| dir.is_absolute());
@@ -260,7 +266,7 @@ pub(crate) fn text(path: &Path) -> Result<&str> {
 const GIT_DISCOVERY: &str = "GIT_DISCOVERY_ACROSS_FILESYSTEM";
 /// Host directories that the guest mounts over.
 const GUEST_MOUNTS: [&str; 2] = ["/tmp", "/run"];
-/// Variables that describe this process, and are not passed on.
+/// Environment variables that are specific to this process and are not passed to the guest.
 const NOT_INHERITED: [&str; 5] = ["_", "OLDPWD", "PWD", "SHLVL", "TMPDIR"];
 
 #[cfg(test)]
@@ -280,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_unshared_argument() {
+    fn path_argument_outside_shares_is_detected() {
         for (argument, expected) in [
             ("--junitxml=/tmp/x", Some("/tmp/x")),
             ("--cov-report=xml:/run/x", Some("/run/x")),

@@ -1,4 +1,4 @@
-//! Instruction counts.
+//! Options for counting instructions.
 
 use std::path::PathBuf;
 

@@ -39,7 +39,8 @@ impl Config {
         variables.collect()
     }
 
-    /// The environment of a host program. Of two variables with one name, the later applies.
+    /// Returns the environment variables for a host program. If a name appears twice, the later
+    /// value wins.
     pub(super) fn variables(&self) -> Result<impl Iterator<Item = (OsString, OsString)> + use<>> {
         let inherited: Vec<_> = match self.program.isolate {
             true => ISOLATED

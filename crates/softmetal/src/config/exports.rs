@@ -11,10 +11,11 @@ use linux_guests::debian;
 
 use super::Config;
 
-/// Directories on which the guest mounts its own file systems. The minimal setup omits the last.
+/// Directories on which the guest mounts its own file systems. The minimal setup does not mount the
+/// last one.
 pub(super) const GUEST_DIRECTORIES: [&str; 6] =
     ["/dev", "/proc", "/run", "/sys", "/tmp", "/var/tmp"];
-/// What `--isolate` shows.
+/// The host directories that remain visible to the guest with `--isolate`.
 const SYSTEM_DIRECTORIES: [&str; 8] = [
     "/bin",
     "/etc",
@@ -46,7 +47,8 @@ impl Config {
             }
             exports.hide_private("/etc".as_ref());
             exports.show_resolver("/etc/resolv.conf".as_ref());
-            // A hidden directory is empty, and serves as a mount point.
+            // Hide the host's directories at the mount points of shares, and the home directory.
+            // Each then appears as an empty directory.
             let mount_points = self
                 .shared_dirs()?
                 .into_iter()
@@ -85,8 +87,8 @@ impl Exports {
         }
     }
 
-    /// Shows the target of the resolver's `link` if it is world-readable, as on WSL, because the
-    /// guest mounts its own file over it.
+    /// Makes the target of the `resolv.conf` symlink `link` visible if it is world-readable, as on
+    /// WSL. The guest mounts its own resolver configuration over that file.
     fn show_resolver(&mut self, link: &Path) {
         let is_public = |file: &PathBuf| {
             file.metadata()
@@ -99,7 +101,7 @@ impl Exports {
         }
     }
 
-    /// Hides what other users cannot read, such as `/etc/shadow` if the caller is root.
+    /// Hides files that are not world-readable, such as `/etc/shadow` when the caller is root.
     fn hide_private(&mut self, dir: &Path) {
         for entry in dir.read_dir().into_iter().flatten().flatten() {
             let metadata = entry.metadata().ok();
@@ -111,7 +113,8 @@ impl Exports {
         }
     }
 
-    /// The files and directories that are shown completely. Landlock has no rules that deny.
+    /// Returns the files and directory trees that contain no hidden path. Landlock needs this form
+    /// because it has no deny rules.
     pub(crate) fn shown_trees(&self) -> Vec<PathBuf> {
         let with = |wanted| {
             self.0
@@ -144,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_public_target_of_resolv_conf_is_shown() {
+    fn resolv_conf_target_is_visible_only_if_world_readable() {
         let top = tempfile::tempdir_in("/tmp").unwrap();
         let [file, link] =
             ["file", "link"].map(|name| top.path().canonicalize().unwrap().join(name));
@@ -159,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn private_files_and_links_to_them_are_not_shown() {
+    fn private_files_and_their_symlinks_are_hidden() {
         let top = tempfile::tempdir().unwrap();
         let path = |name| top.path().canonicalize().unwrap().join(name);
         for (name, mode) in [

@@ -73,12 +73,13 @@ pub(crate) enum Origin<'a> {
     /// Debian's current kernel.
     Debian,
     DebianVersion(&'a str),
-    /// The host's, because Debian's cannot be fetched.
+    /// The host's kernel, used because Debian's kernel cannot be downloaded.
     HostWithoutApt,
 }
 
 impl PayloadArgs {
-    /// The kernel that was named, if any; with several kernels, each has a run of its own.
+    /// Returns the first `--kernel` value, if any. If several kernels are given, each is booted in
+    /// a separate run.
     pub(crate) fn kernel(&self) -> Option<&Path> {
         self.kernel.first().map(PathBuf::as_path)
     }

@@ -12,9 +12,10 @@ const MODULE_SUFFIXES: [&str; 4] = [".ko", ".ko.gz", ".ko.xz", ".ko.zst"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Profile {
-    /// As close to the host as possible.
+    /// The guest resembles the host as closely as possible.
     Ordinary,
-    /// The same on each host and in each release, because users store digests and counts.
+    /// The guest is identical on every host and in every release, because users store its digests
+    /// and instruction counts.
     Deterministic,
 }
 
@@ -31,9 +32,11 @@ impl Config {
         self.profile() == Profile::Ordinary && self.has_full_setup()
     }
 
-    /// The version to boot without `--kernel`, unless that is the distribution's own. Linux 6.12
-    /// has multi-size huge pages, which avoid most page faults. Recordings, debug symbols and a
-    /// written initramfs belong to one kernel, and 6.12 can lose cached writes over 9p.
+    /// Returns the kernel version to boot when `--kernel` is not given, or `None` for the
+    /// distribution's default kernel. Linux 6.12 is preferred because its multi-size huge pages
+    /// avoid most page faults. The default kernel is kept for recordings, gdb and a written
+    /// initramfs, which depend on a specific kernel, and for cached 9p shares, where 6.12 can lose
+    /// writes.
     pub(crate) fn preferred_kernel(&self) -> Option<&'static str> {
         let keeps_kernel = !self.mirrors_host()
             || self.state.is_recorded()
@@ -44,8 +47,9 @@ impl Config {
         (!keeps_kernel).then_some(PREFERRED_KERNEL)
     }
 
-    /// Whether the command line names kernel module files, none of which is known to be built for
-    /// the preferred kernel. Earlier releases gave such a command the distribution's kernel.
+    /// Whether the guest command mentions kernel module files, and none of them is known to be
+    /// built for the preferred kernel. In that case the distribution's kernel is booted, as in
+    /// earlier releases.
     pub(super) fn names_distribution_module(&self) -> bool {
         let command = self.program.command.iter().filter_map(|text| text.to_str());
         let texts = command.chain(self.program.run.as_deref());
@@ -67,7 +71,8 @@ impl Config {
     }
 
     /// Seeds RDRAND if instructions will be executed twice: by a replay, by reverse execution in
-    /// gdb, or by the lockstep check. Each run gets its own seed, also from one snapshot.
+    /// gdb, or by the lockstep check. Each run gets a new seed, even when it starts from the same
+    /// snapshot.
     pub(super) fn with_rdrand_seed(mut self) -> anyhow::Result<Self> {
         if self.state.record.is_some() || self.state.gdb.is_some() || self.processor.check.is_some()
         {
@@ -78,7 +83,8 @@ impl Config {
         Ok(self)
     }
 
-    /// Selects the CPU model and the supervisor. A snapshot has its own.
+    /// Selects the CPU model and the supervisor for the profile. A restored VM keeps the settings
+    /// of its snapshot.
     pub(super) fn with_profile(mut self) -> Self {
         if self.profile() == Profile::Deterministic || self.state.is_resumed() {
             return self;
@@ -86,12 +92,14 @@ impl Config {
         let processor = &self.processor;
         let has_virtualization = processor.svm || processor.vmx;
         let names_model = processor.cpu != CpuArg::Default || self.qemu.is_some();
-        // Programs may be built for the host's CPU.
+        // Prefer x86-64-v3 if the host supports it, because host programs may be built for the
+        // host's CPU.
         let prefers_v3 = self.has_full_setup() && host_has_v3();
         self.processor.is_epyc =
             (processor.v3 || prefers_v3) && !names_model && !has_virtualization;
         self.processor.rdrand |= self.processor.is_epyc || self.qemu.is_some() && self.processor.v3;
-        // The guest's KVM needs these features to restore the snapshot of an ordinary guest.
+        // Enable the features of an ordinary guest, so that KVM inside this guest can restore
+        // snapshots of ordinary guests.
         if has_virtualization && prefers_v3 && !names_model {
             self.processor.v3 = true;
             self.processor.rdrand = true;
@@ -140,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_hypervisor_has_the_features_of_ordinary_guests() {
+    fn virtualization_guest_gets_ordinary_cpu_features() {
         for (options, expected) in [
             ("--svm", host_has_v3()),
             ("--vmx", host_has_v3()),

@@ -18,14 +18,14 @@ const MANIFESTS: [&str; 6] = [
     "setup.py",
 ];
 const OUTPUT_VARIABLES: [&str; 3] = ["CARGO_TARGET_DIR", "CARGO_BUILD_TARGET_DIR", "GOCOVERDIR"];
-/// The options with which `go test` names directories to a test.
+/// The options that `go test` uses to pass directories to a test binary.
 const GO_OPTIONS: [&str; 3] = [
     "-test.outputdir=",
     "-test.gocoverdir=",
     "-test.fuzzcachedir=",
 ];
-/// The `go test` options that name an output file. With a profile or `-o`, the test is outside the
-/// work directory.
+/// The `go test` options that name an output file. With a profiling option or `-o`, the test binary
+/// is not in Go's work directory.
 const GO_FILE_OPTIONS: [&str; 7] = [
     "-test.blockprofile=",
     "-test.coverprofile=",
@@ -43,7 +43,7 @@ pub(super) fn writable_dirs(
     command: &[OsString],
 ) -> Vec<PathBuf> {
     let owner = |path: &Path| path.metadata().map(|metadata| metadata.uid()).ok();
-    // A repository of dotfiles must not make the home directory writable.
+    // Never share the home directory implicitly, even if it is a git repository (for dotfiles).
     let is_private = |dir: &Path| {
         let mut general = GUEST_DIRECTORIES.iter().map(Path::new).chain(home);
         !general.any(|path| path.starts_with(dir)) && dir.to_str().is_some()
@@ -64,7 +64,8 @@ pub(super) fn writable_dirs(
             .filter_map(move |word| options.iter().find_map(|option| word.strip_prefix(option)))
             .map(Path::new)
     };
-    // A relative file is in `-test.outputdir`.
+    // Skip relative file names. They are resolved against `-test.outputdir`, which is already
+    // included.
     let files = values(&GO_FILE_OPTIONS).filter(|file| file.is_absolute());
     let options = values(&GO_OPTIONS).chain(files.filter_map(Path::parent));
     let mut others: Vec<_> = build
@@ -107,7 +108,8 @@ fn is_build_dir(dir: &Path) -> bool {
 }
 
 /// Finds the git directory of a linked worktree or submodule, which lies outside its working tree.
-/// A guest can write `.git`, so the repository must link back.
+/// The guest can modify `.git`, so the directory is accepted only if it links back to the working
+/// tree.
 fn git_dir(root: &Path) -> Option<PathBuf> {
     let file = root.join(".git");
     let own = root.join(read(&file).strip_prefix("gitdir:")?.trim());
@@ -124,7 +126,7 @@ fn git_dir(root: &Path) -> Option<PathBuf> {
     (links_back && common.join("objects").is_dir()).then_some(common)
 }
 
-/// The content of a small regular file, or else nothing.
+/// Reads a small regular file. The result is empty for any other kind of file.
 fn read(path: &Path) -> String {
     let is_small = path
         .metadata()

@@ -49,8 +49,8 @@ pub(crate) struct SearchArgs {
     pub(crate) source: Option<PathBuf>,
 }
 
-/// Rewrites `--check` to `--check-race` if `--races` is present. The lockstep option of that name
-/// conflicts with devices whose drivers a search must be able to test.
+/// Rewrites `--check` to `--check-race` if `--races` is present. Otherwise it would be parsed as
+/// the lockstep option, which conflicts with devices that a race search needs to test.
 pub(crate) fn with_check_race(words: impl Iterator<Item = OsString>) -> Option<Vec<OsString>> {
     let mut words: Vec<_> = words.collect();
     let position = |option: &[u8]| {

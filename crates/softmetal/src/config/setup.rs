@@ -44,7 +44,8 @@ impl Config {
             SetupArg::Full
         };
         self.program.setup.get_or_insert(default);
-        // These runs keep or compare copies of the memory.
+        // Recording, gdb and lockstep copy guest memory, so do not scale it up with the host's
+        // memory.
         let copies_memory =
             self.state.is_recorded() || self.state.gdb.is_some() || self.processor.check.is_some();
         if !is_deterministic && !copies_memory && !self.is_explicit("--memory") {
@@ -98,7 +99,7 @@ impl Config {
     }
 }
 
-/// Returns the MiB of a guest on a host with `available` bytes.
+/// Returns the default guest memory size in MiB for a host with `available` bytes.
 fn default_memory(available: u64) -> u64 {
     ((available >> 20) / 2).clamp(MEMORY_MIN, MEMORY_MAX)
 }
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn default_memory_is_clamped_half() {
+    fn default_memory_is_half_of_host_memory_within_bounds() {
         let sizes = [300 << 20, 1 << 30, 64 << 30];
         assert_eq!(sizes.map(default_memory), [256, 512, 2048]);
     }

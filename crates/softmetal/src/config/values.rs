@@ -10,7 +10,8 @@ use qemu_compat::{Bus, DiskConfig, disk_format};
 
 use crate::os_text;
 
-/// Executions of a block before it is translated; `None` means never.
+/// The number of times that a block is executed before it is translated. `None` disables
+/// translation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Threshold(pub(crate) Option<u32>);
 
@@ -28,7 +29,7 @@ pub(super) fn threshold(text: &str) -> Result<Threshold, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DirectArg {
     Off,
-    /// Programs that have computed for this many milliseconds.
+    /// A program runs natively after it has computed for this many milliseconds.
     After(u64),
 }
 
@@ -61,7 +62,8 @@ pub(super) fn forward(text: &str) -> Result<Forward, String> {
     ports.ok_or_else(|| "a host port and a guest port, such as 2222:22".to_owned())
 }
 
-/// Parses flags from the right, because the file name may contain commas.
+/// Parses a disk option. Flags are split off from the right, because the file name may contain
+/// commas.
 pub(super) fn disk(text: &OsStr) -> Result<DiskConfig, String> {
     let mut file = text;
     let mut access = None;
@@ -163,7 +165,7 @@ pub(super) fn root(text: &str) -> Result<RootArg, String> {
         .ok_or_else(|| message.to_owned())
 }
 
-/// An address, hexadecimal after 0x.
+/// Parses an address, which is hexadecimal if it starts with `0x`.
 pub(super) fn address(text: &str) -> Result<u64, String> {
     let number = match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16),

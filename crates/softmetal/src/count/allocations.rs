@@ -17,20 +17,21 @@ pub(super) const FUNCTIONS: [&str; 5] = [
 
 #[derive(Clone, Copy, Debug)]
 struct Function {
-    /// Its index in [`FUNCTIONS`].
+    /// The function's index in [`FUNCTIONS`].
     number: usize,
-    /// Its offset in the library file.
+    /// The function's offset in the library file.
     offset: u64,
-    /// Its first bytes: another process may have other code at the same address.
+    /// The function's first bytes. They identify it, because another process may have different
+    /// code at the same address.
     code: [u8; 16],
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Allocator {
-    /// The path of the C library that was opened last and is not mapped yet.
+    /// The path of the most recently opened C library, until it is mapped.
     opened: Option<String>,
     libraries: HashMap<String, Vec<Function>>,
-    /// Sorted by address.
+    /// The mapped allocator functions, sorted by address.
     mapped: Vec<(u64, Function)>,
 }
 
@@ -65,8 +66,9 @@ impl Allocator {
         new
     }
 
-    /// The index of the function that begins at `address`, where `cpu` has stopped. If its page is
-    /// not mapped yet, the vCPU stops there again after the page fault.
+    /// Returns the index of the allocator function at `address`, where `cpu` has stopped. If the
+    /// code page is not mapped yet, the vCPU will stop at the same address again after the page
+    /// fault.
     pub(super) fn called(&self, cpu: &Cpu, address: u64) -> Option<usize> {
         let index = self
             .mapped

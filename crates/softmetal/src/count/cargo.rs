@@ -49,7 +49,8 @@ pub(super) fn run(config: &Config) -> Result<Counted> {
     Ok(Ok(all))
 }
 
-/// A script that starts this program with the same options, in the directory that their paths need.
+/// Returns the runner script for cargo. It starts this program with the same options, and in the
+/// current directory so that relative paths still resolve.
 fn runner(config: &Config, parts: &Path) -> Result<String> {
     let subcommand = invocation::subcommand().map(Into::into);
     let options = subcommand.into_iter().chain(config.raw_options.clone());

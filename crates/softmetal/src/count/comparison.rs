@@ -145,7 +145,7 @@ fn growth(now: &Counts, before: &Counts) -> f64 {
     (now - before) * 100.0 / before.max(1.0)
 }
 
-/// Each count that differs, such as `system call read +2`.
+/// Lists the counts that differ between the runs, such as `system call read +2`.
 fn changes(now: &Counts, before: &Counts) -> Vec<String> {
     let mut all = vec![
         ("program".to_owned(), now.program, before.program),
@@ -178,7 +178,8 @@ fn changes(now: &Counts, before: &Counts) -> Vec<String> {
     all.into_iter().map(change).collect()
 }
 
-/// Names come from the guest and from files: they must not control the terminal.
+/// Sanitizes a name for the terminal. Names come from the guest and from files, and may contain
+/// control characters.
 fn printable(text: &str) -> String {
     text.replace(char::is_control, " ")
 }

@@ -37,7 +37,8 @@ enum Phase {
     Preparing,
     Running {
         start: Totals,
-        /// The totals at the latest process exit. The program itself exits last.
+        /// The totals at the most recent process exit. The counted program is the last process to
+        /// exit.
         exit: Option<Totals>,
     },
     Ended(Counts),
@@ -55,20 +56,20 @@ pub(crate) struct Counter {
     benchmark: Option<Benchmark<Totals>>,
     warm_up: Option<WarmUp<Totals>>,
     first_calls: FirstCalls,
-    /// The end of the unfinished line on standard output.
+    /// The tail of the current, incomplete line of standard output.
     line: String,
-    /// Sections that have begun, the latest last.
+    /// The stack of sections that have begun but not ended.
     open: Vec<(String, Totals)>,
-    /// In the order in which they first ended.
+    /// The finished sections, in the order in which each first ended.
     sections: Vec<Section>,
     /// The program is a test harness that has measured nothing.
     is_empty_harness: bool,
-    /// The first wrong use of markers.
+    /// The error message for the first misuse of a marker.
     marker_error: Option<String>,
 }
 
 impl Counter {
-    /// Begins to watch the vCPUs of `engine` for `program`.
+    /// Creates a counter for `program`, and enables counting on the vCPUs of `engine`.
     pub(super) fn new(engine: &mut DbtEngine, program: Program) -> Self {
         for cpu in engine.all_processors() {
             cpu.profile_mut().set_counting(true);
@@ -97,17 +98,18 @@ impl Counter {
         }
     }
 
-    /// Whether the guest's system calls are now the program's.
+    /// Whether the counted program is running, so that system calls are attributed to it.
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.phase, Phase::Running { .. })
     }
 
-    /// Whether the program has ended, so that its output follows.
+    /// Whether the counted program has exited. The guest prints its output after that.
     pub(crate) fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Ended(_))
     }
 
-    /// The program's sections, or the whole program if it has none, and the pass that must follow.
+    /// Returns the counts of each section, and the next pass to run, if any. A program without
+    /// sections is reported as a single section.
     pub(super) fn finish(mut self) -> Result<(Vec<Section>, Option<Pass>)> {
         self.end_benchmark();
         if matches!(&self.program.pass, Pass::Test(listing) if !listing.is_finished()) {
@@ -246,7 +248,7 @@ impl Counter {
         }
     }
 
-    /// Adds the previous benchmark, whose end is known only when the next one begins.
+    /// Records the previous benchmark. Its end is known only when the next benchmark begins.
     fn end_benchmark(&mut self) {
         let Some(benchmark) = self.benchmark.take() else {
             return;
@@ -336,7 +338,7 @@ impl Counter {
             Some(benchmark) if name.is_empty() => {
                 benchmark.marked.get_or_insert_default().add(counts);
             }
-            // A sample, which criterion reports itself.
+            // Ignore unnamed samples, which criterion reports itself.
             None if name.is_empty() && self.program.is_criterion => {}
             _ => self.add(name, counts),
         }
@@ -378,7 +380,7 @@ impl Totals {
     }
 }
 
-/// The differences that are not zero.
+/// Returns the nonzero differences, keyed by name.
 fn by_name(now: &[u64], start: &[u64], name: fn(usize) -> &'static str) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     if now == start {

@@ -1,8 +1,9 @@
-//! Benchmarks of criterion, without any change to their source.
+//! Counts criterion benchmarks without changes to their source code.
 //!
 //! With `--test` criterion runs each benchmark once, between the lines `Testing NAME` and
 //! `Success`. It reads the clock four times there: before the setup, before and after the measured
-//! code, and at the end. The second and the second-to-last readings take the place of markers.
+//! code, and at the end. The second and the second-to-last readings therefore delimit the measured
+//! code.
 
 use std::collections::VecDeque;
 
@@ -13,11 +14,13 @@ use super::warm_up::FirstCall;
 #[derive(Debug)]
 pub(super) struct Benchmark<T> {
     name: String,
-    /// The sum of its markers, which are more exact than the clock.
+    /// The counts between the benchmark's explicit markers, if any. Markers are more precise than
+    /// clock readings.
     pub(super) marked: Option<Counts>,
-    /// The number of lines that the program prints after the benchmark and that look like its end.
+    /// How many lines that look like criterion's end line the program itself prints after this
+    /// benchmark.
     false_ends: usize,
-    /// The results at each of the latest `false_ends + 1` possible end lines.
+    /// The results at the last `false_ends + 1` lines that looked like the benchmark's end line.
     ends: VecDeque<(Counts, FirstCall)>,
     pub(super) call: FirstCall,
     start: T,
@@ -60,11 +63,13 @@ impl<T> Benchmark<T> {
         (self.ends.len() == self.false_ends).then_some((self.name, counts, call))
     }
 
-    /// The beginning and the end of the measured code, in a benchmark that has ended at `end`.
+    /// Returns the totals at the start and end of the measured code. `end` is the total at the end
+    /// of the benchmark.
     fn measured<'a>(&'a self, end: &'a T) -> (&'a T, &'a T) {
         match &self.readings[..] {
             [_, from, to, _] => (from, to),
-            // `iter_custom` with a measurement that is not time.
+            // With fewer than four readings, the benchmark uses `iter_custom` and measures
+            // something other than time.
             [from, .., to] => (from, to),
             _ => (&self.start, end),
         }
@@ -76,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inner_clock_readings_bound_measurement() {
+    fn measured_range_excludes_first_and_last_clock_readings() {
         for (readings, expected) in [(0, (0, 99)), (2, (1, 2)), (4, (2, 3)), (9, (2, 8))] {
             let mut benchmark = Benchmark::new("", 0, 0);
             for reading in 1..=readings {

@@ -1,5 +1,5 @@
-//! The guest in which a program is counted: nothing in it depends on earlier runs, on the terminal
-//! or on this process's environment.
+//! Configures the guest in which a program is counted. The guest does not depend on earlier runs,
+//! the terminal or this process's environment.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -26,23 +26,24 @@ pub(super) enum Pass {
     Only,
     /// Finds the benchmarks.
     List(Listing),
-    /// Counts their first iterations.
+    /// Counts the first iteration of each benchmark.
     Test(Listing),
-    /// Counts the next two iterations of the benchmarks that have not begun yet.
+    /// Counts the second and third iterations of each benchmark. Holds the benchmarks that are
+    /// still to run.
     Warm(FirstCalls),
 }
 
 /// The program that is counted.
 #[derive(Debug)]
 pub(super) struct Program {
-    /// Absolute, as the guest starts it.
+    /// The absolute path with which the guest starts the program.
     pub(super) path: String,
-    /// Its name in the results.
+    /// The program's name in the results.
     pub(super) name: String,
     pub(super) is_criterion: bool,
     /// The program is one of several that cargo runs.
     pub(super) is_run_by_cargo: bool,
-    /// It is the harness of Rust's tests, and cargo runs it.
+    /// The program is a Rust test harness that is run by cargo.
     pub(super) is_test_harness: bool,
     /// [`Pass::Warm`] follows [`Pass::Test`].
     pub(super) needs_warm_run: bool,
@@ -52,7 +53,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    /// Without `pass`, selects the first one.
+    /// Describes the program to count. If `pass` is `None`, the first pass is selected.
     pub(super) fn of(config: &Config, pass: Option<Pass>) -> Result<Self> {
         let mut arguments = words(config)?;
         let dir = match &config.count.count_in {
@@ -137,7 +138,7 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     let mut config = config.clone();
     let here = env::current_dir().context("cannot read the current directory")?;
     let mut preparation = PREPARATION.to_owned();
-    // Sorted, so that no mount hides a nested one.
+    // Sort the directories, so that a parent is mounted first and does not hide a nested mount.
     let mut dirs = vec![here.clone(), program.dir.clone()];
     dirs.extend(hidden_program_dir(&here, Path::new(&program.path)));
     dirs.sort();
@@ -147,7 +148,8 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     }
     config.storage.lower_dirs = dirs;
     if config.storage.share.is_empty() {
-        // The host's root is mounted only if there is a shared directory.
+        // Add a read-only share, because the host's root is mounted only if there is at least one
+        // shared directory.
         let share = format!("{}:/run/count/folder:ro", text(&here)?);
         config.storage.share.push(share.into());
     }

@@ -1,9 +1,9 @@
 //! Distinguishes criterion's output lines from identical ones that the program prints itself.
 //!
-//! A run with `--list` prints `NAME: benchmark` instead of running each benchmark, and is otherwise
-//! like the run with `--test`. It gives the names in order, and the program's own lines between
-//! the benchmarks. So a benchmark begins at the first `Testing NAME` and ends at the last `Success`
-//! that those lines do not account for.
+//! A run with `--list` prints `NAME: benchmark` instead of running each benchmark, but otherwise
+//! behaves like the run with `--test`. It reveals the order of the benchmarks, and the lines that
+//! the program itself prints between them. After discounting those lines, a benchmark begins at the
+//! first `Testing NAME` and ends at the last `Success`.
 
 use std::collections::VecDeque;
 
@@ -16,15 +16,15 @@ const LINES_MAX: usize = 10_000;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Listing {
     entries: VecDeque<Entry>,
-    /// The program's lines since the last entry that could be mistaken for the next benchmark's
-    /// start.
+    /// The lines that the program has printed since the last entry and that look like the start of
+    /// a benchmark.
     announcements: Vec<String>,
     is_too_long: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Entry {
-    /// The name, after any unfinished line of the program.
+    /// The benchmark's name, preceded by any text that the program has printed on the same line.
     text: String,
     /// How often the program itself prints this benchmark's start line before the benchmark begins.
     false_starts: usize,
@@ -61,8 +61,8 @@ impl Listing {
         }
     }
 
-    /// If this line of the run with `--test` begins the next benchmark, returns its name, and the
-    /// number of false end lines that follow it.
+    /// Checks whether a line of the `--test` run starts the next benchmark. If so, returns the
+    /// benchmark's name and the number of false end lines that follow it.
     pub(super) fn start<'a>(&mut self, line: &'a str) -> Option<(&'a str, usize)> {
         let next = self.entries.front_mut().filter(|_| !self.is_too_long)?;
         let name = announced(line, &next.text)?;

@@ -7,7 +7,7 @@ use crate::guest_calls::{RAX, RDI, RSP};
 
 #[derive(Debug, Default)]
 pub(super) struct Random {
-    /// Calls that have not returned: the return address, the stack and the buffer.
+    /// The return address, stack pointer and buffer address of each `getrandom` call in progress.
     pending: Vec<[u64; 3]>,
     state: u64,
 }
@@ -24,7 +24,8 @@ impl Random {
         after
     }
 
-    /// Replaces the kernel's bytes, if `cpu` has stopped on its return from `getrandom`.
+    /// Overwrites the random bytes from the kernel with fixed ones, if `cpu` has stopped at the
+    /// return from `getrandom`.
     pub(super) fn on_return(&mut self, cpu: &mut Cpu) {
         if self.pending.is_empty() {
             return;
@@ -35,14 +36,14 @@ impl Random {
             return;
         };
         self.pending.remove(index);
-        // Errors are negative.
+        // A negative return value is an error, in which case no bytes were written.
         let length = usize::try_from(gpr[RAX].cast_signed()).unwrap_or(0);
         let words = std::iter::repeat_with(|| self.next().to_le_bytes());
         let bytes: Vec<_> = words.flatten().take(length.min(LENGTH_MAX)).collect();
         cpu.write_linear(gpr[RDI], &bytes);
     }
 
-    /// `SplitMix64`.
+    /// Returns the next number of the `SplitMix64` generator.
     fn next(&mut self) -> u64 {
         seeded_rng::splitmix64(&mut self.state)
     }

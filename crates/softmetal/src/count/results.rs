@@ -17,7 +17,8 @@ pub(super) struct Results {
     format: u32,
     pub(super) setting: Setting,
     pub(super) sections: Vec<Section>,
-    /// Why the output is incomplete. Passed between processes, and removed before storing.
+    /// The reason why the output is incomplete. This is only passed between processes, and is
+    /// removed before the results are stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) lost_output: Option<String>,
 }

@@ -2,9 +2,9 @@
 //! table, can hide any regression, so a second run counts the next two iterations.
 //!
 //! With `--profile-time 1` criterion calls a benchmark with 1, 2, 4, ... iterations until a second
-//! has passed. The first call reads the clock as often as it did with `--test`, which tells where
-//! the second call begins. The second call's last reading is advanced, so that there is no third
-//! call.
+//! has passed. The first call reads the clock as often as it did with `--test`, so counting
+//! readings locates the start of the second call. We advance the clock at the last reading of the
+//! second call, so that criterion makes no third call.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,8 @@ pub(super) struct FirstCall {
     ticks: u64,
 }
 
-/// By the benchmark's name, in the order of the run: groups can repeat a name.
+/// The first call of each benchmark with its name, in execution order. This is not a map because
+/// names can repeat across groups.
 pub(super) type FirstCalls = Vec<(String, FirstCall)>;
 
 impl FirstCall {
@@ -37,12 +38,13 @@ impl FirstCall {
 #[derive(Debug)]
 pub(super) struct WarmUp<T> {
     pub(super) name: String,
-    /// The sum of the second call's markers, which are more exact than the clock.
+    /// The counts between explicit markers in the second call, if any. Markers are more precise
+    /// than clock readings.
     marked: Option<Counts>,
     first: FirstCall,
     readings: usize,
-    /// The stack pointer at a call's last reading, which distinguishes it from readings by the
-    /// measured code.
+    /// The stack pointer at the last clock reading of a call. It distinguishes criterion's readings
+    /// from those of the measured code.
     last_stack: u64,
     /// The totals, keyed by the index of the clock reading within the second call.
     totals: BTreeMap<usize, T>,
@@ -91,7 +93,8 @@ impl<T> WarmUp<T> {
         }
     }
 
-    /// The counts of the second call, unless the readings do not fit exactly two calls.
+    /// Returns the counts of the second call, or `None` if the clock readings do not match exactly
+    /// two calls.
     pub(super) fn finish(self, between: impl Fn(&T, &T) -> Counts) -> Option<Counts> {
         let first = self.first.readings;
         let second = self.readings.checked_sub(first)?;
@@ -101,7 +104,8 @@ impl<T> WarmUp<T> {
         let span = |from, to| Some(between(self.totals.get(&from)?, self.totals.get(&to)?));
         self.marked.or_else(|| match second {
             ..4 => span(0, second - 1),
-            // `iter_batched` times each iteration, with the setup between them.
+            // `iter_batched` times each iteration separately, so sum both iterations and skip the
+            // setup between them.
             _ if first >= 4 && second == 2 * first - 2 => {
                 let mut counts = span(1, first - 2)?;
                 counts.add(span(first - 1, second - 2)?);
@@ -131,7 +135,7 @@ pub(super) fn section_name(benchmark: &str) -> String {
 }
 
 pub(super) const ARGUMENT: &str = "--profile-time=1";
-/// In ticks of the time-stamp counter.
+/// One second, in TSC ticks.
 const SECOND: u64 = machine::devices::TSC_HZ;
 
 #[cfg(test)]
@@ -151,7 +155,8 @@ mod tests {
 
     #[test]
     fn counts_measured_code_of_second_call() {
-        // Each bit stands for the code after one reading of the second call.
+        // Bit n of the expected value represents the code that runs after clock reading n of the
+        // second call.
         for (first, second, expected) in [
             (2, 2, Some(0b1)),
             (4, 4, Some(0b10)),

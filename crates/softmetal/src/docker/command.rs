@@ -1,4 +1,4 @@
-//! The user's command, as a child that gets this process's signals.
+//! Runs the user's command as a child process, and forwards signals to it.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -41,7 +41,8 @@ pub(super) fn run(words: &[OsString], variables: &[Variable]) -> Result<u8> {
         }
     };
     let status = wait(&mut child)?;
-    // Another signal ends the wait for the daemon, which still stops in the background.
+    // Restore the default signal actions, so that another signal ends this process while it waits
+    // for the daemon. The daemon still shuts down in the background.
     for signal in FORWARDED {
         flag::register_conditional_default(signal, Arc::new(AtomicBool::new(true)))?;
     }
@@ -49,7 +50,8 @@ pub(super) fn run(words: &[OsString], variables: &[Variable]) -> Result<u8> {
     Ok(code.and_then(|code| code.try_into().ok()).unwrap_or(1))
 }
 
-/// Handlers are installed after the child has started, so that it inherits ignored signals.
+/// Waits for the child, forwarding signals to it. The handlers are installed only after the child
+/// has started, so that it inherits ignored signals.
 fn wait(child: &mut Child) -> Result<ExitStatus> {
     let mut signals = Signals::new(FORWARDED.iter().chain(&[SIGCHLD]))?;
     loop {
@@ -57,7 +59,8 @@ fn wait(child: &mut Child) -> Result<ExitStatus> {
             return Ok(status);
         }
         for signal in signals.wait() {
-            // The terminal sends its keys to the child, too, and Compose kills at a second Ctrl-C.
+            // Do not forward signals that the terminal has already sent to the child. Compose would
+            // treat the duplicate as a second Ctrl-C and kill its containers.
             let child_got_signal = [SIGINT, SIGQUIT].contains(&signal) && is_in_foreground();
             let passed =
                 Signal::from_named_raw(signal).filter(|_| signal != SIGCHLD && !child_got_signal);

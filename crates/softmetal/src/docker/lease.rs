@@ -1,5 +1,6 @@
-//! A command's connection to the background process. It sends a request, gets a response when the
-//! daemon is ready, and another after closing its side. Each message is a line of JSON.
+//! A command's connection to the background process. The client sends one request. It receives one
+//! response when the daemon is ready, and a second after closing its write side. Each message is a
+//! line of JSON.
 
 use std::env;
 use std::fs::{self, File};
@@ -69,7 +70,8 @@ impl Lease {
             }
             if let Some(child) = &mut server {
                 match child.try_wait()? {
-                    // The daemon has served another invocation in the meantime.
+                    // The process exited normally after serving another invocation, so a new one
+                    // may be started.
                     Some(status) if status.success() => server = None,
                     Some(status) => {
                         bail!("the daemon's process has ended ({status}){}", log(store))
@@ -99,13 +101,14 @@ impl Lease {
         Ok(response.map(|()| Self(stream)))
     }
 
-    /// Leaves the daemon, and waits until it has stopped if no other invocation needs it.
+    /// Releases the lease. If it was the last one, waits until the daemon has stopped.
     pub(super) fn end(mut self) -> Result<()> {
         let _ = self.0.get_ref().shutdown(Shutdown::Write);
         let response = receive(&mut self.0).context(
             "the daemon's process was killed; if the host ran out of memory, use less --memory",
         )?;
-        // After the last lease the process ends, and its lock is free.
+        // Wait for the connection to close. After the last lease, this happens when the background
+        // process has exited and released its lock.
         let _ = self.0.read(&mut [0]);
         print_response(response)
     }

@@ -50,7 +50,8 @@ pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
     limits::spawn(move || accept(&control, &joins))?;
     let mut leases = Leases::default();
     let mut result = Ok(());
-    // The invocation that started this process may have been killed.
+    // Wait for the first client with a timeout, because the invocation that started this process
+    // may have been killed.
     if let Ok(Event::Joined(client, request)) = received.recv_timeout(FIRST_CLIENT_TIMEOUT) {
         result = match start(store, plan, &request, events) {
             Ok(mut daemon) => {
@@ -72,10 +73,12 @@ pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
         .map_err(|error| format!("{error:#}"));
     for client in leases.clients {
         let _ = send(&client, &response);
-        // Clients wait for the end of this process, which closes their sockets.
+        // Keep the socket open until this process exits. Clients wait for it to close to detect the
+        // exit.
         std::mem::forget(client);
     }
-    // The process's files are closed in no particular order, and the lock must be free first.
+    // Release the locks explicitly. At exit, files are closed in no particular order, and a client
+    // could otherwise see its socket close while a lock is still held.
     drop(lock);
     let _ = rustix::fs::flock(io::stdin(), rustix::fs::FlockOperation::Unlock);
     result
@@ -160,7 +163,8 @@ fn accept(control: &UnixListener, events: &Sender<Event>) {
     }
 }
 
-/// This process has the lock, so an existing socket is left from one that was killed.
+/// Binds the socket, replacing any existing one. This process holds the lock, so an existing socket
+/// was left by a killed process.
 fn listen(path: &Path) -> Result<UnixListener> {
     let _ = fs::remove_file(path);
     UnixListener::bind(path).with_context(|| format!("cannot listen at {}", path.display()))

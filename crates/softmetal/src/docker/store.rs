@@ -15,8 +15,8 @@ use sha2::{Digest, Sha256};
 
 use crate::format_version;
 
-/// A directory that only this user can enter, since a client of the daemon can change shared
-/// directories.
+/// The daemon's state directory. Only this user may access it, because any client of the daemon can
+/// modify the shared directories.
 #[derive(Debug)]
 pub(super) struct Store {
     /// The value of `--store`, or the cache.
@@ -25,7 +25,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// The subdirectory `docker` of the named directory, or of the cache.
+    /// Uses the `docker` subdirectory of the given directory, or of the cache by default.
     pub(super) fn new(named: Option<&Path>) -> Result<Self> {
         let parent = match named {
             Some(dir) => std::path::absolute(dir).context("--store")?,
@@ -78,7 +78,7 @@ impl Store {
         self.dir.join(DISK)
     }
 
-    /// The background process's messages.
+    /// The path of the background process's log.
     pub(super) fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
@@ -93,8 +93,8 @@ impl Store {
         }
     }
 
-    /// Takes the lock file in a process that inherited the directory's lock. Only a process on
-    /// another host can have taken it in the meantime.
+    /// Locks the store's lock file against other hosts. This process has inherited the lock on the
+    /// directory, so only a process on another host can be holding the file lock.
     pub(super) fn lock_against_other_hosts(&self) -> Result<FileLock> {
         FileLock::try_acquire(&self.dir.join(LOCK)).with_context(|| {
             let name = self.dir.display();
@@ -161,7 +161,8 @@ impl Store {
         let mut own = vec![self.socket(), self.control(), self.log()];
         own.extend([MACHINES, CLIENT, NEW_DISK, RESERVE].map(|name| self.dir.join(name)));
         if !keep_images {
-            // The lock file goes last, since another host can lock a new one at once.
+            // Delete the lock file last, because another host can create and lock a new one as soon
+            // as it is gone.
             own.extend([DISK, format_version::FILE, LOCK].map(|name| self.dir.join(name)));
         }
         for path in own {
@@ -174,7 +175,7 @@ impl Store {
                 removed => removed.with_context(|| format!("cannot delete {}", path.display()))?,
             }
         }
-        // This fails if the images were kept.
+        // Ignore the error: the directory is not empty if the images were kept.
         let _ = fs::remove_dir(&self.dir);
         Ok(())
     }

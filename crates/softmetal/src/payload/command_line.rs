@@ -27,10 +27,11 @@ fn default_command_line(config: &Config, files: Option<&Files>) -> String {
         .map_or("", |_| "console=tty0 ");
     let ours = format!("{screen}console=ttyS0{second}{verbosity} cryptomgr.notests panic=-1");
     let remapping = config.devices.iommu.map(IommuArg::kernel_parameter);
-    // Linux would otherwise remove its 9,000 LOCK prefixes, and then put them back.
+    // Keep Linux from patching out its 9,000 LOCK prefixes at boot, only to restore them when the
+    // APs start.
     let processors = starts_aps_late(config).then_some("maxcpus=1 noreplace-smp");
-    // Host programs are the user's own, and hardening a kernel against them slows translated code.
-    // Deterministic runs keep the arguments of earlier releases.
+    // Turn off kernel hardening for host programs, which the user trusts, because it slows
+    // translated code. Deterministic runs keep the kernel arguments of earlier releases.
     let is_lean = config.processor.direct.is_some()
         && config.storage.host_tools
         && config.payload.boots_any_debian_kernel();
@@ -42,9 +43,10 @@ fn default_command_line(config: &Config, files: Option<&Files>) -> String {
         remapping,
         processors,
         lean,
-        // A busy host delays timer ticks, and Linux would then give up the TSC for a slow clock.
+        // Disable the TSC watchdog. A busy host delays timer ticks, which would make Linux switch
+        // to a slower clock source.
         is_lean.then_some("tsc=nowatchdog"),
-        // A scheduler group for each session adds 6% to the instructions of a FUSE request.
+        // Disable per-session scheduler groups, which add 6% to the instructions of a FUSE request.
         is_lean.then_some("noautogroup"),
         has_multi_size_pages.then_some("thp_anon=16K-256K,2M:inherit"),
         config.payload.append.as_deref(),

@@ -139,7 +139,8 @@ pub(super) fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<
     if config.devices.ac97 {
         names.push("snd-intel8x0");
     }
-    // A warm guest has no use for this driver, but stored counts depend on it.
+    // Counting guests load `vmgenid` although they do not need it, because removing it would change
+    // stored counts.
     let is_counted = config.program.awaits_commands && config.processor.icount;
     if (config.state.save.is_some() || is_counted) && files.modules(&["vmgenid"]).is_ok() {
         names.push("vmgenid");

@@ -23,7 +23,8 @@ impl Module {
         let is_file = |end: &usize| path(*end).metadata().is_ok_and(|file| !file.is_dir());
         let end = ends.clone().find(is_file).or_else(|| ends.next());
         let end = end.unwrap_or_default();
-        // The kernel takes the first word for the module's name.
+        // Start the command line with the path, because the kernel treats the first word as the
+        // module's name.
         let name = path(end).to_string_lossy().replace(' ', "_");
         Ok(Self {
             bytes: kernel::read_file(path(end))?,

@@ -16,9 +16,9 @@ pub(super) struct Check(Mutex<Vec<Position>>);
 
 struct Position {
     landmark: Landmark,
-    /// Its instructions in this kernel, once a guest has booted.
+    /// The position's instruction addresses in this kernel. Known once a guest has booted.
     code: Option<LandmarkCode>,
-    /// Number of schedules that switched vCPUs there.
+    /// The number of schedules that switched vCPUs at this position.
     switches: u64,
 }
 
@@ -51,7 +51,7 @@ impl Check {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the instructions of each position in a VM.
+    /// Resolves each position to instruction addresses in a VM.
     pub(super) fn find(
         &self,
         kernel: &Kernel,
@@ -65,7 +65,7 @@ impl Check {
         self.positions().iter_mut().map(find).collect()
     }
 
-    /// Adds a search's number of switches at each position.
+    /// Adds one search's vCPU switch counts to the total of each position.
     pub(super) fn add(&self, switches: impl Iterator<Item = u64>) {
         for (position, switches) in self.positions().iter_mut().zip(switches) {
             position.switches += switches;

@@ -1,5 +1,6 @@
-//! Function coverage of kernel modules: no race can be found in code that never ran. Also lists
-//! functions that slept if tasks cannot be held, because races across such waits may be missed.
+//! Tracks which functions of kernel modules have run, since races can be found only in code that
+//! runs. If tasks cannot be held, also lists the functions that slept, because races across a sleep
+//! may then be missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,7 @@ use race_finder::{Sleep, Symbols};
 
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
-    /// For each module its functions, and whether they have run.
+    /// Maps each module name to its functions, and each function to whether it has run.
     modules: BTreeMap<String, BTreeMap<String, bool>>,
     sleeps: BTreeSet<Sleep>,
 }
@@ -27,7 +28,8 @@ impl Coverage {
         self.sleeps.extend(sleeps.cloned());
     }
 
-    /// Lists the modules with the most covered functions, and the uncovered functions of the first.
+    /// Lists the modules with the most covered functions, followed by the uncovered functions of
+    /// the top module.
     pub(super) fn describe(&self) -> Option<String> {
         let count =
             |functions: &BTreeMap<_, bool>| functions.values().filter(|has_run| **has_run).count();
@@ -72,7 +74,7 @@ impl Coverage {
     }
 }
 
-/// The most modules listed.
+/// The maximum number of modules to list.
 const MODULES: usize = 4;
-/// The most functions listed.
+/// The maximum number of functions to list.
 const NAMES: usize = 12;

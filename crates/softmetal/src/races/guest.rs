@@ -125,7 +125,7 @@ pub(super) fn boot(
         // same time slice.
         let stop = engine.run_for(&mut session.board, SLICE);
         output.extend(session.console.take_output());
-        // The output has megabytes, so parse it only when it is complete.
+        // The output is several megabytes long, so parse it only when it is complete.
         if output.ends_with(BEGINS.as_bytes())
             && let Some(found) = find_sections(&output)
         {
@@ -160,7 +160,8 @@ pub(super) fn boot(
     )))
 }
 
-/// The ranges of the kernel's symbols and BTF types in the output, once both are complete.
+/// Locates the kernel's symbols and BTF types in the guest's output. Returns their byte ranges once
+/// both are complete.
 fn find_sections(output: &[u8]) -> Option<(std::ops::Range<usize>, std::ops::Range<usize>)> {
     let symbols = part(output, 0, "symbols")?;
     let types = part(output, symbols.end, "types")?;
@@ -170,7 +171,7 @@ fn find_sections(output: &[u8]) -> Option<(std::ops::Range<usize>, std::ops::Ran
         .then_some((symbols, types))
 }
 
-/// The range of a section whose header line gives its length.
+/// Returns the byte range of the section `name`, whose header line gives its length.
 fn part(output: &[u8], from: usize, name: &str) -> Option<std::ops::Range<usize>> {
     let title = format!("softmetal: {name} ");
     let mut places = output.get(from..)?.windows(title.len());

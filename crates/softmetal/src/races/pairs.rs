@@ -45,8 +45,8 @@ impl Pairs {
         self.taken.load(Ordering::Relaxed).min(self.count())
     }
 
-    /// Takes the next pair. With more threads than pairs, some get the same pair and other
-    /// schedules.
+    /// Takes the next pair. If there are more threads than pairs, several threads test the same
+    /// pair with different schedules.
     pub(super) fn take(&self) -> Option<Pair<'_>> {
         let at = self.taken.fetch_add(1, Ordering::Relaxed);
         if at >= self.count().max(self.searches) {

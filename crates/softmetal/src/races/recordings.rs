@@ -57,7 +57,8 @@ pub(super) fn save(
     Ok((machine, path.display().to_string()))
 }
 
-/// Whether a file is an earlier race's snapshot or log, which the guest should not get.
+/// Whether a file is the snapshot or log of an earlier race. These files are not copied into the
+/// guest.
 pub(super) fn is_recording(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
     let number = name.and_then(|name| {

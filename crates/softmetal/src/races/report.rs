@@ -22,8 +22,8 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// Creates the directory, so that a wrong one is noticed before the search. `None` without
-    /// `--report`.
+    /// Creates the report directory up front, so that an invalid path fails before the search.
+    /// Returns `None` without `--report`.
     pub(super) fn new(given: Config, own_modules: &[PathBuf]) -> Result<Option<Self>> {
         let Some(dir) = given.search.report.clone() else {
             return Ok(None);
@@ -41,7 +41,8 @@ impl Reporter {
         }))
     }
 
-    /// Writes the files of a race. Returns lines for the user, each after a line feed.
+    /// Writes the report files for a race. Returns message lines for the user, each preceded by a
+    /// line feed.
     pub(super) fn write(
         &self,
         report: &Report,
@@ -94,7 +95,7 @@ impl Reporter {
         Ok(text)
     }
 
-    /// Creates the first subdirectory that does not exist: earlier reports are kept.
+    /// Creates a subdirectory with the first unused name, so that earlier reports are kept.
     fn new_dir(&self) -> Result<PathBuf> {
         let mut number = 1_u64;
         loop {
@@ -109,7 +110,8 @@ impl Reporter {
         }
     }
 
-    /// The files of this directory that the commands name. Others may be private.
+    /// Returns the files in the current directory that the guest commands mention. Other files are
+    /// left out of the report, because they may be private.
     fn programs(&self, pair: Option<Pair<'_>>) -> BTreeSet<PathBuf> {
         let program = &self.given.program;
         let commands = program.run.iter();
@@ -157,8 +159,8 @@ fn local_file(path: &Path) -> Option<PathBuf> {
     (parts.clone().all(is_below) && path.is_file()).then(|| parts.collect())
 }
 
-/// Collects the names and texts of the scripts among the programs, of the source files next to the
-/// other programs, and of the headers that those include.
+/// Collects the names and contents of the programs' sources: scripts, the source files next to
+/// compiled programs, and the headers that those files include.
 fn sources_of(programs: &BTreeSet<PathBuf>) -> Vec<(String, String)> {
     let endings = ["c", "cc", "cpp", "rs", "go"];
     let beside = programs.iter();

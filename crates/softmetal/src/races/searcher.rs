@@ -76,7 +76,7 @@ struct Searcher<'a> {
     events: &'a Sender<SearchEvent>,
     kernel: Arc<Kernel>,
     sources: HostSources,
-    /// The instructions of each position that is checked.
+    /// The instruction addresses of each position that `--check` verifies.
     focus: Vec<Vec<u64>>,
     status: GuestStatus,
     /// This searcher's index, and the number of searchers.
@@ -160,7 +160,8 @@ impl Searcher<'_> {
             return Ok((machine, Some(text)));
         };
         if let (Fault::Program { what }, true) = (&found.finding.fault, shrunk.is_usual) {
-            // The race may have happened before the checkpoint.
+            // The program also fails under the default schedule. Tolerate this a few times, because
+            // the race may have happened before the checkpoint.
             self.default_failures += 1;
             if self.default_failures < DEFAULT_FAILURES_MAX {
                 return Ok((machine, None));
@@ -206,5 +207,6 @@ impl Program for GuestStatus {
     }
 }
 
-/// After this many failures under the default schedule, the cause is not a race.
+/// If the program fails this many times under the default schedule, the cause is assumed not to be
+/// a race.
 const DEFAULT_FAILURES_MAX: u32 = 5;

@@ -39,7 +39,7 @@ impl StopCondition {
 }
 
 const DEFAULT: Duration = Duration::from_secs(60);
-/// How long to look for another race once there is one.
+/// How long to keep searching after the most recent race.
 const QUIET: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

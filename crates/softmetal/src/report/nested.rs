@@ -13,7 +13,8 @@ pub(super) fn report(rows: &mut Rows, counters: &SvmCounters) {
         return;
     }
     rows.heading("exits of nested guests, by cause");
-    // VMX exit reasons are below SVM's code for interrupts, which every SVM guest produces.
+    // Tell SVM from VMX by the exit codes. Every SVM guest has interrupt exits, whose code is
+    // higher than any VMX exit reason.
     let names = if exits.iter().any(|(code, _)| *code >= INTERRUPT) {
         AMD
     } else {

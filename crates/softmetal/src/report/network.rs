@@ -7,7 +7,7 @@ use machine::network::{Adapter, VirtioPci};
 
 use super::{grouped, ratio, rows};
 
-/// Registers in the table, the most used first.
+/// The maximum number of registers in the table, which lists the most accessed ones first.
 const REGISTERS_SHOWN: usize = 10;
 
 pub(super) fn report(adapter: &Adapter) {

@@ -10,7 +10,7 @@ use super::{grouped, per_million, seconds};
 /// A table of events, each with its total and its rate per million guest instructions.
 pub(crate) struct Rows {
     table: Table,
-    /// Instructions that the guest has executed, where the engine counts them.
+    /// The number of guest instructions executed, if the engine counts them.
     instructions: Option<u64>,
 }
 
@@ -56,7 +56,7 @@ impl Rows {
     }
 }
 
-/// Prints a table whose first column has names, and all others numbers.
+/// Prints a table with names in the first column and numbers in the others.
 pub(super) fn print(mut table: Table) {
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);

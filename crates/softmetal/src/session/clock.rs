@@ -10,7 +10,8 @@ use machine::engines::Engine;
 use super::{Session, shares};
 use crate::config::Config;
 
-/// Keeps the guest ahead despite the error of the exchange: `make` warns of future timestamps.
+/// Added to the time sent to the guest, so that its clock stays ahead of the host's despite the
+/// synchronization error. Otherwise `make` would warn about file timestamps in the future.
 const MARGIN: Duration = Duration::from_millis(10);
 
 /// The progress of the exchange on the control port.
@@ -29,10 +30,12 @@ impl Session {
             (ClockSync::AwaitsRequest, Engine::Dbt(engine))
                 if self.status.wants_time() && sets_clock(&self.board, config) =>
             {
-                // Catching up during the exchange would hide when the guest has set its clock.
+                // Stop the guest clock from catching up during the exchange, or we could not tell
+                // when the guest set its time.
                 engine.resume(&self.board);
                 let now = time_of_day() + MARGIN;
-                // The script in an older snapshot takes whole seconds.
+                // Send nanoseconds to the supervisor. The shell script in older snapshots accepts
+                // only whole seconds.
                 let (time, fraction) = match config.program.supervisor {
                     true => (now.as_nanos(), Duration::ZERO),
                     false => (now.as_secs().into(), Duration::new(0, now.subsec_nanos())),
@@ -42,7 +45,8 @@ impl Session {
                 self.send_request(&time.to_string());
             }
             (ClockSync::AwaitsRequest, _) if self.status.wants_time() => {
-                // A guest that has just booted has read the RTC.
+                // Send the time only to a restored guest. A freshly booted guest has already read
+                // it from the RTC.
                 self.send_request(&match config.program.start {
                     Some(_) => rtc_time().as_nanos().to_string(),
                     None => Streams::NO_TIME.to_owned(),

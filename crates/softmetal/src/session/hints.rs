@@ -1,4 +1,4 @@
-//! Names the option that helps when a program in the guest has hit a limit of the VM.
+//! Suggests an option to the user when a guest program has hit a limit of the VM.
 
 use machine::engines::Engine;
 
@@ -7,7 +7,8 @@ use crate::config::Config;
 use crate::invocation::warn;
 use crate::streams::DISCARDED_MAX;
 
-/// Linux prints this even with `quiet`. A cgroup's limit has another message.
+/// The kernel's out-of-memory messages, which are printed even with `quiet`. Exceeding a cgroup
+/// limit prints a different message.
 const OUT_OF_MEMORY: [&str; 2] = ["] Out of memory: Kill", "System is deadlocked on memory"];
 /// The exit code of a shell whose command got SIGILL.
 const ILLEGAL_INSTRUCTION: u8 = 128 + 4;
@@ -48,7 +49,8 @@ impl Session {
         if config.storage.host_tools && code.is_some_and(|code| code != 0) && was_read_only() {
             warn("the host's other directories are read-only: to write to one, add --share DIR");
         }
-        // A program may probe for memory and do with less.
+        // Report a refused allocation only if the command failed, because a program may retry with
+        // less memory.
         let was_refused = self.status.saw_refused_allocation() && code != Some(0);
         if was_refused
             || OUT_OF_MEMORY
@@ -60,7 +62,8 @@ impl Session {
                 config.processor.memory
             ));
         }
-        // Only the full setup reads the kernel's log.
+        // Only the full setup detects illegal instructions in the kernel log. Otherwise, rely on
+        // the exit code.
         let was_illegal = self.status.saw_illegal_instruction()
             || !config.has_full_setup() && code == Some(ILLEGAL_INSTRUCTION);
         if was_illegal && !matches!(self.engine, Engine::Kvm(_)) {

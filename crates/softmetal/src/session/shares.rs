@@ -10,7 +10,7 @@ use machine::{Board, Stop};
 use super::{SLICE, Session};
 use crate::invocation::warn;
 
-/// Shorter than the grace period after a signal.
+/// How long to wait for the guest to sync. This is shorter than the grace period after a signal.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The directories that the guest mounts with virtio-fs.
@@ -73,8 +73,8 @@ impl Session {
         }
     }
 
-    /// Whether the guest's view of the shares includes all host changes. Input must wait for that,
-    /// since it may announce a change.
+    /// Whether the guest has seen all host changes to the shares. Input is held back until then,
+    /// because it may tell the command about one of those changes.
     pub(super) fn are_shares_current(&self) -> bool {
         servers(&self.board)
             .next()

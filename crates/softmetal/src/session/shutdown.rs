@@ -36,7 +36,8 @@ impl Session {
         config: &Config,
     ) -> Option<Shutdown> {
         let has_shares = !config.storage.share.is_empty();
-        // Cleaning up would change the files that a snapshot refers to.
+        // After the expected output, stop at once if there are no shares to flush, or if a snapshot
+        // refers to files that the command's cleanup would change.
         if reason == ExitReason::Expected && (!has_shares || self.snapshot.is_some()) {
             return None;
         }

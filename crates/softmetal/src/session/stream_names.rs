@@ -1,6 +1,6 @@
-//! Detects output to `/dev/stdout` and `/dev/stderr` in a deterministic guest that lacks them,
-//! where it would go to a new file. Adding the names would change all digests and counts, so the
-//! emulator watches the system calls instead.
+//! Detects writes to `/dev/stdout` and `/dev/stderr` in a deterministic guest. That guest lacks
+//! these links, so the output would go to a new regular file. Adding the links would change all
+//! digests and counts, so the emulator watches system calls instead.
 //!
 //! A counted program's streams are regular files. Opening one again by name gives it a second file
 //! offset, and may truncate it, so that two writers overwrite each other's output.
@@ -16,25 +16,27 @@ use crate::guest_calls::{RAX, RDI, RDX, RSI, path, vcpu};
 #[derive(Debug, Default)]
 pub(crate) struct StreamNames {
     created: Option<&'static str>,
-    /// Which of [`NAMES`] the setup or the command has made a symbolic link.
+    /// For each of [`NAMES`], whether the setup or the command has created it as a symbolic link.
     is_linked: [bool; 2],
     /// The streams are regular files, as in a count.
     are_files: bool,
     /// How often each stream has been opened for writing by name.
     reopened: [u64; 2],
-    /// Which of the descriptors 1 and 2 any process has written or duplicated. Redirections are not
-    /// tracked, so this errs on the side of reporting a loss.
+    /// For descriptors 1 and 2, whether any process has written to or duplicated it. Redirections
+    /// are not tracked, so this may report a loss that did not happen.
     is_used: [bool; 2],
-    /// The page table, path address and flags of an `open` whose path the kernel had yet to map.
+    /// The page table, path address and flags of an `open` call whose path could not be read yet,
+    /// because its page was not mapped.
     unread: Option<(u64, u64, u64)>,
-    /// A process has called `flock`, which 9p does not send for a directory.
+    /// Whether a process has called `flock`. 9p does not forward locks on directories to the host.
     pub(super) has_seen_flock: bool,
 }
 
 impl StreamNames {
     /// Returns `None` if no output can be lost through these names.
     pub(crate) fn new(config: &Config) -> Option<Self> {
-        // Only the full setup maps owners; a snapshot stores that, and not the setup.
+        // Infer the setup from the owner mapping, which only the full setup has. Snapshots store
+        // the mapping, but not the setup.
         let is_minimal = config.storage.shown_owner.is_none();
         let has_command = config.program.streams.is_some() && config.state.gdb.is_none();
         let is_counted = config.count.count;

@@ -73,7 +73,8 @@ impl Session {
             }
             ExitReason::Machine(stop) => stop,
         };
-        // At a terminal, a command's own output is on the console, too.
+        // Look for abort messages only if there is no command, because a command's own output may
+        // appear on the console too.
         if !has_command && printed(&ABORTED) {
             return ("the guest aborted".to_owned(), FAILURE);
         }

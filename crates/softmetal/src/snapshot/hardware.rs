@@ -43,7 +43,7 @@ const HARDWARE_OPTIONS: &[&str] = &[
     "--finding",
 ];
 
-/// A snapshot is untrusted, so it must not carry options that give access to the host.
+/// Rejects stored options that would give access to the host, because a snapshot is untrusted.
 pub(super) fn check(options: &[String]) -> Result<()> {
     match options
         .iter()

@@ -16,7 +16,7 @@ use super::SILENCE_MAX;
 pub(crate) struct Card {
     path: PathBuf,
     recording: Option<Recording>,
-    /// The leading silent frames of the current stream, and its start time.
+    /// The number of silent frames at the start of the current stream.
     silent: u64,
     started: u64,
     /// The current stream has had a nonzero sample.
@@ -28,10 +28,11 @@ pub(crate) struct Card {
 struct Recording {
     file: WavWriter<BufWriter<File>>,
     rate: u32,
-    /// The time of the first frame, and the number of frames.
+    /// The time of the first frame.
     started: u64,
     frames: u64,
-    /// Input and output frames of the current stream, for resampling.
+    /// The number of input frames consumed from the current stream. Used with `written` for
+    /// resampling.
     taken: u64,
     written: u64,
 }

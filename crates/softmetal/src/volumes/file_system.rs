@@ -11,7 +11,7 @@ pub(super) struct FileSystem {
     pub(super) label: String,
 }
 
-/// Where a kind of file system has its magic number, its identifier and its label.
+/// The locations of the magic number, UUID and label in one type of file system.
 struct Kind {
     driver: &'static str,
     magic: (usize, &'static [u8]),
@@ -118,7 +118,7 @@ impl Identifier {
     }
 }
 
-/// 16 bytes as RFC 9562 writes them.
+/// Formats 16 bytes as a UUID (RFC 9562).
 pub(super) fn uuid(bytes: &[u8]) -> String {
     let mut text = String::new();
     for (at, byte) in bytes.iter().enumerate() {

@@ -12,7 +12,8 @@ pub(super) struct Partition {
     pub(super) label: String,
 }
 
-/// The partitions of a disk; none where there is no table, or a damaged one.
+/// Reads the partitions of a disk. The result is empty if the partition table is missing or
+/// damaged.
 pub(super) fn of(disk: &DiskImage) -> Vec<Partition> {
     let read = |sector: u64, count: usize| {
         let mut bytes = vec![0; count * SECTOR];
@@ -67,7 +68,7 @@ fn mbr(boot: &[u8]) -> Vec<Partition> {
     .collect()
 }
 
-/// The first three fields are little-endian (UEFI 2.10, appendix A).
+/// Formats a GUID, whose first three fields are little-endian (UEFI 2.10, appendix A).
 fn guid(bytes: &[u8]) -> String {
     let order = [3, 2, 1, 0, 5, 4, 7, 6, 8, 9, 10, 11, 12, 13, 14, 15];
     super::file_system::uuid(&order.map(|at: usize| bytes[at]))
@@ -81,7 +82,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// The most GPT entries that are read.
+/// The maximum number of GPT entries to read.
 const ENTRIES_MAX: usize = 1024;
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Boots a VM until it waits for its command, and saves it. This takes another process, because a
-//! sandbox cannot be left. Of the cache, that process can write only the one open file.
+//! Boots a VM until it waits for its command, and saves a snapshot. This runs in a subprocess,
+//! because a process cannot leave its sandbox. The subprocess can write only the one cache file
+//! that it has opened.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -24,7 +25,8 @@ use crate::{assembly, payload, signals, snapshot, subprocess};
 const TIMED_OUT: i32 = 124;
 const CANNOT_WRITE: i32 = 74;
 const SLICE: Duration = Duration::from_millis(10);
-/// A snapshot must leave room for the command's own files.
+/// The disk space that must be free before a snapshot is created, so that room remains for the
+/// command's own files.
 const FREE_BYTES_MIN: u64 = 512 << 20;
 /// How long to wait for another run's boot. That run may be stopped, or hang.
 const WAIT_SECONDS_MAX: u64 = 15;
@@ -71,7 +73,8 @@ pub(super) fn check_space(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// A lock with which parallel runs share one boot. It only saves time: publishing is atomic.
+/// A lock that lets parallel runs share one boot. It is only an optimization, because snapshots are
+/// published atomically.
 pub(super) struct BootLock {
     path: PathBuf,
     _file: File,
@@ -129,13 +132,13 @@ pub(super) fn in_subprocess(
 /// Creates the snapshot in the subprocess that [`in_subprocess`] started.
 pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
     subprocess::end_with_parent()?;
-    // The parent process has named the packages.
+    // Suppress status messages, because the parent process has already printed the package names.
     output::hold_back();
     ensure!(
         fs::read(path)? == key::of(config, &payload::files(config)?)?.as_bytes(),
         "the kernel or this program has just changed: try again"
     );
-    // ext4 would flush a truncated file when it is closed.
+    // Open the file without truncating it, because ext4 flushes a truncated file on close.
     let file = File::options().write(true).open(path)?;
     let started = Instant::now();
     let limit = config.program.timeout.map(Duration::from_secs);
@@ -145,7 +148,7 @@ pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
     }
     while !session.status.wants_input() {
         let stop = match &mut session.engine {
-            // The snapshot is then the same on each host.
+            // Run a fixed number of instructions, so that the snapshot is identical on every host.
             Engine::Dbt(engine) if config.processor.icount => {
                 let stop = engine.run_for(&mut session.board, STEP);
                 stop.unwrap_or(Stop::TimeLimit)
@@ -166,7 +169,8 @@ pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
         }
     }
     if !config.processor.icount {
-        // Deferred work of the boot would otherwise be repeated in each run.
+        // Let the kernel finish its deferred boot work before the snapshot, so that restored runs
+        // do not repeat it.
         session.engine.advance_clock(Duration::from_secs(2));
         snapshot::settle(&mut session.engine, &mut session.board);
     }

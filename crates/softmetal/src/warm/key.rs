@@ -27,9 +27,10 @@ pub(super) fn of(config: &Config, files: &debian::Files) -> Result<String> {
         format!("{:?}", config.devices.balloon),
     ]);
     let flags = [
-        // A counting guest sees other inode numbers.
+        // Counting changes the inode numbers that the guest sees.
         config.count.count,
-        // A deterministic guest has cached parts of the host's root.
+        // Isolation changes the view of the host's root, parts of which a deterministic guest has
+        // cached.
         config.program.isolate && config.processor.icount,
         // Each engine has its own CPU features and clocks.
         config.processor.direct.is_some(),

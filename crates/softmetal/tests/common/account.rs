@@ -45,7 +45,7 @@ impl Account {
         require!(program "apt-get");
         let files = debian::obtain_version(kernel, Flavour::Full, None);
         require!("debian-packages", files).module_index().unwrap();
-        // Outside /tmp, which a guest never sees.
+        // Create the home directory outside /tmp, because the guest cannot see the host's /tmp.
         let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         fs::create_dir(home.path().join("project")).unwrap();
         let drops_root = is_root && !as_root;
@@ -89,7 +89,8 @@ impl Account {
                 .chain(cargo)
                 .any(is_private)
             {
-                // The build or the toolchain is in root's home.
+                // Let the test user read root's home directory, which contains the build or the
+                // toolchain.
                 command.args([
                     "--securebits=+no_setuid_fixup",
                     "--inh-caps=+dac_read_search",
@@ -98,7 +99,7 @@ impl Account {
             }
         }
         let program = env!("CARGO_BIN_EXE_softmetal");
-        // Background jobs inherit ignored signals.
+        // Reset the signal dispositions, because background jobs inherit ignored signals.
         command
             .args(["env", "--default-signal", "sh", "-ec", script])
             .env_clear()
@@ -140,7 +141,8 @@ pub(crate) fn link_cache(from: &Path, to: &Path) {
         } else if name == "suites" || name == "unstable" {
             link_cache(&entry.path(), &to.join(name));
         } else if name == "answers" {
-            // A file that another test replaces meanwhile is made again.
+            // Ignore copy failures. If another test replaces a file meanwhile, the missing file is
+            // simply regenerated.
             Command::new("cp")
                 .arg("-a")
                 .arg(entry.path())

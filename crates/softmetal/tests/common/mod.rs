@@ -21,7 +21,8 @@ pub(crate) fn boot(arguments: &[&str]) -> Command {
         command.args(["--engine", "dbt"]);
     }
     command
-        // Only ends a hung guest. Two nested boots take minutes on a busy host.
+        // The timeout only guards against a hung guest. It is long because two nested boots take
+        // minutes on a busy host.
         .args(["--timeout", "500"])
         .args(arguments)
         .stdin(Stdio::null());
@@ -47,7 +48,7 @@ pub(crate) fn run(arguments: &[&str]) -> RunOutput {
 
 impl From<Output> for RunOutput {
     fn from(output: Output) -> Self {
-        // Any test may be the first that needs a package.
+        // Filter out download messages, because any test may be the first to need a package.
         let errors = String::from_utf8_lossy(&output.stderr);
         let lines = errors.split_inclusive('\n');
         Self {
@@ -151,7 +152,7 @@ pub(crate) fn elf(wide: bool, header: &[u32], code: &[u8], distance: u32) -> Vec
     bytes
 }
 
-/// A Multiboot header that asks for nothing.
+/// A Multiboot header with no flags set.
 pub(crate) const MULTIBOOT: [u32; 3] = [0x1bad_b002, 0, 0xe452_4ffe];
 
 /// A Multiboot kernel of 32-bit code that ends by powering off.
@@ -159,7 +160,7 @@ pub(crate) fn kernel(write: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
     elf(false, &MULTIBOOT, &code(write), 0)
 }
 
-/// Assembles the code of `write`, between stack setup and power-off.
+/// Assembles the code that `write` emits, preceded by stack setup and followed by a power-off.
 pub(crate) fn code(write: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
     let mut a = CodeAssembler::new(32).unwrap();
     a.mov(esp, 0x70_0000).unwrap();

@@ -1,4 +1,5 @@
-//! Large programs, two of which generate code, give the host's output in each of 50 runs.
+//! Checks that large programs, two of which use a JIT compiler, produce the same output as on the
+//! host in each of 50 runs.
 
 use std::process::{Command, Stdio};
 
@@ -7,7 +8,8 @@ use test_support::{require, skip};
 use super::{NO_CPUID_FAULT, NO_MASKS, counter};
 use crate::common::{BOOT, RunOutput, TempFile};
 
-/// The number of runs with CPUID faulting, and again without it.
+/// The number of runs with CPUID faulting enabled. The same number of runs is made with it
+/// disabled.
 const RUNS: usize = 25;
 
 fn assert_output_of_host(tool: &str, source: &TempFile, script: &str) {
@@ -52,14 +54,14 @@ fn assert_output_of_host(tool: &str, source: &TempFile, script: &str) {
 
 #[test]
 #[ignore = "long test"]
-fn long_javac_gives_the_hosts_output() {
+fn long_javac_output_matches_host() {
     let source = TempFile::new("A.java", b"class A { int square(int n) { return n * n; } }");
     assert_output_of_host("javac", &source, "javac A.java; cksum A.class; rm A.class");
 }
 
 #[test]
 #[ignore = "long test"]
-fn long_rustc_gives_the_hosts_output() {
+fn long_rustc_output_matches_host() {
     let source = TempFile::new("a.rs", b"fn main() { dbg!(std::env::args().count()); }");
     assert_output_of_host(
         "rustc",
@@ -70,7 +72,7 @@ fn long_rustc_gives_the_hosts_output() {
 
 #[test]
 #[ignore = "long test"]
-fn long_node_gives_the_hosts_output() {
+fn long_node_output_matches_host() {
     let source = TempFile::new(
         "a.js",
         b"let sum = 0;

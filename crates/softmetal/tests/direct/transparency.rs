@@ -53,10 +53,10 @@ fn native_programs_see_unpatched_code_and_vcpu() {
     }
 }
 
-/// One boot also checks the CPU model and the perf map of a native run.
+/// To save a boot, this test also checks the CPU model and the perf map of a native run.
 #[test]
 #[ignore = "system test"]
-fn clock_is_monotonic_and_needs_no_stops() {
+fn native_clock_reads_are_monotonic_and_do_not_trap() {
     let given = TempFile::new("clock.c", include_bytes!("clock.c"));
     require!(program "apt-get");
     require!("avx2", is_x86_feature_detected!("avx2"));
@@ -81,7 +81,8 @@ fn clock_is_monotonic_and_needs_no_stops() {
     }
     let expected = "backwards 0, stands still 0, changed 0\nforbidden\ncpu family\t: 25\n0\n";
     assert_eq!(ended.out, expected, "{}", ended.errors);
-    // Without protection keys, each of the 100,000 reads is a stop.
+    // Without protection keys, each of the 100,000 clock reads traps, so check the trap count only
+    // if the host has them.
     let has_keys = std::fs::read_to_string("/proc/cpuinfo")
         .unwrap()
         .contains(" ospke");
@@ -99,8 +100,9 @@ fn clock_is_monotonic_and_needs_no_stops() {
     assert!(names.matches(" guest:0xffffffff").count() > 10_000);
 }
 
-/// Each page is the guest's zero page, and so needs a mapping of its own. Pages are counted in a
-/// register and in memory, which differ if the program resumes with stale registers.
+/// A program that touches many pages backed by the guest's zero page, each of which needs a
+/// separate host mapping. It counts the pages both in a register and in memory. The counts differ
+/// if it resumes with stale registers.
 const MANY_MAPPINGS: &[u8] = br#"
 #include <stdio.h>
 #include <sys/mman.h>
@@ -117,7 +119,7 @@ int main(void) {
 
 #[test]
 #[ignore = "long test"]
-fn long_a_program_continues_after_a_refused_mapping() {
+fn long_native_program_continues_after_host_mmap_fails() {
     let limit = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
     require!("default-max-map-count", limit.trim() == "65530");
     let given = TempFile::new("many.c", MANY_MAPPINGS);

@@ -82,7 +82,8 @@ fn obtains_secret(test: &mut Test) -> bool {
 fn program_cannot_use_stub_syscall_sites() {
     let sites = sites();
     let all = [sites.told, sites.ordered, sites.returned];
-    // At the instruction, and after it, as if the call had been made.
+    // Jump both to each `syscall` instruction and to the address after it, as if the call had been
+    // made.
     let places = all.iter().flat_map(|&site| [site - 2, site]);
     for place in places {
         for call in [libc::SYS_mmap, libc::SYS_open, libc::SYS_clone] {
@@ -183,7 +184,8 @@ fn stub_pages_are_immutable() {
         let address = WINDOW + at;
         assert_eq!(write(at).unwrap(), Exit::PageFault { address, error: 7 });
     }
-    // The program can write the reported data, but only its own registers are taken from there.
+    // The program can write to the stub's status area, but the VMM takes only the program's own
+    // registers from there.
     assert_eq!(write(SHARED).unwrap(), Exit::SystemCall);
     assert_eq!(write(SHARED + 8).unwrap(), Exit::SystemCall);
     assert!(!Stub::has_room(WINDOW, PAGE) && !Stub::has_room(WINDOW - PAGE, PAGE));
@@ -227,7 +229,7 @@ fn feigned_stop(test: &mut Test) {
 }
 
 #[test]
-fn faked_stop_grants_no_access() {
+fn forged_stop_call_does_not_expose_secret_page() {
     // The program imitates the stub's stop call, which really does stop it.
     let Some(mut test) = hostile_program() else {
         return;

@@ -77,7 +77,7 @@ fn unreachable_servers_give_servfail_at_once() {
 }
 
 #[test]
-fn the_next_server_is_tried_after_a_failure_or_silence() {
+fn next_dns_server_is_tried_after_error_or_timeout() {
     for (first, now) in [
         (unreachable(), 0),
         (answering(REFUSED), 0),

@@ -74,8 +74,8 @@ impl Faults {
         let mut done = 0;
         for (region, offset, len, _) in self.ram.pieces(PageRange { first: page, count }) {
             let start = region.address(offset);
-            // SAFETY: the destination is a registered range of the same length. No thread has seen
-            // its pages without contents yet, and others are not changed.
+            // SAFETY: the destination is a registered range of the same length. The call fills only
+            // missing pages, which no thread has read yet, and leaves present pages unchanged.
             let copied = unsafe { self.fd.copy(start, &bytes[done..done + len]) }?;
             done += copied;
             if copied < len {
@@ -87,7 +87,8 @@ impl Faults {
 
     /// Like [`place`](Self::place), with one page of zeros. Returns whether it was missing.
     pub(in crate::linux) fn place_zero(&self, page: u64) -> io::Result<bool> {
-        // SAFETY: one registered page, which no thread has seen yet, or which is not changed.
+        // SAFETY: the range is one registered page. If it is missing, no thread has read it yet,
+        // and if it is present, the call leaves it unchanged.
         Ok(unsafe { self.fd.zero(self.host_range(page)) }?)
     }
 

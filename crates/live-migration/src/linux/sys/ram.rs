@@ -39,8 +39,8 @@ pub(super) struct Region {
     shared: bool,
 }
 
-// SAFETY: the memory stays mapped while the region exists, and is only accessed by copies of the
-// kernel and the processor, which may race with the guest: see `GuestRam::read`.
+// SAFETY: the memory stays mapped while the region exists. It is accessed only through raw copies,
+// which may race with the guest (see `GuestRam::read`).
 unsafe impl Send for Region {}
 // SAFETY: shared access only copies bytes, and never creates references into the mapping.
 unsafe impl Sync for Region {}
@@ -73,7 +73,7 @@ impl GuestRam {
     /// Numbers the pages of guest memory. Both sides of a migration must have the same regions.
     /// `None` if a region does not consist of whole pages, or there is none.
     ///
-    /// Writes of a migration do not mark pages in the memory's own dirty bitmap.
+    /// The migration's own writes are not recorded in the memory's dirty bitmap.
     pub fn new<B>(memory: &GuestMemoryMmap<B>) -> Option<Self>
     where
         B: Bitmap + Send + Sync + std::fmt::Debug + 'static,
@@ -164,8 +164,8 @@ impl GuestRam {
         })
     }
 
-    /// Copies a page out. If the guest writes it meanwhile, the copy contains parts of both
-    /// versions, and the page is dirty.
+    /// Copies a page out of guest memory. If the guest writes to the page meanwhile, the copy may
+    /// be torn, but the page is then marked dirty.
     ///
     /// # Panics
     ///

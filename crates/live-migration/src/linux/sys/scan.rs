@@ -41,8 +41,9 @@ pub(super) fn pagemap() -> io::Result<File> {
     File::open("/proc/self/pagemap")
 }
 
-/// Pages that may not be zero: those with allocated memory. If the kernel does not support the
-/// scan, or the memory may be shared with other processes, these are all pages.
+/// Returns the pages that may contain nonzero data, that is, those with allocated memory. Returns
+/// all pages if the kernel does not support the scan, or if the memory may be shared with other
+/// processes.
 pub(in crate::linux) fn populated(ram: &GuestRam) -> PageSet {
     let mut pages = PageSet::new(ram.layout(0).pages);
     let scanned = pagemap().is_ok_and(|pagemap| {

@@ -25,7 +25,7 @@ impl DirtyLog {
     ///
     /// # Errors
     ///
-    /// When the kernel has neither log.
+    /// If the kernel supports neither userfaultfd write protection nor soft-dirty bits.
     pub fn start(ram: &GuestRam) -> io::Result<Self> {
         let newer = match WriteLog::start(ram) {
             Ok(log) => return Ok(Self::Protected(log)),
@@ -96,7 +96,7 @@ impl SoftDirty {
     fn check(&self) -> io::Result<()> {
         let length = usize::try_from(2 * self.page_size).map_err(io::Error::other)?;
         let mut memory = vec![1_u8; length];
-        // The first page that starts inside this memory.
+        // Use the first page that lies entirely inside the buffer.
         let page = (memory.as_ptr().addr() as u64).div_ceil(self.page_size);
         clear_refs()?;
         let mut before = false;
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn soft_dirty_bits_tell_which_pages_were_written() {
+    fn soft_dirty_log_reports_written_pages() {
         let regions = [
             (GuestAddress(0), 0x20_0000),
             (GuestAddress(1 << 32), 0x4000),

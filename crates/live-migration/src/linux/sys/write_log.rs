@@ -27,7 +27,8 @@ impl WriteLog {
     pub fn start(ram: &GuestRam) -> io::Result<Self> {
         let features =
             UFFD_FEATURE_WP_ASYNC | UFFD_FEATURE_WP_UNPOPULATED | UFFD_FEATURE_WP_HUGETLBFS_SHMEM;
-        // The kernel does not report its own writes either: they are only recorded.
+        // User-mode access is sufficient. In asynchronous mode, writes by the kernel are recorded
+        // without being reported as faults.
         let fd = Userfaultfd::open(features, Accesses::UserMode)?;
         register(&fd, ram, UFFDIO_REGISTER_MODE_WP)?;
         let mut log = Self {
@@ -54,7 +55,7 @@ impl WriteLog {
 impl Drop for WriteLog {
     fn drop(&mut self) {
         for region in self.ram.regions() {
-            // The descriptor is closed next, which has the same effect.
+            // Ignore errors, because closing the descriptor also unregisters the memory.
             let _ = self.fd.unregister(pages(region));
         }
     }

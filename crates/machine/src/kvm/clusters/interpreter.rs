@@ -29,7 +29,8 @@ pub(in crate::kvm) struct Clusters {
     pages: HashMap<u64, Page>,
     /// End addresses (GVA) of instructions that have caused MMIO exits.
     mmio_sites: HashSet<u64>,
-    /// GVAs of exits without a cluster, and the exits remaining until each is rescanned.
+    /// Maps the GVA of each exit that has no cluster to the number of exits left until it is
+    /// scanned again.
     isolated_exits: HashMap<u64, u8>,
     pub(super) counters: ClusterCounters,
 }
@@ -326,15 +327,17 @@ impl Clock for ClusterPlatform<'_> {
     }
 }
 
-/// Bounds a cluster, because a polling loop may never end.
+/// The maximum number of instructions to interpret per cluster, because a polling loop may never
+/// end.
 const MAX_CLUSTER_INSTRUCTIONS: u64 = 4096;
-/// Exits at an isolated site before it is scanned again.
+/// The number of exits after which a site without a cluster is scanned again.
 const RESCAN_AFTER_EXITS: u8 = 200;
 /// Cache capacities, in exit sites and code pages.
 const MAX_SITES: usize = 4096;
 const MAX_PAGES: usize = 64;
 const PAGE: u64 = 4096;
-/// Longer clusters are not interpreted, because their bytes are compared on every use.
+/// The maximum size of a cluster. Its bytes are compared on every use, so longer clusters are not
+/// interpreted.
 const MAX_CLUSTER_BYTES: usize = 256;
 const LONGEST_INSTRUCTION: u64 = 15;
 const RFLAGS_TF: u64 = 1 << 8;

@@ -1,4 +1,4 @@
-//! The board's PIC in front of KVM's local APIC.
+//! Tests of the split irqchip, where the board's PIC delivers interrupts to KVM's local APIC.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn program() -> Result<Vec<u8>, IcedError> {
 }
 
 #[test]
-fn guest_that_hangs_in_a_handler_is_saved_and_restored() {
+fn guest_spinning_in_interrupt_handler_can_be_saved_and_restored() {
     let ram = allocate_ram(1 << 20).unwrap();
     ram.write_slice(&program().unwrap(), GuestAddress(CODE.into()))
         .unwrap();

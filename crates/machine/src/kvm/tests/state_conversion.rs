@@ -40,7 +40,7 @@ fn busy(cpu: &mut Cpu) -> SavedCpu {
     }
     (state[Msr::TscAux], state[Msr::TscOffset]) = (7, 12_345);
     for (at, byte) in state.fx[32..416].iter_mut().enumerate() {
-        // Each x87 register has ten bytes of sixteen.
+        // Each x87 register uses only 10 bytes of its 16-byte slot.
         *byte = if at < 128 && at % 16 >= 10 {
             0
         } else {

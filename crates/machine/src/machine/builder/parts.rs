@@ -135,7 +135,8 @@ impl EngineConfig {
         let takes_kvm = match (self.choice, lacking) {
             (EngineChoice::Kvm, Some((_, what))) => return Err(BuildError::OnlyDbt(what)),
             (EngineChoice::Auto, Some(_)) => false,
-            // Programs that ask for an IOMMU and `Auto` may rely on the emulator's features.
+            // With an IOMMU, `Auto` selects the emulator, because callers may rely on features that
+            // only it has.
             (EngineChoice::Auto, None) if self.has_iommu => false,
             (choice, _) => choice.decide().kvm,
         };

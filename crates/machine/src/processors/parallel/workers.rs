@@ -169,7 +169,8 @@ impl Command {
         let processor = unsafe { &mut *self.processor };
         let run = AssertUnwindSafe(|| shared.run(self.number, processor, direct));
         if let Err(panic) = catch_unwind(run) {
-            // The others must not wait for this vCPU.
+            // End the run before propagating the panic, so that the other vCPUs do not wait for
+            // this one.
             shared.finish(Stop::TimeLimit);
             resume_unwind(panic);
         }

@@ -82,7 +82,7 @@ fn restore_rejects_state_of_another_disk() {
 }
 
 #[test]
-fn an_image_may_be_written_in_place() {
+fn ata_in_place_writes_reach_image_and_prevent_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let open = file(&folder);
     let mut disk = open(Access::Write);

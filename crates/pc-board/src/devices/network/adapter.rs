@@ -151,7 +151,8 @@ impl NicModel {
                 while let Some(frame) = cable.waiting().front()
                     && nic.can_receive_frame(frame)
                 {
-                    // Whatever the outcome, a retry would repeat it. The NIC counts lost frames.
+                    // Drop the frame regardless of the outcome, since a retry would have the same
+                    // result. The NIC counts lost frames.
                     nic.receive(memory, frame);
                     cable.forget(1);
                 }
@@ -228,7 +229,7 @@ fn queues(features: NetFeatures, processors: u8) -> (NetFeatures, u16) {
 ///
 /// # Panics
 ///
-/// Never: both BARs are valid.
+/// Never panics, because both BARs are valid.
 #[must_use]
 pub fn e1000_function() -> ConfigSpace {
     let mut space = ConfigSpace::new(Header {

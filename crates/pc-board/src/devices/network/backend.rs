@@ -34,7 +34,7 @@ pub trait Wire {
     ///
     /// # Errors
     ///
-    /// By default, since most backends have external state.
+    /// The default implementation always fails, because most backends have external state.
     fn save(&self) -> Result<Section, StateError> {
         Err(StateError::busy("its network backend cannot be saved"))
     }

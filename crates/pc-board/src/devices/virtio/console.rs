@@ -52,7 +52,7 @@ impl VirtioTerminal {
     }
 }
 
-/// A console that cannot be written to loses output; the guest continues.
+/// Console write errors are ignored. The output is lost, but the guest continues.
 impl Terminal for ConsoleUser {
     fn show(&mut self, text: &[u8]) {
         self.has_output = true;

@@ -85,7 +85,8 @@ fn restore(
     saved: &Section,
     restore_server: impl FnOnce(&DirectoryState) -> io::Result<()>,
 ) -> Result<(), StateError> {
-    // Version 1 has only the features of a device that is not mounted.
+    // A version 1 state contains only the negotiated features, and describes a device that is not
+    // mounted.
     let is_accepted = if saved.version() == 1 {
         let features: u64 = saved.get(1)?;
         device.reset();

@@ -14,7 +14,7 @@ impl VirtioShare {
     ///
     /// # Errors
     ///
-    /// For a tag of 64 KiB and more.
+    /// If the tag is 64 KiB or longer.
     pub fn new(tag: &str, folder: Folder) -> Result<Self, TagTooLong> {
         let device = Virtio9p::new(tag, P9Features::ALL)?;
         Ok(Self::over("shared folder", device, folder))

@@ -111,7 +111,7 @@ fn start(device: &mut VirtioPci, features: NetFeatures) {
 }
 
 #[test]
-fn a_driver_starts_the_device_and_sends() {
+fn driver_initializes_nic_and_transmits_frame() {
     let (mut device, function) = device_and_function();
     start(&mut device, NetFeatures::VERSION_1);
     send(&mut device);
@@ -461,7 +461,8 @@ fn pci_cfg_capability_reaches_registers() {
     function.write(data, &[3]);
     device.write_window(data, &function);
     assert_eq!(get(&mut device, 0x14, 1), 3, "the device status");
-    // 4.1.4.9.2: no other lengths, and nothing outside the structures.
+    // Accesses with other lengths, or outside the virtio structures, are ignored (virtio
+    // 4.1.4.9.2).
     for (offset, length) in [(COMMON + 0x14, 3), (COMMON + 0x12, 4), (WINDOW, 4)] {
         aim(&mut function, offset, length);
         function.write(data, &[0]);

@@ -145,7 +145,8 @@ impl Stack {
                 sockets.remove(known.socket);
                 self.time_wait.remove(id);
             } else if socket.state() == State::TimeWait {
-                // A closed socket without buffers keeps the handle valid.
+                // Leave a closed socket without buffers in its place, so that the handle stays
+                // valid.
                 let empty = || tcp::SocketBuffer::new(Vec::new());
                 let socket = std::mem::replace(socket, tcp::Socket::new(empty(), empty()));
                 self.time_wait.insert(*id, Box::new(socket));
@@ -162,8 +163,8 @@ impl Stack {
     }
 }
 
-/// Creates a router interface that accepts any destination address. It contains a 64 KiB buffer,
-/// and unoptimized code would overflow the stack with copies of an unboxed one.
+/// Creates a router interface that accepts any destination address. It is boxed because it contains
+/// a 64 KiB buffer, and copies of it would overflow the stack in unoptimized builds.
 pub(super) fn interface(
     queues: &mut FrameQueues,
     seed: u64,
@@ -202,8 +203,8 @@ fn is_over(socket: &tcp::Socket<'_>) -> bool {
 /// The minimum polling interval.
 const POLL_NS: u64 = 50_000;
 const POLL_EACH_NS: u64 = 1_000;
-/// Linux limits a packet to half of the window, so packets of 64 KiB need more than 128 KiB.
-/// This is the largest window with a scale of 2.
+/// The receive buffer size. Linux limits a packet to half of the window, so 64 KiB packets need
+/// more than 128 KiB. This is the largest window that a scale factor of 2 allows.
 const RECEIVE_BUFFER: usize = 0xffff << 2;
 const SEND_BUFFER: usize = (64 << 10) - 1;
 /// The ACK delay. It lets a local peer's response carry the ACK, which saves the guest an

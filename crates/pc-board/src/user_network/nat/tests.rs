@@ -44,7 +44,7 @@ fn read_to_end(guest: &mut Guest<Nat>, id: ConnectionId) -> (Vec<u8>, FromGuest)
 }
 
 #[test]
-fn connections_to_many_ports_fit_a_small_stack() {
+fn many_connections_do_not_overflow_small_thread_stack() {
     let connect = || {
         let mut guest = guest();
         for port in 80..110 {
@@ -95,7 +95,7 @@ fn tcp_relays_both_ways_with_half_close() {
 }
 
 #[test]
-fn unread_data_outlasts_time_wait() {
+fn unread_data_survives_time_wait_expiry() {
     let mut guest = guest();
     let handle = guest.connect_to(OUTSIDE, 80, 50_000);
     let (id, _) = asked(&mut guest);
@@ -145,7 +145,7 @@ fn resets_propagate_both_ways() {
 }
 
 #[test]
-fn ports_of_the_guest_can_be_reached() {
+fn host_can_connect_to_guest_ports() {
     let mut guest = guest();
     let handle = guest.add(tcp_socket());
     guest.socket(handle).listen(22).unwrap();

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 #[ignore = "long test"]
-fn long_mounts_reach_the_host_or_are_refused() {
+fn long_bind_mount_writes_reach_host_or_mount_is_refused() {
     require!(program "apt-get");
     let setting = Setting::new();
     assert_eq!(setting.run("one", &["env"]).code, Some(0));
@@ -59,7 +59,8 @@ fn shared_and_system_sources_work(setting: &Setting) {
     assert_eq!(setting.succeeds("one", script), "new\nTZif 999\n");
 }
 
-/// A signal interrupts the first lock wait. After the second, the waiter reads what the holder
+/// Checks that file locks are exclusive between a container and the host. The first wait for the
+/// lock is interrupted by a signal. After the second wait, the waiter must see what the lock holder
 /// wrote.
 fn locks_exclude_the_host(setting: &Setting) {
     let script = r#"

@@ -8,16 +8,16 @@ use super::*;
 
 #[test]
 #[ignore = "long test"]
-fn long_an_image_is_intact_after_the_vm_is_killed() {
+fn long_docker_image_survives_killing_the_vm() {
     require!(program "apt-get");
     let setting = Setting::new();
     assert_eq!(setting.run("one", &["env"]).code, Some(0));
-    // The tag syncs a file, which commits the record of the layer.
+    // `docker tag` syncs a file, which also commits the imported layer's metadata to disk.
     let import = "cp busybox echo; tar c echo | docker import - new; docker tag new other";
     setting.succeeds("one", import);
     let mut socket = UnixStream::connect(setting.0.path().join("docker/docker.sock")).unwrap();
     kill_process(socket_peercred(&socket).unwrap().pid, Signal::KILL).unwrap();
-    // Returns when the process has ended.
+    // Block until the killed process has exited and its socket is closed.
     let _ = socket.read(&mut [0]);
     let output = setting.succeeds("one", "docker run --rm --pull never new /echo works");
     assert_eq!(output, "works\n");
@@ -42,7 +42,7 @@ with_docker 'docker container prune -f >&2; docker ps -aq; docker run --rm box /
 
 #[test]
 #[ignore = "long test"]
-fn long_a_full_store_is_reported_and_can_be_pruned() {
+fn long_docker_reports_full_disk_and_recovers_after_prune() {
     require!(program "apt-get");
     require!(program "unshare");
     let dir = tempfile::tempdir().unwrap();

@@ -212,7 +212,8 @@ type Traces = (Vec<u8>, Vec<(Place, Option<Vec<u8>>)>);
 fn traces(ram: &Ram, board: &mut Board) -> Traces {
     let mut bytes = vec![0; RAM];
     ram.read_slice(&mut bytes, GuestAddress(0)).unwrap();
-    // Page tables have accessed bits, which a vCPU may set early.
+    // Exclude the page tables from the comparison, because a vCPU may set accessed bits
+    // speculatively.
     let tables = usize::try_from(StartState::linux_64(0).cr3).unwrap();
     bytes[tables..tables + 6 * 4096].fill(0);
     let log = board.with_device(|device: &mut Recorder| std::mem::take(&mut device.log));
