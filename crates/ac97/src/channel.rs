@@ -8,7 +8,7 @@ use vm_memory::{Bytes, GuestAddress, GuestMemory};
 pub(crate) struct Channel {
     /// Address of the list of 32 descriptors.
     list: u32,
-    /// The current buffer, the last valid one, and the one after the current.
+    /// The indices of the current, the last valid and the next buffer descriptor.
     current: u8,
     last: u8,
     next: u8,
@@ -21,7 +21,8 @@ pub(crate) struct Channel {
     interrupts: bool,
     /// Whether the engine must still fetch the descriptor of its next buffer.
     is_between: bool,
-    /// When the engine started, or `None` if it has not. `frames` counts the frames since then.
+    /// The time at which the engine started, or `None` while it is not running. `frames` counts the
+    /// frames since that time.
     since: Option<u64>,
     frames: u64,
 }
@@ -32,7 +33,7 @@ pub(crate) struct Piece {
     pub(crate) samples: u16,
     /// When the first sample is due.
     pub(crate) at: u64,
-    /// Whether the engine continued without a pause.
+    /// Whether these samples follow the previous samples without a pause.
     pub(crate) continues: bool,
 }
 
@@ -143,7 +144,7 @@ impl Channel {
         self.restart();
     }
 
-    /// Restarts the counting of frames, after a change of the rate.
+    /// Restarts the frame count. Call this after the sample rate has changed.
     pub(crate) fn restart(&mut self) {
         (self.since, self.frames) = (None, 0);
     }
@@ -173,7 +174,7 @@ impl Channel {
         }
         let since = *self.since.get_or_insert(now);
         let due = frames_in(now.saturating_sub(since), rate);
-        // At most once per buffer, including the last valid one.
+        // Bound the loop: each buffer, including the last valid one, is processed at most once.
         for _ in 0..=BUFFERS {
             if self.is_between && !self.fetch(memory) {
                 break;
@@ -216,7 +217,7 @@ impl Channel {
         true
     }
 
-    /// Handles the end of a buffer. Returns whether there is another one.
+    /// Completes the current buffer. Returns whether another valid buffer follows.
     fn finish(&mut self) -> bool {
         self.is_between = true;
         if self.interrupts {
@@ -243,7 +244,7 @@ fn time_of(frames: u64, rate: u32) -> u64 {
 
 const NS: u128 = 1_000_000_000;
 const BUFFERS: u8 = 32;
-// Status, 13.2.4.
+// Bits of the status register (datasheet, 13.2.4).
 const HALTED: u16 = 1 << 0;
 const AT_END: u16 = 1 << 1;
 const LAST_DONE: u16 = 1 << 2;
@@ -251,7 +252,7 @@ const BUFFER_DONE: u16 = 1 << 3;
 const FAILED: u16 = 1 << 4;
 /// Status bits that are cleared by writing ones.
 const STATUS: u16 = LAST_DONE | BUFFER_DONE | FAILED;
-// Control, 13.2.7.
+// Bits of the control register (datasheet, 13.2.7).
 const RUN: u8 = 1 << 0;
 const RESET: u8 = 1 << 1;
 const ON_LAST: u8 = 1 << 2;

@@ -1,4 +1,4 @@
-//! The controller: two port ranges, three engines, one codec.
+//! The AC'97 controller, which has two I/O port ranges, three DMA engines and one codec.
 
 use vm_memory::{Bytes, GuestAddress, GuestMemory};
 
@@ -6,7 +6,8 @@ use crate::channel::{Channel, Piece};
 use crate::mixer::{ADC_RATE, DAC_RATE, MICROPHONE_RATE, Mixer};
 use crate::played::{Played, append_played};
 
-/// An 82801AA with a codec, without a bus, a clock or a loudspeaker.
+/// An Intel 82801AA AC'97 controller with its codec. The caller provides the bus, the clock and the
+/// audio output.
 ///
 /// Time and memory are passed in: call [`advance`](Self::advance) before each access, after each
 /// write, and at [`next_deadline`](Self::next_deadline). It plays at the speed of the guest's
@@ -71,8 +72,8 @@ impl Ac97 {
         self.played.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// The guest's volume for left and right, in steps of 1.5 dB below the original level, or above
-    /// it if negative; `None` if the output is muted.
+    /// Returns the guest's left and right volume as an attenuation in steps of 1.5 dB; a negative
+    /// value is a gain. Returns `None` if the output is muted.
     #[must_use]
     pub fn volume(&self) -> Option<[i8; 2]> {
         self.core.mixer.volume()
@@ -162,7 +163,8 @@ impl Ac97 {
                 0..CONTROL => core.channels[index(at / 16)].registers()[index(at % 16)],
                 CONTROL..STATUS => core.control.to_le_bytes()[index(at - CONTROL)],
                 STATUS..SEMAPHORE => core.status().to_le_bytes()[index(at - STATUS)],
-                // 13.2.10: a driver that reads 0 may access the codec; others must wait.
+                // Reading the codec semaphore takes it. A driver that reads 0 may access the codec
+                // (13.2.10).
                 SEMAPHORE => std::mem::replace(&mut core.is_taken, true).into(),
                 _ => 0,
             };
@@ -186,7 +188,8 @@ impl Ac97 {
 }
 
 impl Core {
-    /// 13.2.9: the engines that request an interrupt, and the codec's ready bit.
+    /// Returns the global status register: the engines' interrupt bits and the codec's ready bit
+    /// (13.2.9).
     fn status(&self) -> u32 {
         let channels = self.channels.iter().zip([5, 6, 7]);
         let interrupts = channels.map(|(channel, bit)| u32::from(channel.interrupt()) << bit);
@@ -194,7 +197,8 @@ impl Core {
         interrupts.sum::<u32>() | ready | u32::from(self.timed_out) << 15
     }
 
-    /// 13.2.8: the codec is held in reset until the guest clears this. It is then ready at once.
+    /// Writes the global control register (13.2.8). The codec is held in reset while `RUNNING` is
+    /// clear, and is ready as soon as the bit is set.
     fn set_control(&mut self, control: u32) {
         if control & RUNNING == 0 && self.control & RUNNING != 0 {
             self.mixer = Mixer::new();
@@ -204,7 +208,8 @@ impl Core {
     }
 }
 
-/// Reads the samples of a piece in pairs; samples outside of memory are silence.
+/// Reads the stereo frames of `piece` from guest memory. Samples outside guest memory read as
+/// silence.
 fn samples<M: GuestMemory + ?Sized>(piece: &Piece, memory: &M) -> Vec<[i16; 2]> {
     // An incomplete frame at the end of a buffer counts as a frame.
     let mut bytes = vec![0; 4 * usize::from(piece.samples.div_ceil(2))];

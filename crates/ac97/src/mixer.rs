@@ -1,6 +1,7 @@
-//! The codec behind the link, with its volumes and rates: Audio Codec '97, revision 2.3, chapter 5.
+//! The AC'97 codec with its volume and sample rate registers: Audio Codec '97, revision 2.3,
+//! chapter 5.
 
-/// Registers of 16 bits, by their numbers.
+/// The codec's 16-bit mixer registers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Mixer {
@@ -45,8 +46,8 @@ impl Mixer {
                 return;
             }
             MASTER | MONO => {
-                // 5.7.1: if the sixth bit of a volume is set, the lowest volume with five bits is
-                // used.
+                // Volumes have only five bits. If the guest sets the sixth bit, use the maximum
+                // attenuation (5.7.1).
                 let [right, left] = value.to_le_bytes();
                 let lowest = |half: u8| half | if half & 0x20 != 0 { 0x1f } else { 0 };
                 u16::from_le_bytes([lowest(right), lowest(left)])
@@ -79,7 +80,7 @@ impl Mixer {
         let (master, own) = (self.get(MASTER), self.get(PCM));
         let steps = |shift: u32| {
             let part = |volume: u16| i8::try_from(volume >> shift & 0x1f).unwrap_or(0);
-            // 5.7.1: the maximum of the output volume is 12 dB above the original level.
+            // Subtract 8 steps, because the output volume can amplify by up to 12 dB (5.7.1).
             part(master) + part(own) - 8
         };
         ((master | own) & MUTED == 0).then(|| [steps(8), steps(0)])
@@ -114,13 +115,13 @@ pub(crate) const MICROPHONE_RATE: u64 = 0x34;
 const VENDOR: u64 = 0x7c;
 const DEVICE: u64 = 0x7e;
 const MUTED: u16 = 1 << 15;
-// In EXTENDED and CONTROL: variable rates.
+// The variable rate bit of the `EXTENDED` and `CONTROL` registers.
 const VARIABLE: u16 = 1 << 0;
 const VARIABLE_MICROPHONE: u16 = 1 << 3;
 const USUAL: u16 = 48_000;
 const RATES: std::ops::RangeInclusive<u16> = 8_000..=USUAL;
 
-/// Registers with a state: number, value after reset, and writable bits.
+/// The number, reset value and writable bits of each register that stores a value.
 const REGISTERS: [(u64, u16, u16); 18] = [
     (MASTER, 0x8000, 0x9f1f),
     (MONO, 0x8000, 0x801f),

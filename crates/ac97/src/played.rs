@@ -16,7 +16,8 @@ pub struct Played {
     pub frames: Vec<[i16; 2]>,
 }
 
-/// Appends a part to the recorded output. One that `continues` is merged with the previous part.
+/// Appends a part to the recorded output, and merges it with the previous part if `continues` is
+/// set.
 pub(crate) fn append_played(played: &mut Vec<Played>, piece: Played) {
     match played.last_mut() {
         Some(last) if piece.continues && last.rate == piece.rate => {

@@ -11,10 +11,10 @@ pub struct Ac97State(Core);
 /// Why a saved state was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidState {
-    /// A volume or rate is impossible.
+    /// The saved codec has an invalid volume or sample rate.
     #[error("invalid codec registers")]
     Codec,
-    /// An engine has an impossible position.
+    /// A saved DMA engine has an invalid position.
     #[error("invalid registers of a DMA engine")]
     Engine,
 }

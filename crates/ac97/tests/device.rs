@@ -3,7 +3,8 @@
 use ac97::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use ac97::{Ac97, InvalidState};
 
-/// Buffers at 0x2000, 0x3000 and so on, each with `samples`, and a list of them at 0x1000.
+/// Creates guest memory with a descriptor list at 0x1000, and buffers of `samples` samples each at
+/// 0x2000, 0x3000 and so on.
 fn memory(buffers: u32, samples: u32) -> GuestMemoryMmap {
     let memory = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 0x4_0000)]).unwrap();
     for index in 0..buffers {
@@ -123,7 +124,7 @@ fn position_registers_track_playback() {
     };
     assert_eq!(frames(&mut machine), 52);
 
-    // After a pause it continues in the middle of a buffer.
+    // Pause the engine, and check that it resumes in the middle of the buffer.
     machine.write(CONTROL, &[0]);
     machine.now += 1_000_000_000;
     assert_eq!(
@@ -196,7 +197,7 @@ fn microphone_records_silence() {
 fn volume_is_reported_but_not_applied() {
     let mut machine = Machine::new(memory(1, 96));
     assert_eq!(machine.card.volume(), None);
-    // With the sixth bit set, the lowest volume with five bits is used.
+    // Setting the sixth bit of a volume selects the maximum five-bit attenuation.
     assert_eq!(machine.mixer(0x02, 0x2003), 0x1f03);
     assert_eq!(machine.card.volume(), None);
     machine.mixer(0x18, 0x0800);

@@ -26,8 +26,8 @@ fn send(vm: &VmFd, ioapic: &mut IoApic) {
     });
 }
 
-/// KVM exits with `VcpuExit::IoapicEoi`, to be handled by `IoApic::end_of_interrupt`, only for
-/// vectors in the routes of the pins: these must match the redirection table.
+/// Updates KVM's GSI routes to match the redirection table. KVM reports `VcpuExit::IoapicEoi`,
+/// which `IoApic::end_of_interrupt` needs, only for the vectors in these routes.
 fn route(vm: &VmFd, ioapic: &IoApic) -> Result<(), Box<dyn std::error::Error>> {
     let route = |pin| {
         let (address, data) = ioapic.msi(pin)?;
@@ -76,7 +76,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ioapic.set_line(9, true);
     send(&vm, &mut ioapic);
 
-    // The interrupt request register, from 0x200 on: 32 vectors in each 16 bytes.
+    // Check the interrupt request register. It starts at offset 0x200, and holds 32 vectors in
+    // every 16 bytes.
     let vector = 0x39;
     let requested = vcpu.get_lapic()?.regs[0x200 + vector / 32 * 16 + vector % 32 / 8];
     assert_eq!(

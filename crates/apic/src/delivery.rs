@@ -77,8 +77,9 @@ pub enum ApicEvent {
 }
 
 impl ApicEvent {
-    /// Represents the vector that an 8259A pair delivers, through `ExtINT` or without a local APIC:
-    /// this vector is not in a virtual-APIC page, and the VMM injects it in every design.
+    /// A placeholder vector for any interrupt from the 8259A pair, whether it arrives through
+    /// `ExtINT` or without a local APIC. The VMM injects these interrupts in every design, because
+    /// they bypass the virtual-APIC page.
     pub const EXTERNAL: u8 = 0;
 }
 
@@ -189,7 +190,7 @@ impl DeliveryModel {
             Some(Ok(())) => {}
             Some(Err(ApicExit::EoiInduced { .. })) => self.counters.end_of_interrupt += 1,
             Some(Err(ApicExit::TprBelowThreshold)) => self.counters.task_priority += 1,
-            // The VMM handles what the processor does not, and updates the page.
+            // Count an exit for each access that the processor cannot virtualize.
             Some(Err(ApicExit::Access { .. } | ApicExit::Written { .. })) | None => {
                 self.exit_at(register);
             }
@@ -203,7 +204,8 @@ impl DeliveryModel {
             EOI => &mut c.end_of_interrupt,
             TPR | PPR => &mut c.task_priority,
             INITIAL_COUNT | CURRENT_COUNT | DIVIDE | LVT => &mut c.timer,
-            // In x2APIC mode, one MSR contains both halves.
+            // x2APIC mode writes both ICR halves with one MSR access, so the high half causes no
+            // exit.
             ICR_HIGH if self.design == Design::X2Apic => return,
             ICR_LOW | ICR_HIGH | SELF_IPI => &mut c.interprocessor,
             _ => &mut c.other,

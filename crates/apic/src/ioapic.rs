@@ -17,8 +17,8 @@ pub enum IoApicVersion {
 }
 
 impl IoApicVersion {
-    /// Writable bits of an entry. ICH and later also have bits 55:48, which a remappable entry
-    /// needs for its index.
+    /// Returns the writable bits of a redirection entry. ICH and later chips add bits 55:48, which
+    /// hold the index of a remappable entry.
     fn writable(self) -> u64 {
         match self {
             Self::V11 => RTE_WRITABLE,
@@ -122,9 +122,9 @@ impl IoApic {
         self.send_entries(|entry| Some(send(&message_of(entry)?)));
     }
 
-    /// Like [`send_pending`](Self::send_pending), for receivers that expect writes, such as a
-    /// hypervisor's local APICs or a remapping unit: `send` gets address and data of the write for
-    /// a pin's entry (VT-d 5.1.5.1), in the format written by software.
+    /// Like [`send_pending`](Self::send_pending), but passes each message to `send` as an MSI
+    /// address and data (VT-d 5.1.5.1), in the format that the guest programmed. Use this for a
+    /// hypervisor's local APICs or an interrupt remapping unit.
     pub fn send_pending_writes(&mut self, mut send: impl FnMut(u64, u32) -> bool) {
         self.send_entries(|entry| {
             let (address, data) = write_of(entry);
@@ -132,9 +132,9 @@ impl IoApic {
         });
     }
 
-    /// Returns address and data of the message for pin `pin`, whether it is pending or not; `None`
-    /// while the pin is masked. For the routing table of a hypervisor with its own local APICs,
-    /// which then reports the EOIs of these interrupts.
+    /// Returns the MSI address and data of pin `pin`, whether or not it is pending, or `None` while
+    /// the pin is masked. A hypervisor with its own local APICs needs these values in its routing
+    /// table in order to report EOIs.
     ///
     /// # Panics
     ///
@@ -157,10 +157,10 @@ impl IoApic {
         is_level(entry).then(|| write_of(entry))
     }
 
-    /// `send` returns whether the entry's message was accepted; `None` if the entry has no valid
-    /// message.
+    /// Calls `send` with the redirection entry of each pending pin. `send` returns whether the
+    /// message was accepted, or `None` if the entry encodes no valid message.
     fn send_entries(&mut self, mut send: impl FnMut(u64) -> Option<bool>) {
-        // Fast check, as this is called very often, mostly without anything pending.
+        // Return early if nothing is pending, which is the common case on this hot path.
         if self.s.pending == 0 {
             return;
         }
@@ -347,8 +347,8 @@ fn message_of(entry: u64) -> Option<Message> {
     })
 }
 
-/// Returns address and data: in both formats bits 63:48 of an entry are bits 19:4 of the address,
-/// and bit 11 is bit 2.
+/// Converts a redirection entry to an MSI address and data. In both entry formats, bits 63:48
+/// become address bits 19:4, and bit 11 becomes address bit 2.
 fn write_of(entry: u64) -> (u64, u32) {
     let address = MSI_RANGE | entry >> 48 << 4 | (entry >> 11 & 1) << 2;
     let level = if is_level(entry) { MSI_LEVEL_ASSERT } else { 0 };
@@ -392,7 +392,8 @@ fn slot(offset: u64) -> usize {
     }
 }
 
-// 82093AA, 3.1 (memory mapped) and 3.2 (indirect).
+// Register offsets and indices, from the 82093AA data sheet: 3.1 (memory-mapped) and 3.2
+// (indirect).
 const IOREGSEL: u64 = 0x00;
 const IOWIN: u64 = 0x10;
 const EOI: u64 = 0x40;
@@ -400,7 +401,7 @@ const IOAPICID: u8 = 0x00;
 const IOAPICVER: u8 = 0x01;
 const IOAPICARB: u8 = 0x02;
 const IOREDTBL: u8 = 0x10;
-// 82093AA, 3.2.4.
+// Bits of a redirection table entry (82093AA data sheet, 3.2.4).
 const RTE_LOGICAL: u64 = 1 << 11;
 const RTE_REMOTE_IRR: u64 = 1 << 14;
 const RTE_LEVEL: u64 = 1 << 15;
@@ -455,8 +456,8 @@ mod tests {
         );
     }
 
-    /// Level-triggered and lowest priority to APIC 3; edge-triggered and fixed to logical
-    /// destination 3.
+    /// Uses two entries: a level-triggered, lowest-priority one for APIC 3, and an edge-triggered,
+    /// fixed one for logical destination 3.
     #[test]
     fn only_unmasked_pin_reports_its_message() {
         let mut ioapic = IoApic::new(0, IoApicVersion::V20);
@@ -468,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edge_sends_one_message() {
+    fn edge_triggered_pin_sends_one_message() {
         let mut ioapic = IoApic::new(0, IoApicVersion::V11);
         set_entry(&mut ioapic, 4, 0x0300_0000_0000_0834);
         ioapic.set_line(4, true);
@@ -488,7 +489,8 @@ mod tests {
     fn both_entry_formats_produce_msi_writes() {
         let mut ioapic = IoApic::new(0, IoApicVersion::V20);
         let mut writes = Vec::new();
-        // To logical destination 3 by compatibility format; then index 0x8123, level triggered.
+        // Test an entry in compatibility format for logical destination 3, and then a
+        // level-triggered, remappable entry with index 0x8123.
         set_entry(&mut ioapic, 4, 0x0300_0000_0000_0934);
         set_entry(&mut ioapic, 5, 0x0247_0000_0000_8805);
         ioapic.set_line(4, true);
@@ -514,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_is_sent_again_after_eoi_while_asserted() {
+    fn level_interrupt_is_resent_after_eoi_while_pin_is_asserted() {
         let mut ioapic = IoApic::new(0, IoApicVersion::V11);
         set_entry(&mut ioapic, 9, 0x8039);
         ioapic.set_line(9, true);
@@ -543,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn unmasking_a_level_sends_it() {
+    fn unmasking_an_asserted_level_pin_sends_its_interrupt() {
         let mut ioapic = IoApic::new(0, IoApicVersion::V11);
         set_entry(&mut ioapic, 9, 0x1_8039);
         ioapic.set_line(9, true);
@@ -564,7 +566,7 @@ mod tests {
     }
 
     #[test]
-    fn only_version_20_has_an_eoi_register() {
+    fn only_version_0x20_has_an_eoi_register() {
         for (version, again) in [(IoApicVersion::V11, false), (IoApicVersion::V20, true)] {
             let mut ioapic = IoApic::new(0, version);
             set_entry(&mut ioapic, 9, 0x8039);
@@ -584,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_accesses_are_harmless() {
+    fn accesses_of_any_size_and_offset_do_not_panic() {
         let mut ioapic = IoApic::new(0, IoApicVersion::V20);
         for offset in (0..0x60).chain([0xfff, u64::MAX]) {
             for length in 0..9 {

@@ -231,7 +231,8 @@ impl LocalApic {
         ok(s.ldr & !LDR_BITS == 0, "ldr")?;
         ok(s.dfr | DFR_BITS == u32::MAX, "dfr")?;
         ok(s.svr & !SVR_WRITABLE == 0, "svr")?;
-        // IRR may have the vectors below 16, as KVM's can: they never exceed any priority.
+        // Reject vectors below 16 in ISR only. KVM's IRR can contain them, and they are never
+        // delivered because their priority class is 0.
         ok(s.isr[0] & 0xffff == 0, "isr")?;
         ok((s.esr | s.esr_pending) & !ESR_BITS == 0, "esr")?;
         ok(lvt::is_legal(&s), "lvt")?;
@@ -524,8 +525,8 @@ impl LocalApic {
     }
 
     fn raise_error(&mut self, error: u32) {
-        // Each error is signalled only once until software writes ESR, which also limits the
-        // recursion through an error entry with an invalid vector.
+        // Signal each error only once until the guest writes ESR. This also bounds the recursion if
+        // the error LVT entry itself has an illegal vector.
         if self.s.esr_pending & error != 0 {
             return;
         }
@@ -584,7 +585,7 @@ fn new_counters() -> LapicCounters {
 }
 
 fn highest(vectors: &[u32; 8]) -> Option<u8> {
-    // IRR and ISR are usually empty.
+    // Return early for an empty register, which is the common case for IRR and ISR.
     if *vectors == [0; 8] {
         return None;
     }

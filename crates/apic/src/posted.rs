@@ -83,8 +83,8 @@ impl PostedDescriptor {
         self.control.load(Ordering::Acquire) & OUTSTANDING != 0
     }
 
-    /// Suppresses notifications that are not urgent, for a guest that is not running, or allows
-    /// them again. In the latter case the VMM must then check for requests.
+    /// Sets whether non-urgent notifications are suppressed, as they should be while the guest is
+    /// not running. After it ends the suppression, the VMM must check for pending requests.
     pub fn suppress(&self, suppressed: bool) {
         if suppressed {
             self.control.fetch_or(SUPPRESS, Ordering::AcqRel);

@@ -11,7 +11,7 @@ use crate::message::{DeliveryMode, Message, Shorthand};
 ///
 /// # Panics
 ///
-/// If `sender` is not an index of `lapics`.
+/// If `sender` is not a valid index into `lapics`.
 pub fn deliver(message: &Message, lapics: &mut [LocalApic], sender: Option<usize>) -> usize {
     assert!(
         sender.is_none_or(|sender| sender < lapics.len()),
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn physical_destinations_reach_one_and_broadcast_all() {
+    fn physical_destination_reaches_one_apic_and_broadcast_reaches_all() {
         let mut lapics = four_apics();
         assert_eq!(
             deliver(&message(Destination::Physical(2)), &mut lapics, None),
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn flat_logical_destinations_are_a_mask() {
+    fn flat_logical_destination_is_matched_as_a_bitmask() {
         let mut lapics = four_apics();
         for (i, lapic) in lapics.iter_mut().enumerate() {
             let _ = lapic.write(0xd0, &(1u32 << (24 + i)).to_le_bytes());
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_logical_destinations_name_cluster_and_members() {
+    fn cluster_logical_destination_selects_cluster_and_members() {
         let mut lapics = four_apics();
         for (i, lapic) in (0u32..).zip(&mut lapics) {
             let _ = lapic.write(0xe0, &0x0fff_ffffu32.to_le_bytes());
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn x2apic_logical_destinations_follow_the_id() {
+    fn x2apic_logical_id_is_derived_from_apic_id() {
         let mut lapics = four_apics();
         for lapic in &mut lapics {
             let base = lapic.read_msr(0x1b).unwrap();

@@ -24,8 +24,7 @@ bitflags::bitflags! {
 /// The cause of an exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ApicExit {
-    /// An access that the processor does not carry out: to the page's address, or with RDMSR and
-    /// WRMSR.
+    /// An MMIO, RDMSR or WRMSR access to a register that the processor does not virtualize.
     Access {
         /// Number of the register: xAPIC offset / 16, MSR - 0x800.
         register: u8,
@@ -85,8 +84,8 @@ impl VirtualApic {
         *word = *word & !bit | if exits { bit } else { 0 };
     }
 
-    /// Sets the priority class below which a write of TPR causes an exit, without virtual-interrupt
-    /// delivery.
+    /// Sets the TPR threshold. Without virtual-interrupt delivery, a TPR write below this priority
+    /// class causes an exit.
     pub fn set_tpr_threshold(&mut self, class: u8) {
         self.tpr_threshold = class & 0xf;
     }
@@ -282,8 +281,8 @@ fn intercepted(register: u8) -> ApicExit {
     }
 }
 
-/// Returns whether a register is read from the page (SDM 30.4.2): neither PPR nor the timer's
-/// current count.
+/// Returns whether the processor serves reads of this register from the page (SDM 30.4.2). It does
+/// not for PPR and the timer's current count.
 fn is_readable(number: u8) -> bool {
     matches!(number, VERSION | ISR..=IRR_LAST) || is_writable(number)
 }
@@ -300,8 +299,8 @@ fn is_writable(number: u8) -> bool {
 /// (SDM 30.4.3.2).
 fn is_self_ipi(low: u32) -> bool {
     const SELF: u32 = 0b01 << 18;
-    // Reserved bits, shorthand, trigger, delivery status and delivery mode; level and destination
-    // mode are ignored.
+    // The ICR bits that must match: the reserved bits, shorthand, trigger mode, delivery status and
+    // delivery mode. The level and destination mode are ignored.
     const FIXED: u32 = 0xffff_b700;
     low & FIXED == SELF && low & 0xf0 != 0
 }

@@ -274,7 +274,7 @@ fn each_delivery_design_has_its_expected_exit_count() {
     ];
     let edge = designs.map(|design| exits(design, false));
     assert_eq!(edge, [(2, 1), (2, 1), (1, 1), (0, 1), (0, 0)]);
-    // The EOI is a port access here, not a write to the page.
+    // With the PIC design, the guest sends its EOI through an I/O port.
     let mut pic = DeliveryModel::new(D::Pic);
     device_interrupt_events(false)[..2]
         .iter()
@@ -284,7 +284,7 @@ fn each_delivery_design_has_its_expected_exit_count() {
         (pic.counters().exits(), pic.counters().end_of_interrupt),
         (2, 1)
     );
-    // Here an I/O APIC waits for the EOI.
+    // Repeat with a level-triggered interrupt, whose EOI must reach the I/O APIC.
     let level = designs.map(|design| exits(design, true).0);
     assert_eq!(level, [2, 2, 2, 1, 1]);
 }

@@ -17,7 +17,7 @@ pub use measurement::{Instructions, Start, criterion};
 /// Whether this program runs in a guest that counts its instructions.
 #[must_use]
 pub fn is_counted() -> bool {
-    // In a virtual machine CPUID costs microseconds, so it is executed only once there.
+    // Cache the result, because CPUID takes microseconds in a virtual machine.
     static IS_COUNTED: OnceLock<bool> = OnceLock::new();
     *IS_COUNTED.get_or_init(|| marker::execute(marker::PROBE, "").is_some())
 }

@@ -14,14 +14,16 @@ pub const ANSWER: u32 = u32::from_le_bytes(*b"cnt1");
 pub const PROBE: u32 = 0;
 /// The request that begins a section.
 pub const BEGIN: u32 = 1;
-/// The request that ends the latest section of this name. The count is its instructions.
+/// The request that ends the most recent section with the given name. The host returns the
+/// section's instruction count.
 pub const END: u32 = 2;
 /// The maximum number of bytes of a name that are used.
 pub const NAME_MAX: usize = 256;
 
 #[inline(always)]
 pub(crate) fn begin(name: &str) {
-    // The host cannot read a page that the kernel has not mapped yet.
+    // Touch the name first, because the host cannot read a page that the guest kernel has not
+    // mapped yet.
     let used = &name.as_bytes()[..name.len().min(NAME_MAX)];
     let used = black_box(used);
     black_box((used.first().copied(), used.last().copied()));

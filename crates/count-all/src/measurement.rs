@@ -61,7 +61,7 @@ impl Measurement for Instructions {
         if !self.is_counted {
             return Start(Some(Instant::now()));
         }
-        // The host takes the name from criterion's output.
+        // Leave the section unnamed: the host reads the benchmark's name from criterion's output.
         marker::begin("");
         Start(None)
     }

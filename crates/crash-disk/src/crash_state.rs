@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// A crash state: for each block that reached the disk, the last write that did.
+/// A state that a crash can leave. It maps each changed block to the index of the last write to
+/// that block that reached the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Left(pub(crate) BTreeMap<u64, usize>);
 

@@ -74,15 +74,16 @@ impl<D: Disk> CrashDisk<D> {
         self.below
     }
 
-    /// The writes since the last flush, in order, each within one block.
+    /// Returns the unflushed writes in order. Writes are split so that none crosses a block
+    /// boundary.
     pub fn at_risk(&self) -> impl ExactSizeIterator<Item = (u64, &[u8])> {
         let cache = self.cache.iter();
         cache.map(|(sector, bytes)| (*sector, &**bytes))
     }
 
-    /// All states that a power failure could leave now, from nothing of the cache to all of it.
-    /// With n blocks in the cache there are 2^n states, and more if a block was written several
-    /// times.
+    /// Returns all states that a power failure could leave now, from losing every cached write to
+    /// losing none. With n blocks in the cache there are 2^n states, and more if a block was
+    /// written several times.
     #[must_use]
     pub fn states(&self) -> States {
         States::new(self.blocks.clone())
@@ -94,8 +95,8 @@ impl<D: Disk> CrashDisk<D> {
         Left::draw(&self.blocks, self.cache.len(), random)
     }
 
-    /// The writes that reach the backing disk in state `left`, in order, for callers that keep a
-    /// copy of it.
+    /// Returns the writes that reach the backing disk in crash state `left`, in order. This lets a
+    /// caller update its own copy of that disk.
     ///
     /// # Panics
     ///

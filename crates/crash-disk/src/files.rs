@@ -226,13 +226,15 @@ impl Files {
             Change::Remove(name) => {
                 self.names.remove(name);
             }
-            // The bytes of a file may be durable before its name.
+            // Create the file's contents if necessary, because they can become durable before its
+            // directory entry does.
             Change::Length(file, length) => {
                 self.contents.entry(*file).or_default().resize(*length, 0);
             }
             Change::Write(file, at, bytes) => {
                 let contents = self.contents.entry(*file).or_default();
-                // The new length may not have reached the disk.
+                // Clip the write to the durable file length, because an extension may have been
+                // lost.
                 let there = contents.get_mut(*at..).unwrap_or_default();
                 let length = there.len().min(bytes.len());
                 there[..length].copy_from_slice(&bytes[..length]);

@@ -16,7 +16,7 @@ fn random(seed: u64) -> impl FnMut() -> u64 {
     move || seeded_rng::xorshift64(&mut state)
 }
 
-/// Few sectors and few values, so that all cases soon occur.
+/// Generates disk operations with few distinct sectors and values, so that collisions are frequent.
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let write = (0..4u64, 1..3usize, any::<u8>());
     let write = write.prop_map(|(sector, count, value)| {
@@ -66,7 +66,7 @@ proptest! {
         for seed in 0..20 {
             prop_assert!(subsets.contains(&after(disk.draw(random(seed)))?));
         }
-        // Before the power failure there is no visible difference.
+        // Until the power fails, reads must see every write.
         let mut sectors = vec![0; 4 * SECTOR];
         disk.read(0, &mut sectors).unwrap();
         for (sector, value) in since {
@@ -94,7 +94,8 @@ fn full_cache_writes_back_and_bounds_are_checked() {
 #[test]
 fn blocks_do_not_tear() {
     let mut disk = CrashDisk::new(vec![0; 8 * SECTOR]).block(4);
-    // Two sectors of the first block and all of the second, then one sector of the first again.
+    // Write half of the first block and all of the second, and then overwrite one sector of the
+    // first block.
     disk.write(2, &[1; 6 * SECTOR]).unwrap();
     disk.write(3, &[2; SECTOR]).unwrap();
     let left = disk.states().map(|left| {
@@ -114,7 +115,7 @@ fn blocks_do_not_tear() {
     assert_eq!([0, 1, 2].map(|sector| sectors[sector * SECTOR]), [0, 1, 2]);
 }
 
-/// `shfs` has its own trait for devices.
+/// Adapts a recording disk to the `Device` trait of `shfs`.
 struct Volume(Recorded<Vec<u8>>);
 
 impl Device for Volume {

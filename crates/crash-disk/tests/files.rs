@@ -48,14 +48,14 @@ fn rename_is_atomic_only_after_fsync() {
         texts([Some("old"), Some("new")])
     );
 
-    // The well-known mistake: the name reaches the disk before the bytes.
+    // Rename without a preceding fsync, so that the new name can reach the disk before the data.
     assert!(files.rename("new", "data"));
     let expected = [Some("old"), Some("new"), Some(""), Some("\0\0\0")];
     assert_eq!(outcomes(&files, "data"), texts(expected));
 }
 
 #[test]
-fn a_write_tears_between_sectors() {
+fn write_can_be_torn_at_sector_boundaries() {
     let mut files = CrashFiles::default();
     files.set_length("data", 1024);
     files.sync("data");

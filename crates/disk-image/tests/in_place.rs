@@ -45,7 +45,7 @@ fn out_of_range_and_partial_sector_io_fails() {
 }
 
 #[test]
-fn discarded_sectors_are_holes_and_zeros() {
+fn discard_punches_holes_that_read_as_zeros() {
     let dir = TestDir::new();
     let path = dir.file("disk.img", &vec![1; 1 << 20]);
     let mut disk = DiskImage::open(&path, Access::Write).unwrap();

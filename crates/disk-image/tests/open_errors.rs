@@ -104,7 +104,7 @@ fn unwritable_file_error_gives_cause() {
 }
 
 #[test]
-fn a_pipe_is_read_to_its_end() {
+fn image_from_a_pipe_is_read_completely() {
     let dir = TestDir::new();
     let path = dir.file("disk.img", &sectors(3));
     let mut cat = Command::new("cat")

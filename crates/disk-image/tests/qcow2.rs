@@ -266,7 +266,7 @@ fn corrupt_images_do_not_panic() {
 /// overwrite its header and tables.
 #[test]
 #[ignore = "system test"]
-fn lost_reference_counts_must_be_repaired_first() {
+fn image_with_lost_refcounts_is_refused_for_writing() {
     require!(program "qemu-img");
     let dir = TestDir::new();
     let good = convert(&dir, "disk.qcow2", &sectors(512));

@@ -1,4 +1,4 @@
-//! A bug that is added to a driver, for the search to find.
+//! Injects a bug into the driver for the fuzzer to find.
 
 use anyhow::{Result, ensure};
 
@@ -21,9 +21,8 @@ pub enum Fault {
 /// Adds the bug to the driver's `receive_buf`. It is triggered by a frame whose payload starts with
 /// "BUG".
 ///
-/// The kernel's functions start with five bytes for its tracer, which do nothing when tracing is
-/// off. They are replaced by a call to new code, which is placed after the driver's own code, in
-/// the unused part of its last page.
+/// Each kernel function starts with a five-byte ftrace NOP. This function replaces that NOP with a
+/// call to the injected code, which it places in the unused end of the driver's last code page.
 ///
 /// # Errors
 ///
@@ -62,12 +61,13 @@ fn call(from: u64, to: u64) -> Result<[u8; 5]> {
     Ok([0xe8, a, b, c, d])
 }
 
-/// Compares the payload byte by byte: RDX points to the frame, after the device's header.
+/// Assembles the injected code, which compares the payload with "BUG" byte by byte. On entry, RDX
+/// points to the frame behind the virtio header.
 fn code(fault: Fault, at: u64, allocate: u64, free: u64) -> Result<Vec<u8>> {
     const HEADERS: u8 = 12 + 14;
     let mut code = Vec::new();
     for (at, byte) in (HEADERS..).zip(*b"BUG") {
-        // cmp byte [rdx + at], byte; je over the next; ret
+        // cmp byte [rdx + at], byte; je +1 (skips the ret); ret
         code.extend([0x80, 0x7a, at, byte, 0x74, 1, 0xc3]);
     }
     if fault == Fault::InvalidInstruction {

@@ -21,7 +21,7 @@ use race_finder::{Detectors, Finding, Kernel, RunOutcome, Symbols};
 
 use crate::fault;
 
-/// A guest that returns to the same state for each frame.
+/// A fuzzing target: a guest that is rolled back to the same checkpoint for each frame.
 pub struct Target {
     pub(crate) machine: Machine,
     ready: Checkpoint,
@@ -36,7 +36,7 @@ impl fmt::Debug for Target {
     }
 }
 
-/// A network that delivers only the next frame.
+/// A network backend that delivers only the frame under test.
 #[derive(Clone, Default)]
 struct Injector(Rc<RefCell<Option<Vec<u8>>>>);
 
@@ -55,7 +55,7 @@ impl Wire for Injector {
         Ok(Section::new(1, &()))
     }
 
-    /// The next frame is not part of the machine's state.
+    /// Restores nothing, because the frame under test must survive the rollback.
     fn restore(&mut self, _: &Section) -> Result<(), StateError> {
         Ok(())
     }
@@ -116,10 +116,10 @@ impl Target {
         })
     }
 
-    /// Uses the current state of the machine as the start of all runs.
+    /// Takes a new checkpoint, from which all later runs start.
     pub(crate) fn replace_checkpoint(&mut self) -> Result<()> {
         self.machine.forget(&self.ready);
-        // There may be new calls of the allocator.
+        // Recreate the detectors, because the injected code may contain new calls to the allocator.
         self.detectors = Detectors::new(Arc::clone(&self.kernel), &mut self.machine);
         self.ready = self.machine.checkpoint()?;
         Ok(())
@@ -130,7 +130,7 @@ impl Target {
     ///
     /// # Errors
     ///
-    /// If the guest ends.
+    /// If the guest stops running.
     pub fn receive(&mut self, frame: &[u8]) -> Result<Option<Box<Finding>>> {
         self.wire.0.replace(Some(frame.to_vec()));
         self.machine.go_back(&self.ready)?;

@@ -18,7 +18,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `statx`.
+    /// Returns the errors of `statx`.
     pub fn attributes(&self, file: &File) -> Result<Statx> {
         let mut status = host::status(file)?;
         let overrides = self.overrides(file, &status);
@@ -26,8 +26,8 @@ impl Export {
         let mapped = replace_ids((status.stx_uid, status.stx_gid), host, guest);
         (status.stx_uid, status.stx_gid) = overrides.owner.unwrap_or(mapped);
         if let Some((mode, device)) = overrides.mode.filter(|_| host::kind(&status).is_file()) {
-            // The stored mode is stale if the host has written to a device's placeholder, or
-            // changed a file's mode.
+            // Use the stored mode only if it is still current. It is stale if the host has written
+            // to a device's placeholder file, or has changed the file's mode.
             let is_current = match is_device(FileType::from_raw_mode(mode)) {
                 true => status.stx_size == 0,
                 false => mode & !SET_ID == u32::from(status.stx_mode),
@@ -45,12 +45,12 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `chown`. `EMLINK` if the owner of a symbolic link, pipe or socket would have to be
-    /// stored in several directories.
+    /// Returns the errors of `chown`. `EMLINK` if the owner of a symbolic link, pipe or socket
+    /// would have to be stored in several directories.
     pub fn set_owner(&self, file: &File, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
         self.check_writable(file)?;
         let old = self.attributes(file)?;
-        // All ones mean "unchanged".
+        // As in `chown`, an ID of -1 leaves the owner or group unchanged.
         let [uid, gid] = [uid, gid].map(|id| id.filter(|&id| id != u32::MAX));
         let new = (uid.unwrap_or(old.stx_uid), gid.unwrap_or(old.stx_gid));
         match self.set_host_owner(file, new) {
@@ -87,7 +87,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `chmod`.
+    /// Returns the errors of `chmod`.
     pub fn set_mode(&self, file: &File, mode: u32) -> Result<()> {
         self.check_writable(file)?;
         let (kind, mode) = (host::kind(&self.attributes(file)?), mode & 0o7777);
@@ -110,7 +110,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `chmod`.
+    /// Returns the errors of `chmod`.
     pub fn clear_set_id_bits(&self, file: &File) -> Result<()> {
         let status = self.attributes(file)?;
         let old = host::mode(&status);
@@ -125,7 +125,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `utimensat`.
+    /// Returns the errors of `utimensat`.
     pub fn set_times(&self, file: &File, times: &Timestamps) -> Result<()> {
         self.check_writable(file)?;
         host::or_by_path(futimens(file, times), || {

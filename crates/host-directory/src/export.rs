@@ -20,8 +20,9 @@ const WIDENING_RETRIES: usize = 16;
 
 /// A directory that is exported to a guest.
 ///
-/// Methods take files that came from the same export. Unless they say otherwise, they fail like the
-/// system call that they stand for, and with `EROFS` if they would change a read-only export.
+/// The methods accept only files that were opened through this export. Unless documented otherwise,
+/// they fail like the corresponding system call, and with `EROFS` if they would change a read-only
+/// export.
 #[derive(Debug)]
 pub struct Export {
     root: Arc<File>,
@@ -81,8 +82,8 @@ impl Export {
         self.read_only = true;
     }
 
-    /// Shows the user and group `host`, which should be this process's, as `guest`, and gives the
-    /// guest root's rights on that user's files. Both are `(UID, GID)`.
+    /// Maps the `host` user and group, which should be this process's, to `guest`, and gives the
+    /// guest root's rights on that user's files. Both arguments are `(UID, GID)`.
     pub fn map_owners(&mut self, host: (u32, u32), guest: (u32, u32)) {
         self.mapping = Some((host, guest));
     }
@@ -161,7 +162,8 @@ impl Export {
             self.check_writable(file)?;
         }
         let opened = self.as_root(&[file], || host::reopen(file, flags))?;
-        // The host's kernel would keep these bits during a write if this process is privileged.
+        // Clear the set-ID bits explicitly, because the host kernel keeps them when a privileged
+        // process writes.
         if writes && host::mode(&status) & overrides::SET_ID != 0 {
             self.set_mode(file, host::mode(&status))?;
         }
@@ -172,14 +174,14 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `syncfs`.
+    /// Returns the errors of `syncfs`.
     pub fn sync(&self, directory: &File) -> Result<()> {
         syncfs(self.reopen(directory, OFlags::RDONLY)?)
     }
 
-    /// Runs `call` as if with `CAP_DAC_OVERRIDE` on those `files` that this process owns: if it is
-    /// denied, their owner gets the missing permissions for a second attempt. The guest's kernel
-    /// has checked the rights of its own user.
+    /// Runs `call` as if this process had `CAP_DAC_OVERRIDE` on the `files` that it owns. If access
+    /// is denied, this temporarily adds the missing owner permissions and retries. The guest kernel
+    /// has already checked its own user's rights.
     pub(crate) fn as_root<T>(&self, files: &[&File], call: impl Fn() -> Result<T>) -> Result<T> {
         self.with_access(files, false, call)
     }
@@ -196,7 +198,7 @@ impl Export {
             Err(Errno::ACCESS) if !self.read_only && self.mapping.is_some() => {}
             result => return result,
         }
-        // Retry, because another server may revoke the permissions that this one found or added.
+        // Retry several times, because another server may concurrently restore the original mode.
         for _ in 0..WIDENING_RETRIES {
             match self.widening.run(files, sets_attributes, &call) {
                 Err(Errno::ACCESS) => {}
@@ -208,7 +210,8 @@ impl Export {
 }
 
 impl Listing<'_> {
-    /// The type that the guest sees for an entry of the host's `kind`, or `None` if it is withheld.
+    /// Returns the file type that the guest sees for a directory entry of host type `kind`, or
+    /// `None` if the entry is hidden from the guest.
     #[must_use]
     pub fn kind(&self, name: &[u8], kind: FileType) -> Option<FileType> {
         let look_up = || self.export.look_up(self.directory, name);

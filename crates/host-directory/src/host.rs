@@ -27,7 +27,7 @@ pub type Time = (i64, u32);
 ///
 /// # Errors
 ///
-/// Those of `statx`.
+/// Returns the errors of `statx`.
 pub fn status(file: &File) -> Result<Statx> {
     statx(
         file,
@@ -41,7 +41,7 @@ pub fn status(file: &File) -> Result<Statx> {
 ///
 /// # Errors
 ///
-/// Those of `statx` and [`checked`].
+/// Returns the errors of `statx` and [`checked`].
 pub fn entry_status(directory: &File, name: &[u8]) -> Result<Statx> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     statx(directory, checked(name)?, flags, WANTED)
@@ -64,7 +64,7 @@ pub fn checked(name: &[u8]) -> Result<&[u8]> {
 ///
 /// # Errors
 ///
-/// Those of `open`.
+/// Returns the errors of `open`.
 pub fn reference(file: &File) -> Result<File> {
     reopen(file, OFlags::PATH)
 }
@@ -82,7 +82,7 @@ pub(crate) fn path(file: &File) -> String {
 ///
 /// # Errors
 ///
-/// Those of `readlink`.
+/// Returns the errors of `readlink`.
 pub fn location(file: &File) -> Result<PathBuf> {
     Ok(OsString::from_vec(readlink(path(file), [])?.into_bytes()).into())
 }
@@ -92,8 +92,9 @@ pub(crate) fn set_mode(file: &File, mode: u32) -> Result<()> {
     or_by_path(fchmod(file, mode), || chmod(path(file), mode))
 }
 
-/// Retries a call by [`path`] if it has refused an `O_PATH` descriptor. This is only a fallback,
-/// because resolving the path takes several times as long as most calls themselves.
+/// Falls back to calling `by_path` with the [`path`] of the file if the system call rejected an
+/// `O_PATH` descriptor. The descriptor is tried first, because resolving the path is several times
+/// slower than most calls.
 pub(crate) fn or_by_path<T>(result: Result<T>, by_path: impl FnOnce() -> Result<T>) -> Result<T> {
     match result {
         Err(Errno::BADF) => by_path(),
@@ -113,7 +114,8 @@ pub fn mode(status: &Statx) -> u32 {
     u32::from(status.stx_mode) & 0o7777
 }
 
-/// The mount ID, or 0 on a host that reports none. gVisor does not even clear the field.
+/// Returns the mount ID, or 0 if the host reports none. The mask must be checked, because gVisor
+/// leaves garbage in the field.
 #[must_use]
 pub fn mount(status: &Statx) -> u64 {
     match StatxFlags::from_bits_retain(status.stx_mask).contains(StatxFlags::MNT_ID) {
@@ -150,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_id_counts_only_if_reported() {
+    fn mount_id_is_zero_unless_statx_reports_it() {
         let root = open("/", OFlags::PATH, Mode::empty()).unwrap();
         let mut status = status(&root.into()).unwrap();
         status.stx_mnt_id = 7;

@@ -95,8 +95,8 @@ impl Lock {
 #[derive(Debug)]
 pub struct FileLocks {
     file: File,
-    /// A writable descriptor, which holds the record locks once one is exclusive. It is opened
-    /// lazily, because it keeps the host from executing the file.
+    /// A writable descriptor, to which all record locks move when the first exclusive one is taken.
+    /// It is opened lazily, because the host cannot execute a file that is open for writing.
     writable: Option<File>,
     held: Vec<Lock>,
     is_reserved: bool,
@@ -107,7 +107,7 @@ impl FileLocks {
     ///
     /// # Errors
     ///
-    /// As [`Export::reopen`].
+    /// See [`Export::reopen`].
     pub fn new(export: &Export, file: &File) -> Result<Self> {
         let file = export
             .reopen(file, OFlags::RDONLY)
@@ -132,8 +132,8 @@ impl FileLocks {
         self.is_reserved
     }
 
-    /// Excludes all record locks except this guest's, until this value is dropped. If the file
-    /// cannot be written, others can take shared locks later.
+    /// Locks the whole file against record locks from outside this guest, until this value is
+    /// dropped. If the file is not writable, other processes can still take shared locks.
     ///
     /// # Errors
     ///
@@ -154,7 +154,7 @@ impl FileLocks {
         Ok(())
     }
 
-    /// A lock of another owner in the guest that prevents `wanted`.
+    /// Returns a lock of another owner in the guest that conflicts with `wanted`.
     #[must_use]
     pub fn guest_conflict(&self, wanted: &Lock) -> Option<Lock> {
         self.held.iter().copied().find(|held| {
@@ -165,11 +165,11 @@ impl FileLocks {
         })
     }
 
-    /// A record lock outside the guest that prevents `wanted`.
+    /// Returns a record lock outside the guest that conflicts with `wanted`.
     ///
     /// # Errors
     ///
-    /// Those of `F_GETLK`.
+    /// Returns the errors of `F_GETLK`.
     pub fn host_conflict(&self, wanted: &Lock) -> Result<Option<Lock>> {
         wanted.check()?;
         let mut found = record(wanted.kind, wanted.start..=wanted.end);
@@ -233,7 +233,7 @@ impl FileLocks {
     ///
     /// # Errors
     ///
-    /// Those of `fcntl` and `flock`.
+    /// Returns the errors of `fcntl` and `flock`.
     pub fn release(&mut self, is_released: impl Fn(&Lock) -> bool) -> Result<()> {
         let released: Vec<_> = self.held.iter().copied().filter(is_released).collect();
         released.iter().try_for_each(|lock| self.unlock(lock))

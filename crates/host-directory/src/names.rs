@@ -38,7 +38,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `open` with `O_EXCL`, which follows no link.
+    /// Returns the errors of `open` with `O_EXCL`, which follows no link.
     pub fn create(
         &self,
         directory: &File,
@@ -62,7 +62,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `mkdir`.
+    /// Returns the errors of `mkdir`.
     pub fn mkdir(
         &self,
         directory: &File,
@@ -81,7 +81,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `symlink`.
+    /// Returns the errors of `symlink`.
     pub fn symlink(
         &self,
         directory: &File,
@@ -109,7 +109,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `mknod`. Devices need mapped owners.
+    /// Returns the errors of `mknod`. Devices need mapped owners.
     pub fn mknod(
         &self,
         directory: &File,
@@ -127,7 +127,7 @@ impl Export {
                 })
             }
             kind if is_device(kind) && self.mapping.is_some() => {
-                // A default ACL replaces the umask, and the host applies it.
+                // Check for a default ACL, which the host applies instead of the umask.
                 let has_acl = self.xattr(directory, DEFAULT_ACL).is_ok();
                 let on_host = if has_acl { mode & 0o777 } else { 0o600 };
                 let umask = creator.umask;
@@ -158,7 +158,7 @@ impl Export {
         make: &dyn Fn(Mode) -> Result<File>,
     ) -> Result<File> {
         let parent = self.attributes(directory)?;
-        // A default ACL replaces the umask, and the host applies it.
+        // Check for a default ACL, which the host applies instead of the umask.
         let has_acl = self.xattr(directory, DEFAULT_ACL).is_ok();
         let mode = mode & 0o7777 & !if has_acl { 0 } else { creator.umask };
         let file = self.as_root(&[directory], || make(Mode::from_raw_mode(mode & !SET_ID)))?;
@@ -185,12 +185,13 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `link`.
+    /// Returns the errors of `link`.
     pub fn link(&self, file: &File, directory: &File, name: &[u8]) -> Result<()> {
         self.check_writable(file)?;
         self.check_entry(directory, name, false)?;
         let name = host::checked(name)?;
-        // This follows the link in /proc, but not `file` if that is a symbolic link.
+        // Follow the symbolic link in /proc. If `file` is itself a symbolic link, it is not
+        // followed.
         let link = || {
             linkat(
                 CWD,
@@ -212,7 +213,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `unlinkat`.
+    /// Returns the errors of `unlinkat`.
     pub fn unlink(&self, directory: &File, name: &[u8], flags: AtFlags) -> Result<()> {
         self.check_entry(directory, name, false)?;
         let status = host::status(&self.look_up(directory, name)?)?;
@@ -225,8 +226,8 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `renameat2`. `RENAME_WHITEOUT` needs mapped owners, and takes two steps on the
-    /// host.
+    /// Returns the errors of `renameat2`. `RENAME_WHITEOUT` needs mapped owners, and takes two
+    /// steps on the host.
     pub fn rename(
         &self,
         old: (&File, &[u8]),
@@ -248,7 +249,8 @@ impl Export {
             host::status(&source)?,
             target.as_ref().map(host::status).transpose()?,
         );
-        // Moving a directory writes its `..`.
+        // Include the renamed files, because moving a directory needs permission to update its `..`
+        // entry.
         let files: Vec<_> = [old.0, new.0, &source].into_iter().chain(&target).collect();
         self.as_root(&files, || {
             renameat_with(old.0, old.1, new.0, new.1, on_host)

@@ -13,10 +13,11 @@ use crate::xattr::host_names;
 
 const OWNER: &[u8] = b"user.virtio-9p.owner";
 const MODE: &[u8] = b"user.virtio-9p.mode";
-/// The prefix of a directory's attribute that lists the entries of one owner. `UID:GID` follows it.
+/// The name prefix of a directory xattr that lists the entries belonging to one owner. The prefix
+/// is followed by `UID:GID`.
 const ENTRIES_OF: &[u8] = b"user.virtio-9p.entries.";
-/// The maximum number of entries in such a list. It leaves room for the directory's other
-/// attributes in ext4's single attribute block.
+/// The maximum number of entries in one owner's list. The limit leaves room for the directory's
+/// other xattrs in ext4's single xattr block.
 const ENTRIES_MAX: usize = 800;
 const CACHED_MAX: usize = 1 << 16;
 const UNSTORED_MAX: usize = 1 << 20;
@@ -64,8 +65,8 @@ impl Export {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the file belongs to the mapped host user. Another user's attribute must not make
-    /// that user's files look like root's.
+    /// Returns whether the file belongs to the mapped host user. Overrides on other users' files
+    /// are ignored, so that those users cannot make their files appear to belong to root.
     pub(crate) fn is_mapped(&self, status: &Statx) -> bool {
         self.mapping
             .is_some_and(|(host, _)| host.0 == status.stx_uid)
@@ -102,7 +103,7 @@ impl Export {
         if self.user != 0 && self.user != status.stx_uid {
             return Overrides::default();
         }
-        // Unlike reading a value, listing needs no permission.
+        // List the xattr names first, because listing needs no read permission on the file.
         let names = host_names(file).unwrap_or_default();
         let read = |name| {
             self.host_xattr(file, names.iter().find(|own| *own == name)?)
@@ -180,7 +181,7 @@ impl Export {
         }
         self.memory().unstored.remove(&key(status));
         if self.entry_owner(directory, status).is_some() {
-            // An entry that is left behind only takes space.
+            // Ignore errors, because a leftover entry only wastes space.
             let _ = self.set_entry_owner(directory, status, None);
         }
     }
@@ -226,8 +227,8 @@ impl Export {
     }
 
     fn set_entry_owner(&self, directory: &File, status: &Statx, new: Option<Owner>) -> Result<()> {
-        // Lock out other servers. A lock that is held for long belongs to another program, and must
-        // not stall the guest.
+        // Lock the directory against other servers, but give up after a few attempts. A long-held
+        // lock belongs to an unrelated program, and must not stall the guest.
         let lock = self.reopen(directory, OFlags::RDONLY)?;
         for _ in 0..LOCK_ATTEMPTS {
             match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
@@ -255,7 +256,8 @@ impl Export {
     }
 }
 
-/// Whether an entry of `directory` has a stored mode, and so may stand for a device.
+/// Returns whether the entry `name` of `directory` has a stored mode, in which case it may be the
+/// placeholder of a device.
 pub(crate) fn has_mode(directory: &File, name: &[u8]) -> bool {
     let path = [host::path(directory).as_bytes(), name].join(&b'/');
     lgetxattr(path, MODE, &mut [0_u8; 0]).is_ok()

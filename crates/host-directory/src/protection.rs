@@ -29,9 +29,10 @@ struct Entry {
 }
 
 impl Export {
-    /// Makes the host's directory `path` read-only for the guest, even if it does not exist yet.
-    /// The guest can neither remove nor replace the directories and links that lead to it. While
-    /// one of this user's directories among them cannot be searched, it can change nothing else.
+    /// Makes the host directory `path` read-only for the guest, even if it does not exist yet. The
+    /// guest can neither remove nor replace the directories and links that lead to it. If one of
+    /// those directories belongs to this user and lacks search permission, the guest cannot change
+    /// any other file until the permission is restored.
     ///
     /// Hard links and bind mounts that the host makes of files *inside* it are not protected.
     ///
@@ -44,7 +45,7 @@ impl Export {
         }
         let (path, root) = (std::path::absolute(path)?, host::location(self.root())?);
         let (entries, own) = (resolve(&path), inode(&self.root().metadata()?));
-        // Most exports cannot reach the path, and their changes need no checks.
+        // Record the path only if the export can reach it, so that most exports need no checks.
         if entries.iter().any(|entry| entry.directory == Some(own))
             || is_inside(&root, &entries)
             || may_have_mounts(&root)
@@ -56,7 +57,8 @@ impl Export {
 
     /// Fails with `EROFS` unless the guest may change `file`, or give it another name.
     pub(crate) fn check_writable(&self, file: &File) -> Result<()> {
-        // The guest may undo its `chmod`.
+        // Allow changes to the unsearchable directory itself, so that the guest can undo its
+        // `chmod`.
         self.check(file, &|entries| {
             self.unsearchable(entries)
                 .is_some_and(|parent| !file.metadata().is_ok_and(|own| inode(&own) == parent))
@@ -69,7 +71,8 @@ impl Export {
     fn unsearchable(&self, entries: &[Entry]) -> Option<Inode> {
         let denied = entries.iter().find(|entry| entry.is_denied)?;
         let parent = denied.path.parent()?.symlink_metadata();
-        // Another run may just have changed a mode further up.
+        // Skip the directory if its parent belongs to another user. If the parent cannot be
+        // examined, report it, because another run may just have changed an ancestor's mode.
         denied
             .directory
             .filter(|_| !parent.is_ok_and(|parent| parent.uid() != self.user))
@@ -93,7 +96,8 @@ impl Export {
             let mut siblings = entries[skipped..]
                 .iter()
                 .filter(|entry| entry.directory == Some(parent));
-            // The file system may ignore case, or have other spellings of a name.
+            // Compare case-insensitively and by inode, because the file system may accept several
+            // spellings of one name.
             siblings.any(|entry| {
                 let own = entry.path.file_name().unwrap_or_default();
                 own.as_encoded_bytes().eq_ignore_ascii_case(name)
@@ -111,7 +115,8 @@ impl Export {
         for path in &self.protected {
             let entries = resolve(path);
             let is_protected = match host::location(file) {
-                // A host program cannot reach this file by path either.
+                // Treat a file with an overlong path as unprotected, because host programs cannot
+                // open it by path either.
                 Err(Errno::NAMETOOLONG) => false,
                 location => is_inside(&location?, &entries),
             };

@@ -23,7 +23,7 @@ const IOV_MAX: usize = 1024;
 ///
 /// # Errors
 ///
-/// Those of `pwrite`.
+/// Returns the errors of `pwrite`.
 ///
 /// # Panics
 ///
@@ -45,7 +45,8 @@ pub fn write_ranges(
     })
 }
 
-/// The kernel does the stores, so that a truncated file or a full disk gives `EFAULT`, not SIGBUS.
+/// Writes the ranges through a shared mapping. The kernel performs the stores, so that a truncated
+/// file or a full disk causes `EFAULT` instead of SIGBUS.
 fn write_mapped(file: &File, offset: u64, data: &[u8], ranges: &[Range<usize>]) -> io::Result<()> {
     if file.metadata()?.len() < offset.saturating_add(data.len() as u64) {
         return Err(ErrorKind::UnexpectedEof.into());

@@ -5,8 +5,9 @@ use std::path::{Component, Path, PathBuf};
 
 /// The paths of an export that a guest can reach. The rule with the longest path applies.
 ///
-/// Paths start at the export's root, and symbolic links in them are not resolved. A directory that
-/// a rule names, or that leads to one, always exists, so that the guest can mount on it.
+/// Paths are relative to the export's root, and symbolic links in them are not resolved. A
+/// directory named by a rule stays visible, as do its ancestors, so that the guest can use it as a
+/// mount point.
 ///
 /// ```
 /// let view = host_directory::View::none().show("/usr").show("/etc").hide("/etc/ssh");
@@ -47,7 +48,8 @@ impl View {
     }
 
     pub(crate) fn contains(&self, path: &Path, is_directory: impl FnOnce() -> bool) -> bool {
-        // The ancestors of a path sort before it, the nearest last.
+        // Search backwards for the most specific rule, because a path's nearest ancestor sorts last
+        // among its ancestors.
         let nearest = self
             .rules
             .iter()

@@ -1,7 +1,7 @@
-//! Gives a file's owner the missing permissions for the duration of one system call.
+//! Temporarily adds missing owner permissions to a file ("widens" its mode) for one system call.
 //!
-//! Linux cannot compare and set a mode, so this can undo another process's `chmod`. inotify shows
-//! whether there was one.
+//! Linux has no compare-and-set for file modes, so restoring the mode can undo another process's
+//! concurrent `chmod`. This module uses inotify to detect that case.
 
 use std::fs::File;
 use std::mem::MaybeUninit;
@@ -28,8 +28,8 @@ pub(crate) struct Widening {
 /// Counts the changes of one file's attributes.
 struct Watch {
     inotify: OwnedFd,
-    /// A watch on the parent directory. Its events separate the file's, which inotify would
-    /// otherwise merge.
+    /// A watch on the parent directory. Its events are interleaved with the file's events, which
+    /// keeps inotify from merging consecutive ones.
     parent: Option<i32>,
     file: Option<i32>,
 }
@@ -41,7 +41,8 @@ impl Watch {
 
     fn finish(&self) -> usize {
         for descriptor in [self.file, self.parent].into_iter().flatten() {
-            // The watch of a deleted file is gone already.
+            // Ignore errors, because the kernel has already removed the watch if the file was
+            // deleted.
             let _ = inotify::remove_watch(&self.inotify, descriptor);
         }
         let (mut buffer, mut count) = ([MaybeUninit::uninit(); 1024], 0);
@@ -55,7 +56,8 @@ impl Watch {
 }
 
 impl Widening {
-    /// Runs `call` with widened modes. Set `sets_attributes` if its success causes `IN_ATTRIB`.
+    /// Runs `call` while the files have additional owner permissions. Set `sets_attributes` if a
+    /// successful `call` causes an `IN_ATTRIB` event.
     pub(crate) fn run<T>(
         &self,
         files: &[&File],
@@ -84,7 +86,7 @@ impl Widening {
             widened_mode(old) != host::mode(old) && host::set_mode(file, widened_mode(old)).is_ok()
         });
         let mut own_changes = 2;
-        // A watch needs read permission.
+        // Add the watch now if that failed before, because inotify needs read permission.
         if let Some(watch) = watch.as_mut().filter(|watch| watch.file.is_none()) {
             (watch.file, own_changes) = (watch.add(host::path(file)), 1);
         }
@@ -122,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chmod_during_a_widened_call_is_kept_or_reported() {
+    fn concurrent_chmod_is_preserved_or_reported_while_permissions_are_raised() {
         let (named, widening) = (tempfile::NamedTempFile::new().unwrap(), Widening::default());
         let file = named.as_file();
         let mode = || host::status(file).map(|status| host::mode(&status));

@@ -22,10 +22,11 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `getxattr`. `trusted` and `security` attributes need mapped owners.
+    /// Returns the errors of `getxattr`. `trusted` and `security` attributes need mapped owners.
     pub fn xattr(&self, file: &File, name: &[u8]) -> Result<Vec<u8>> {
         let stored = self.host_name(name)?;
-        // Linux reads ACLs and capabilities during other calls, which fail with any other error.
+        // Report a missing attribute as `ENODATA`. Linux reads ACLs and capabilities as part of
+        // other system calls, and any other error would make those calls fail.
         if !name.starts_with(b"user.") && !host_names(file).is_ok_and(|all| all.contains(&stored)) {
             return Err(Errno::NODATA);
         }
@@ -36,7 +37,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `listxattr`.
+    /// Returns the errors of `listxattr`.
     pub fn xattr_names(&self, file: &File) -> Result<Vec<u8>> {
         let mut list = Vec::new();
         for stored in host_names(file)? {
@@ -52,7 +53,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `setxattr`.
+    /// Returns the errors of `setxattr`.
     pub fn set_xattr(
         &self,
         file: &File,
@@ -74,7 +75,7 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// Those of `removexattr`.
+    /// Returns the errors of `removexattr`.
     pub fn remove_xattr(&self, file: &File, name: &[u8]) -> Result<()> {
         self.remove_host_xattr(file, &self.host_name(name)?)
     }

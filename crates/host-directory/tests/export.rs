@@ -145,7 +145,7 @@ fn roots_changes_persist(top: &Path) -> Result<()> {
 }
 
 #[test]
-fn guest_has_roots_rights_with_and_without_privileges() {
+fn guest_has_root_access_whether_or_not_server_is_privileged() {
     for drops_root in [false, geteuid().is_root()] {
         let top = tempfile::tempdir().unwrap();
         test_support::require!(
@@ -164,9 +164,10 @@ fn guest_has_roots_rights_with_and_without_privileges() {
     }
 }
 
-/// Four owners in two guests, against four open file descriptions of another file.
+/// Compares the locks of four owners in two guests with the locks that Linux grants to four open
+/// file descriptions of a reference file.
 #[test]
-fn locks_are_granted_as_by_linux() {
+fn lock_conflicts_match_linux() {
     use rustix::fs::FlockOperation::{NonBlockingLockExclusive, NonBlockingLockShared, Unlock};
     let top = tempfile::tempdir().unwrap();
     let export = Export::open(top.path(), false).unwrap();
@@ -302,7 +303,7 @@ fn missing_protected_directory_cannot_be_created() {
     fs::write(top.path().join("free"), "").unwrap();
     let export = protecting(top.path(), &top.path().join("parent/cache"));
     let mkdir = |above: &File, name| export.mkdir(above, name, 0o700, Creator::new(None, 0, 0));
-    // The second round follows the host's removal of both.
+    // Repeat the checks after the host has removed both directories.
     for _ in 0..2 {
         assert_cannot_add(&export, export.root(), b"parent");
         let parent = mkdir(export.root(), b"parent").unwrap();

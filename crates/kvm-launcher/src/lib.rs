@@ -127,7 +127,7 @@ fn try_exec(
             .arg(&path)
             .arg(program)
             .args(arguments)
-            // The leak check attaches with ptrace, which the server already has.
+            // Disable the leak checker: it needs ptrace, and the server already traces the process.
             .env(ASAN_OPTIONS, asan_options("detect_leaks=0:"))
             .exec();
         if transport == Transport::Server {
@@ -152,8 +152,9 @@ fn try_exec(
     Err((126, format!("cannot run {name}: {error}")))
 }
 
-/// Defaults for a VMM with `AddressSanitizer`, whose runtime otherwise insists on being the first
-/// library. The user's options follow, and so take precedence.
+/// Returns the `AddressSanitizer` options for the VMM. By default, the sanitizer's runtime refuses
+/// to start unless it is the first library loaded. The user's options come last, and so take
+/// precedence.
 fn asan_options(more: &str) -> OsString {
     let mut options = OsString::from(format!("verify_asan_link_order=0:{more}"));
     options.extend(env::var_os(ASAN_OPTIONS));

@@ -82,7 +82,8 @@ fn create_private_dir(dir: &Path) -> io::Result<()> {
         ));
     }
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    // Anyone who can write here can inject code into the VMM.
+    // Check the directory's ownership and mode, because anyone who can write to it can inject code
+    // into the VMM.
     let metadata = fs::symlink_metadata(dir)?;
     if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() || metadata.mode() & 0o022 != 0 {
         return Err(io::Error::other("other users can write there"));

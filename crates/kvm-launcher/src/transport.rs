@@ -30,11 +30,13 @@ pub(crate) fn choose(path: &Path, arguments: &[OsString]) -> Transport {
     }
 }
 
-/// Checks that this process may run the emulator itself. The library must ask, because the launcher
-/// does not see what a script starts, and is not involved if the user sets `LD_PRELOAD`.
+/// Checks that this process may run the emulator in-process. The library must repeat the launcher's
+/// check, because the launcher does not see programs that a script starts, and is bypassed if the
+/// user sets `LD_PRELOAD`.
 ///
-/// Returns a warning if this program's options ask for a sandbox. `is_filtered` tells whether it
-/// has installed a seccomp filter, which is the only sign of one in QEMU's `-readconfig`.
+/// Returns a warning if this program's options request a sandbox. `is_filtered` tells whether the
+/// program has installed a seccomp filter, which is the only way to detect a sandbox enabled
+/// through QEMU's `-readconfig`.
 ///
 /// # Errors
 ///
@@ -47,7 +49,8 @@ pub fn check_in_process(is_filtered: bool) -> Result<Option<String>, String> {
         Some("preload") => Ok(None),
         Some("") => {
             let words: Vec<_> = env::args_os().collect();
-            // QEMU may have any name here, such as that of a link.
+            // Check the arguments as QEMU's too, because QEMU may have been started under another
+            // name.
             let name = words.first().map_or_else(|| Path::new(""), Path::new);
             let has_config = words
                 .iter()
@@ -77,7 +80,8 @@ pub fn remember_transport() {
     INITIAL.get_or_init(|| env::var_os(VARIABLE));
 }
 
-/// Whether the program runs better under the server, also behind a command such as `nice`.
+/// Returns whether the program works better with the server transport. This looks through wrapper
+/// commands such as `nice`.
 fn prefers_server(path: &Path, arguments: &[OsString]) -> bool {
     // Commands that run another program. Debuggers and `sudo` are omitted, because they do not work
     // under the server.
@@ -93,7 +97,8 @@ fn prefers_server(path: &Path, arguments: &[OsString]) -> bool {
     if arguments.contains(&format!("{VARIABLE}=preload").into()) {
         return false;
     }
-    // The wrapper's own options and their values do not name programs.
+    // Find the wrapped program: the first argument that names a program, which skips the wrapper's
+    // options.
     let program = |word| crate::find_program(word).filter(|path| path.is_file());
     let mut words = arguments.iter().map(OsString::as_os_str).enumerate();
     let wrapped = words.find_map(|(at, word)| Some((program(word)?, at)));

@@ -65,7 +65,7 @@ pub fn entry_64(random: &mut Random) -> u64 {
         entry |= u64::from(random.chance(of_100)) << bit;
     }
     if entry & 1 << 7 != 0 && random.chance(70) {
-        // Most large pages are aligned, so that valid ones remain.
+        // Align most large pages, so that enough of these entries are valid.
         entry &= !0x3fff_e000;
     }
     entry |= (random.next() & random.next() & random.next()) & 0x0000_0000_0000_0e18;
@@ -94,8 +94,8 @@ pub fn pdpte(random: &mut Random) -> u64 {
     entry
 }
 
-/// Writes page-directory-pointer entries at `at`, limited to the bits in `allowed`, as other random
-/// entries are mostly invalid.
+/// Writes four random PDPTEs at `at`, masked with `allowed`. Generic random entries would rarely be
+/// valid PDPTEs.
 pub fn plant_pdptes(random: &mut Random, image: &mut Image, at: u64, allowed: u64) {
     let (base, bytes) = image.0.iter_mut().rfind(|(base, _)| *base <= at).unwrap();
     let offset = (at - *base) as usize;
@@ -110,7 +110,7 @@ pub fn entries_32(random: &mut Random) -> u64 {
     low | entry_64(random) << 32
 }
 
-/// The image of a memory full of one kind of entries.
+/// Returns a memory image that is filled with the entries that `entry` generates.
 pub fn image(random: &mut Random, entry: impl Fn(&mut Random) -> u64) -> Image {
     Image(
         REGIONS

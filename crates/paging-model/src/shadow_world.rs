@@ -22,7 +22,7 @@ use rustc_hash::{FxBuildHasher, FxHashMap};
 pub const FRAMES: u32 = 1024;
 /// Number of frames at the start that contain tables.
 const TABLE_FRAMES: u64 = 12;
-/// Number of frames with actual memory: the content of the others does not matter.
+/// The number of frames that are backed by memory. The contents of the other frames are never used.
 const KEPT_FRAMES: u64 = 24;
 
 /// A source of the numbers that select the model's actions. `None` ends the run.
@@ -134,8 +134,7 @@ impl Tlb {
         }
     }
 
-    /// Walks the tables reported to the sink by the processor's rules, which know nothing of
-    /// shadows.
+    /// Walks the shadow tables that were reported to the sink, as the hardware would.
     fn walk(&self, gva: u64) -> Option<Lookup> {
         let read = Access::new(AccessKind::Read, Privilege::Supervisor);
         let found = x86::probe(self, &self.context, Gva(gva), read, &mut ()).ok()?;
@@ -150,7 +149,8 @@ impl Tlb {
     }
 }
 
-/// Table n is in page n. The processor never has to write there.
+/// Lets the walker read the shadow tables. Table n occupies page n, and the walker never has to
+/// write to it.
 impl TableMemory for Tlb {
     type Error = Unbacked;
 
@@ -251,7 +251,8 @@ impl Mode {
         }
     }
 
-    /// The address at which the pages of the first directory entry are mapped again, by the third.
+    /// Returns the virtual address of the third page directory entry, which maps the same pages as
+    /// the first entry.
     fn alias(self) -> u64 {
         match self {
             Self::FourLevel | Self::Pae => 0x40_0000,
@@ -259,7 +260,8 @@ impl Mode {
         }
     }
 
-    /// The pages that are checked without being accessed.
+    /// Returns the virtual pages whose translations are checked even if the guest does not access
+    /// them.
     fn kept_pages(self) -> impl Iterator<Item = u64> {
         let page = |number: u64| number << 12;
         let again = (0..KEPT_FRAMES / 2).map(move |number| self.alias() + page(number));
@@ -286,7 +288,8 @@ pub struct World {
     pub context: Context,
     /// The engine under test.
     pub shadow: Shadow<Tlb>,
-    /// The results of all walks of each page since the guest last flushed it.
+    /// For each page, every translation that a walk has produced since the guest last flushed the
+    /// page.
     history: FxHashMap<u64, Vec<Translation>>,
     /// The events so far.
     pub events: EventCounts,
@@ -338,9 +341,9 @@ impl World {
         world
     }
 
-    /// Sets up processes that share the tables below their roots. Page n of the first 24 maps frame
-    /// n; at 2 MiB, or in 32-bit paging at 4 MiB, is a large page; above it the first pages are
-    /// mapped again.
+    /// Builds the initial page tables, in which all processes share the tables below their roots.
+    /// The first 24 pages are identity-mapped. A large page follows at 2 MiB (4 MiB in 32-bit
+    /// paging), and then an alias of the first pages.
     fn lay_out(&mut self) {
         let roots = (0..6).map(|process| Gpa(self.mode.cr3(process)));
         match self.mode {
@@ -350,7 +353,7 @@ impl World {
             }
             Mode::Pae => roots.for_each(|root| self.memory.store(root, 0x4001)),
             Mode::Legacy => {
-                // The second entry is at 4 MiB.
+                // In 32-bit paging, the second directory entry maps the large page at 4 MiB.
                 roots.for_each(|root| {
                     self.memory.store(root, 0x87_0000_5007);
                     self.memory.store(Gpa(root.0 + 8), 0x5007);
@@ -414,13 +417,13 @@ impl World {
         let kind = kinds[usize::try_from(next()? % 3).unwrap()];
         let privileges = [Privilege::User, Privilege::Supervisor];
         let privilege = privileges[usize::try_from(next()? % 2).unwrap()];
-        // The written values are also entries, since the page may be a table.
+        // Write a value that looks like a page table entry, because the page may be a page table.
         let value = self.entry(next)?;
         self.perform(gva, Access::new(kind, privilege), value);
         Some(())
     }
 
-    /// A write through the pages that map the frames of tables.
+    /// Writes to a page table through a virtual page that maps the table's frame.
     fn write_table(&mut self, next: &mut Numbers<'_>) -> Option<()> {
         let number = next()?;
         let frame = match number % 2 {
@@ -465,7 +468,8 @@ impl World {
                     let tag = self.shadow.sink().root;
                     let tlb = self.shadow.sink_mut();
                     tlb.cached.insert((tag, gva & !0xfff), seen);
-                    // The next write may be to the tables of this page.
+                    // Record the page's translation now, because the next write may change its page
+                    // tables.
                     self.remember_page(gva & !0xfff);
                 }
                 Resolution::Emulate { gpa, cause } => {
@@ -623,7 +627,8 @@ impl World {
         Some(())
     }
 
-    /// Restores entries destroyed by random writes, with announced writes.
+    /// Restores the page table entries that random writes have destroyed, and reports the writes to
+    /// the engine.
     fn repair(&mut self, next: &mut Numbers<'_>) -> Option<()> {
         if next()? % 2 == 0 {
             self.lay_out();
@@ -655,7 +660,8 @@ impl World {
                         ((gva << 16).cast_signed() >> 16).cast_unsigned()
                     }
                     Mode::Pae => (a as u64) << 30 | INDICES[b] << 21 | INDICES[c] << 12,
-                    // Both entries of each pair that is written to.
+                    // Choose either half of a 64-bit word, because each write covers two 32-bit
+                    // entries.
                     Mode::Legacy => {
                         let pair = |digit, half| 2 * INDICES[digit] + half as u64 % 2;
                         pair(a, c) << 22 | pair(b, d) << 12

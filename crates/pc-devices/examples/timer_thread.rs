@@ -16,7 +16,8 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 /// State shared by the vCPU threads and the timer thread.
 struct Shared {
     timer: Mutex<I8254>,
-    /// The guest has programmed the timer: its next change may come sooner.
+    /// An eventfd that is signalled when the guest programs the timer, because the next deadline
+    /// may then be earlier.
     programmed: OwnedFd,
     interrupt: OwnedFd,
     start: Instant,
@@ -83,7 +84,7 @@ fn main() -> io::Result<()> {
     let device = Arc::clone(&shared);
     thread::spawn(move || device.run_timer());
 
-    // As Linux does: channel 0 at 100 Hz.
+    // Program channel 0 for 100 Hz, as Linux does.
     for (port, value) in [(0x43, 0x34), (0x40, 0x9c), (0x40, 0x2e)] {
         shared.write_port(port, value)?;
     }

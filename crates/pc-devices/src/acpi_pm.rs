@@ -101,7 +101,7 @@ impl AcpiPm {
         self.s.tick = tick;
     }
 
-    /// Returns when [`sci`](Self::sci) changes to high next, in nanoseconds.
+    /// Returns the time in nanoseconds at which [`sci`](Self::sci) next goes high.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
         let s = &self.s;
@@ -245,7 +245,7 @@ fn ns_of(tick: u64) -> u64 {
     u64::try_from((u128::from(tick) * 88_000).div_ceil(315)).unwrap_or(u64::MAX)
 }
 
-// ACPI 6.5, tables 4.11 to 4.13.
+// Bits of the PM1 registers (ACPI 6.5, tables 4.11 to 4.13).
 const TMR: u16 = 1 << 0;
 const GBL: u16 = 1 << 5;
 const PWRBTN: u16 = 1 << 8;
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_ports_are_ignored() {
+    fn accesses_to_other_ports_are_ignored() {
         let mut pm = AcpiPm::new(0x600, TimerWidth::Bits24);
         let mut data = [0; 3];
         pm.read(0x5ff, &mut data[..1]);

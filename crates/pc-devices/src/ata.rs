@@ -235,7 +235,7 @@ impl<D: Sectors> Ata<D> {
         self.registers.control &= !CONTROL_HOB;
     }
 
-    /// If the guest selects a missing disk, this one responds for it with an empty status.
+    /// Returns the status register, or 0 if the guest has selected the other, absent disk.
     fn status(&self) -> u8 {
         if self.is_selected() {
             self.registers.status

@@ -211,7 +211,8 @@ mod tests {
         device.restore(state);
         device.read(DATA, &mut byte);
         assert_eq!(byte, *b"E");
-        // Half a selector has no effect, and the write channel selects the same item.
+        // A one-byte write to the selector has no effect, and the write-channel bit is ignored when
+        // an item is selected.
         device.write(SELECTOR, &[0]);
         device.read(DATA, &mut byte);
         assert_eq!(byte, *b"M");

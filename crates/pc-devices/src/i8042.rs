@@ -25,7 +25,8 @@ pub struct I8042State {
     pub last_was_command: bool,
     /// Whether 0xf0 was received from the keyboard: the next byte is translated to a release.
     pub release_prefix: bool,
-    /// The next byte is received from a device at this time at the earliest, in nanoseconds.
+    /// The earliest time in nanoseconds at which the controller receives the next byte from a
+    /// device.
     pub wire_free_at: u64,
     /// The current time in nanoseconds.
     pub now: u64,
@@ -39,8 +40,8 @@ pub struct I8042State {
 
 /// Keyboard controller at ports 0x60 and 0x64; IRQ 1 for the keyboard, IRQ 12 for the mouse.
 ///
-/// A byte from a device reaches the output buffer some time after the previous one was read, so
-/// that each causes an edge on its interrupt line.
+/// After the guest reads a byte, the next byte reaches the output buffer only after a delay, so
+/// that each byte causes a new edge on the interrupt line.
 #[derive(Clone, Debug)]
 pub struct I8042 {
     s: Registers,
@@ -229,7 +230,8 @@ impl I8042 {
     }
 
     fn read_data(&mut self) -> u8 {
-        // On real controllers an empty buffer returns the last byte; zero works too.
+        // Return zero if the buffer is empty. Real controllers repeat the last byte, but zero works
+        // too.
         let byte = self.s.output.take().unwrap_or(0);
         self.s.wire_free_at = self
             .s
@@ -291,7 +293,7 @@ impl I8042 {
             .max(self.s.now.saturating_add(Self::WIRE_NS));
     }
 
-    /// Writes a byte of the controller itself to the output buffer, replacing its content.
+    /// Places a byte in the output buffer, replacing any unread byte.
     fn set_output_buffer(&mut self, byte: u8, aux: bool) {
         self.s.output = Some(byte);
         self.s.output_is_aux = aux;
@@ -312,7 +314,7 @@ impl I8042 {
             let byte = self.keyboard.s.queue.remove(0);
             match self.translate(byte) {
                 Some(byte) => self.set_output_buffer(byte, false),
-                // A prefix alone has no meaning for the guest: continue with the next byte.
+                // Translation has consumed a prefix byte, so fetch the next byte.
                 None => self.take_from_device(),
             }
         } else if self.mouse_waits() {
@@ -373,16 +375,16 @@ impl TryFrom<I8042State> for I8042 {
     }
 }
 
-// Command byte.
+// Bits of the command byte.
 const KEYBOARD_INTERRUPT: u8 = 1 << 0;
 const MOUSE_INTERRUPT: u8 = 1 << 1;
 const SYSTEM_FLAG: u8 = 1 << 2;
 const KEYBOARD_DISABLED: u8 = 1 << 4;
 const MOUSE_DISABLED: u8 = 1 << 5;
 const TRANSLATE: u8 = 1 << 6;
-// Status register.
+// Bits of the status register.
 const STATUS_UNLOCKED: u8 = 1 << 4;
-// Output port.
+// Bits of the output port.
 const OUTPUT_PORT_RUN: u8 = 1 << 0;
 const OUTPUT_PORT_A20: u8 = 1 << 1;
 /// Input port: keyboard not inhibited.
@@ -468,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mouse_answers_and_reports() {
+    fn mouse_answers_commands_and_reports_movement() {
         let mut kbc = I8042::new();
         kbc.write(0x64, &[0x60]);
         kbc.write(0x60, &[0x47]);

@@ -125,7 +125,7 @@ impl Mc146818 {
         self.interrupts += u64::from(!was_up && self.irq());
     }
 
-    /// Returns when [`irq`](Self::irq) changes to high next, in nanoseconds.
+    /// Returns the time in nanoseconds at which [`irq`](Self::irq) next goes high.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
         if self.irq() || !self.divider_runs() {
@@ -161,7 +161,8 @@ impl Mc146818 {
         each_byte_write(port, data, |port, value| match port {
             0x70 => {
                 self.accesses.count_write(0);
-                // On a PC, bit 7 masks NMI; there is no source of NMI here that it could affect.
+                // Ignore bit 7, which masks NMIs on a PC, because this machine has no NMI source
+                // for it to mask.
                 self.s.index = value & 0x7f;
             }
             0x71 => {

@@ -232,7 +232,8 @@ impl Mouse {
         self.answer(&status);
     }
 
-    /// Sends a movement packet: what exceeds nine bits is kept for the next one.
+    /// Sends a movement packet. Any movement that does not fit into nine bits is kept for the next
+    /// packet.
     fn report(&mut self) {
         let dx = self.s.dx.clamp(-256, 255);
         let dy = self.s.dy.clamp(-256, 255);

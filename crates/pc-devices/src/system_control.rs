@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn port_92_resets_on_the_rising_bit() {
+    fn port_92_requests_reset_on_rising_edge_of_bit_0() {
         let mut port = SystemControlA::default();
         port.write(0x92, &[2]);
         assert!(port.a20() && !port.take_reset());
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reset_register_resets_on_the_rising_bit() {
+    fn reset_control_requests_reset_on_rising_edge_of_bit_2() {
         let mut port = ResetControl::default();
         port.write(0xcf9, &[0x02]);
         assert!(!port.take_reset());

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn each_input_is_driven_by_a_port_of_its_own() {
+    fn each_interrupt_line_has_its_own_port() {
         let mut device = TestDevice::new();
         device.write(0x2000, &[1]);
         device.write(0x2017, &[0x80]);

@@ -36,7 +36,7 @@ fn pic_state_keeps_irr_and_isr() {
 }
 
 #[test]
-fn an_8254_keeps_its_phase() {
+fn pit_state_round_trip_keeps_counter_phase() {
     let mut pit = I8254::new();
     for (port, value) in [(0x43, 0x34), (0x40, 0x9c), (0x40, 0x2e)] {
         pit.write(port, &[value]);
@@ -51,7 +51,7 @@ fn an_8254_keeps_its_phase() {
 }
 
 #[test]
-fn an_mc146818_keeps_time_and_cmos() {
+fn rtc_state_round_trip_keeps_time_and_cmos() {
     let mut rtc = Mc146818::new(951_827_696);
     rtc.write(0x70, &[0x40]);
     rtc.write(0x71, &[0xa5]);
@@ -82,7 +82,7 @@ fn i8042_state_keeps_output_queue() {
 }
 
 #[test]
-fn acpi_power_management_keeps_the_pressed_button() {
+fn acpi_pm_state_round_trip_keeps_button_status() {
     let mut pm = AcpiPm::new(0x600, TimerWidth::Bits24);
     pm.write(0x602, &[0x00, 0x01]);
     pm.write(0x604, &[0x01, 0x00]);

@@ -159,7 +159,7 @@ mod tests {
 
     /// The manual's table 3-7, row by row: PE, VM, IOPL, CPL, PVI, VME and the result.
     #[test]
-    fn cli_has_the_eight_outcomes_of_the_manual() {
+    fn cli_outcomes_match_sdm_table() {
         const VIF: Outcome = Outcome::Differs(Difference::VirtualInterruptFlag);
         type Row = (
             Mode,
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn ring_0_executes_everything_that_exists() {
+    fn every_valid_instruction_executes_in_ring_0() {
         let real = Environment::all().filter(|e| e.cpl == 0 && e.mode != Mode::Virtual8086);
         for environment in real {
             for entry in TABLE {

@@ -35,7 +35,8 @@ pub fn scan(code: &[u8], address: u64, bits: u32) -> impl Iterator<Item = Findin
             let start = decoder.position();
             decoder.decode_out(&mut instruction);
             if instruction.is_invalid() {
-                // An invalid instruction has a length, but only its first byte is certain.
+                // Resume at the next byte, because the decoded length of an invalid instruction is
+                // meaningless.
                 let next = start + 1;
                 decoder.set_ip(instruction.ip().wrapping_add(1));
                 decoder.set_position(next).ok()?;

@@ -108,8 +108,8 @@ impl<'a> Raw<'a> {
         self.sequence() < u64::MAX && self.u64_at(0) == checksum(seed, block, self.0)
     }
 
-    /// Returns whether the entry has the key `key`. This is faster than a checksum, and most
-    /// entries have another key.
+    /// Returns whether the entry has the key `key`. Check this before the checksum, because it is
+    /// cheaper and rules out most entries.
     pub(crate) fn is_for(self, key: Key<'_>) -> bool {
         match key {
             Key::Name(name) => self.0[64] == BY_NAME && self.name_bytes() == Some(name.as_bytes()),

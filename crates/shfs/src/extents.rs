@@ -3,14 +3,15 @@
 use alloc::collections::BTreeMap;
 use core::ops::Range;
 
-/// Ranges of a volume in use, each by one file, which may have several entries.
+/// The allocated block ranges of a volume. Each range holds one file, to which several table
+/// entries may refer.
 #[derive(Clone, Debug)]
 pub(crate) struct Extents {
     within: Range<u64>,
     /// The length in blocks and the reference count of each extent, by its first block.
     used: BTreeMap<u64, (u64, u32)>,
-    /// The end of the last allocated file, where the next search starts, so that it does not have
-    /// to pass all files.
+    /// The end of the most recent allocation. The next search for free space starts here, to avoid
+    /// scanning all files.
     next: u64,
 }
 
@@ -56,7 +57,8 @@ impl Extents {
         }
     }
 
-    /// Allocates the first free range of `blocks` blocks after the last one, or before it.
+    /// Allocates `blocks` contiguous blocks. The search starts at the previous allocation, and
+    /// wraps around.
     pub(crate) fn take(&mut self, blocks: u64) -> Option<u64> {
         if blocks == 0 {
             return Some(self.within.start);
@@ -115,7 +117,7 @@ mod tests {
     }
 
     proptest! {
-        /// Compared with a list of all blocks and their files.
+        /// Compares the allocator with a model that records the file of each block.
         #[test]
         fn blocks_are_never_allocated_twice(lengths in prop::collection::vec((1u64..6, any::<bool>()), 1..60)) {
             let mut extents = Extents::new(3..40);

@@ -134,7 +134,7 @@ impl<D: Device> Store<D> {
     ///
     /// # Errors
     ///
-    /// An error of the device, and [`StoreError::Corrupt`].
+    /// Returns [`StoreError::Corrupt`], or an error from the device.
     pub fn find(&mut self, key: Key<'_>) -> Result<Option<File>, StoreError<D::Error>> {
         let bucket = self.block(self.volume.bucket(key))?;
         self.volume.find(key, &bucket).map_err(StoreError::Corrupt)
@@ -144,7 +144,7 @@ impl<D: Device> Store<D> {
     ///
     /// # Errors
     ///
-    /// An error of the device, and [`StoreError::Digest`].
+    /// Returns [`StoreError::Digest`], or an error from the device.
     pub fn read(&mut self, file: &File) -> Result<Vec<u8>, StoreError<D::Error>> {
         let length = |bytes: u64| usize::try_from(bytes).expect("the device has as many bytes");
         let mut bytes = alloc::vec![0; length(file.blocks() * BLOCK as u64)];
@@ -161,7 +161,7 @@ impl<D: Device> Store<D> {
     ///
     /// # Errors
     ///
-    /// An error of the device, and [`StoreError::Write`].
+    /// Returns [`StoreError::Write`], or an error from the device.
     pub fn put(&mut self, name: &str, contents: &[u8]) -> Result<File, StoreError<D::Error>> {
         self.add(Key::Name(name), contents)
     }
@@ -170,7 +170,7 @@ impl<D: Device> Store<D> {
     ///
     /// # Errors
     ///
-    /// An error of the device, and [`StoreError::Write`].
+    /// Returns [`StoreError::Write`], or an error from the device.
     pub fn link(&mut self, key: Key<'_>, file: &File) -> Result<(), StoreError<D::Error>> {
         let bucket = self.block(self.volume.bucket(key))?;
         let change = self.writer()?.link(key, file, &bucket)?;
@@ -181,7 +181,7 @@ impl<D: Device> Store<D> {
     ///
     /// # Errors
     ///
-    /// An error of the device, and [`StoreError::Write`].
+    /// Returns [`StoreError::Write`], or an error from the device.
     pub fn remove(&mut self, key: Key<'_>) -> Result<bool, StoreError<D::Error>> {
         let bucket = self.block(self.volume.bucket(key))?;
         let change = self.writer()?.remove(key, &bucket)?;
@@ -196,7 +196,7 @@ impl<D: Device> Store<D> {
     ///
     /// # Errors
     ///
-    /// An error of the device or of `each`, and [`StoreError::Corrupt`].
+    /// Returns [`StoreError::Corrupt`], or an error from the device or from `each`.
     pub fn list(
         &mut self,
         mut each: impl FnMut(Listed<'_>) -> Result<(), StoreError<D::Error>>,

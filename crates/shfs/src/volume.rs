@@ -48,7 +48,8 @@ pub enum VolumeError {
     },
 }
 
-/// A valid entry refers to blocks outside of the volume's files, which can only be deliberate.
+/// A table entry has a valid checksum but refers to blocks outside the volume's data area. This
+/// indicates deliberate tampering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Corrupt {
     /// The table block with the entry.

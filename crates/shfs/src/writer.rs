@@ -20,8 +20,8 @@ pub struct Writer {
     extents: Extents,
 }
 
-/// Blocks for a file without an entry yet. Pass it to [`Writer::publish`], or return it with
-/// [`Writer::release`].
+/// Blocks allocated for a file that has no table entry yet. Pass this value to [`Writer::publish`],
+/// or free it with [`Writer::release`].
 #[derive(Debug)]
 #[must_use = "its blocks stay taken until it is published or released"]
 pub struct Space {
@@ -73,7 +73,7 @@ pub enum WriteError {
     },
     /// An entry refers to blocks outside of the volume.
     Corrupt(Corrupt),
-    /// An entry has the maximum sequence number, which can only be deliberate.
+    /// An entry has the maximum sequence number, which indicates deliberate tampering.
     Sequence {
         /// The table block with the entry.
         bucket: u64,
@@ -147,7 +147,7 @@ impl Writer {
         }
     }
 
-    /// Returns blocks that were not published.
+    /// Frees blocks that were allocated but never published.
     #[expect(
         clippy::needless_pass_by_value,
         reason = "nobody has the space any more"
@@ -285,8 +285,8 @@ impl Writer {
         files.collect()
     }
 
-    /// Returns a slot without a current file, and the old file in it, if power was lost before it
-    /// was cleared.
+    /// Returns a reusable slot of the bucket. If a power failure left a superseded entry in the
+    /// slot, also returns that entry's file.
     fn free_slot(
         &self,
         number: u64,

@@ -60,14 +60,14 @@ fn file_can_be_found_by_its_digest() {
     assert_eq!(store.read(&found).unwrap(), b"contents");
 }
 
-/// An empty file has the first block for files as its start, but no blocks.
+/// An empty file records the first data block as its start, although it owns no blocks.
 #[test]
 fn removing_empty_file_frees_no_blocks() {
     let mut store = store(20);
     store.put("empty", b"").unwrap();
     let file = store.put("first", &[1; BLOCK]).unwrap();
     store.remove(Key::Name("empty")).unwrap();
-    // All other blocks, and one more.
+    // Try to store one more file than there are free blocks.
     let room = store.volume().files().count() - 1;
     let stored = (0..=room).filter(|number| store.put(&format!("{number}"), &[2; BLOCK]).is_ok());
     assert_eq!(stored.count(), room);

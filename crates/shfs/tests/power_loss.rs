@@ -71,10 +71,11 @@ fn each_loss(before: &[u8], events: &[Event], check: &mut dyn FnMut(&[u8])) {
     check(&durable);
 }
 
-/// Any subset of the writes has reached the medium, the last of them possibly only in part.
+/// Calls `check` with states in which only a subset of the unflushed writes has reached the medium,
+/// the last of them possibly torn.
 fn each_subset(durable: &[u8], held: &[(usize, &[u8])], check: &mut dyn FnMut(&[u8])) {
-    // The table is written in single sectors. Of the eight sectors with content, only a few are
-    // missing, or all but a few.
+    // To limit the number of cases, test only subsets that contain very few or almost all of the
+    // sector writes.
     let all = (1_u32 << held.len()) - 1;
     let some =
         (0..=all).filter(|chosen| chosen.count_ones() < 3 || (all & !chosen).count_ones() < 2);
@@ -144,7 +145,8 @@ fn second_power_loss_leaves_old_or_new_contents() {
     let mut old = Files::new();
     for action in RUN {
         let done = perform(&medium, action);
-        // Only the distinct states; most lost data did not belong to a file.
+        // Deduplicate the crash states by their table block, because most lost writes affect only
+        // unreferenced data.
         let mut left_over = BTreeMap::new();
         each_loss(&medium, &done.events, &mut |left| {
             left_over.insert(left[BLOCK..2 * BLOCK].to_vec(), left.to_vec());
@@ -163,7 +165,8 @@ fn second_power_loss_leaves_old_or_new_contents() {
                 if again.events.is_empty() {
                     continue; // There was nothing to remove.
                 }
-                // The writes to the table, without those of content, which the other test covers.
+                // Lose only writes to the table. The single power loss test covers writes of file
+                // contents.
                 let table =
                     |event: &Event| !matches!(event, Event::Write(at, _) if *at >= 2 * BLOCK);
                 let first = again
@@ -197,7 +200,7 @@ fn second_power_loss_leaves_old_or_new_contents() {
     assert_eq!(files(&medium), old);
 }
 
-/// A truncated device has another length.
+/// Opening a volume must fail if the device is shorter than the header says.
 #[test]
 fn truncated_volume_is_rejected() {
     let medium = empty_volume();

@@ -91,7 +91,7 @@ fn names_cannot_escape_directory() {
     }
 }
 
-/// The image is in the directory that the volume is created from, and is created again.
+/// Builds a volume twice from the directory that contains its own image file.
 #[test]
 fn volume_excludes_its_own_file() {
     let folder = tempfile::tempdir().unwrap();
@@ -151,7 +151,8 @@ fn full_volume_is_an_error() {
     }
 }
 
-/// A server would continue with cached entries, and read data that no longer exists.
+/// A volume that is in use must not be modified, because its server would keep using cached entries
+/// that refer to overwritten data.
 #[test]
 fn a_volume_in_use_is_not_changed() {
     let folder = tempfile::tempdir().unwrap();

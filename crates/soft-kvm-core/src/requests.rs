@@ -9,7 +9,7 @@ pub(crate) mod vm;
 /// Logs a failed ioctl on a `kind` of descriptor, such as "VM".
 #[cold]
 pub fn log_rejection(kind: &str, request: u32, errno: i32) {
-    // These are ordinary results of `KVM_RUN`.
+    // Do not log errors that are ordinary results of `KVM_RUN`.
     if matches!(errno, libc::EINTR | libc::EAGAIN) {
         return;
     }

@@ -120,7 +120,7 @@ impl Broker {
         program: Thread,
         finish: PipeWriter,
     ) -> Result<Self> {
-        // The stubs of a killed VM are reaped here.
+        // Become a subreaper, so that the broker reaps the stub processes of a killed VM.
         set_child_subreaper(Some(getpid()))?;
         let first = Tracee {
             process: program,
@@ -148,7 +148,8 @@ impl Broker {
     pub(crate) fn serve(mut self) -> Result<()> {
         while self.tracer.is_active() {
             while let Some((thread, event)) = self.tracer.next_event() {
-                // Errors of ptrace mean that the thread was killed, and its exit follows.
+                // Ignore ptrace errors. They mean that the thread was killed, and its exit event
+                // will follow.
                 let _ = self.handle(thread, event);
             }
             self.poll()?;

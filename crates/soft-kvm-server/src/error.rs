@@ -9,9 +9,10 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 pub(crate) enum Error {
     /// The call returns this errno.
     Errno(c_int),
-    /// KVM would serve the call, but the server cannot. The user gets the text, the VMM `EINVAL`.
+    /// The call is valid for KVM, but the server does not support it. The message is printed, and
+    /// the call returns `EINVAL`.
     Refused(String),
-    /// The VM cannot continue. The user gets the text, and the VMM is killed.
+    /// The VM cannot continue. The message is printed, and the VMM is killed.
     Fatal(String),
 }
 

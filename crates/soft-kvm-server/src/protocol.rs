@@ -25,26 +25,28 @@ pub(crate) const THE_VM: u64 = u64::MAX;
 /// A request of the broker. Addresses are the VMM's.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Request {
-    /// The first request. Carries the sockets for replies, and for signals to stubs.
+    /// The first request, which makes the process confine itself. It carries one socket for replies
+    /// and one for signals to stubs.
     Confine {
         uid: u32,
         gid: u32,
     },
-    /// Carries a `CopiedArgument`, whose bytes the reply returns.
+    /// Handles an ioctl. The payload is a `CopiedArgument`, and the reply returns its updated
+    /// bytes.
     Ioctl {
         target: u64,
         code: u32,
         value: u64,
     },
-    /// Carries the vCPU's sockets for requests and replies.
+    /// Creates a vCPU. The message carries the vCPU's request and reply sockets.
     CreateVcpu {
         id: u64,
     },
-    /// Carries a `kvm_userspace_memory_region`, and only validates it.
+    /// Validates the `kvm_userspace_memory_region` in the payload, without applying it.
     CheckSlot,
-    /// Carries a `kvm_userspace_memory_region`.
+    /// Sets the slot that the `kvm_userspace_memory_region` in the payload describes.
     SetSlot,
-    /// Carries the file to map. Without one, the range becomes inaccessible.
+    /// Maps the attached file at a range. If no file is attached, the range becomes inaccessible.
     Map {
         start: u64,
         end: u64,
@@ -91,7 +93,7 @@ pub(crate) fn receive_request(socket: &UnixStream) -> Option<(Request, Vec<u8>, 
 
 pub(crate) fn send_reply(socket: &UnixStream, result: &Result<u64>, payload: &[u8]) {
     let header: Header = [to_register(result), payload.len() as u64];
-    // If the broker has gone, the next `receive_request` fails too.
+    // Ignore errors: if the broker has exited, the next `receive_request` detects that.
     let _ = scm_rights::send(socket, &[header.as_bytes(), payload].concat(), &[]);
 }
 
@@ -108,7 +110,7 @@ pub(crate) fn receive_reply(
         }
     };
     let (value, payload) = read_rest(socket, &first[..length], limit)?;
-    // Higher errno values are internal to the kernel.
+    // Reject errno values above `EHWPOISON`, which are internal to the kernel.
     if !(-i64::from(libc::EHWPOISON)..=c_int::MAX.into()).contains(&value.cast_signed()) {
         return Err(Error::invalid_reply());
     }

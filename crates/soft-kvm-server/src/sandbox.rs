@@ -141,7 +141,8 @@ impl Server {
 
 impl Vcpu {
     fn serve(&self, requests: &UnixStream, replies: &UnixStream) {
-        // The padding contains the vCPU's futex.
+        // The offset of the `kvm_run` padding, which holds the vCPU's futex and must not be
+        // overwritten.
         const PADDING: usize = offset_of!(kvm_run, padding1);
         const REASON: usize = offset_of!(kvm_run, exit_reason);
         while let Some((

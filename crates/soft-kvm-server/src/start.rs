@@ -37,7 +37,7 @@ fn start(library: &Path) -> Result<()> {
         ));
     }
     let (socket, other) = UnixStream::pair()?;
-    // A filter cannot be removed, so a child tries it first.
+    // Test the filter in a child process first, because an installed filter cannot be removed.
     wait(fork(|| {
         send_reply(&other, &filter::probe().map(|()| 0), &[]);
         Ok(())
@@ -48,7 +48,7 @@ fn start(library: &Path) -> Result<()> {
 
     let library = File::open(library)?;
     let (socket, other) = UnixStream::pair()?;
-    // Fork twice, so that the program never finds an unknown child.
+    // Fork twice, so that the broker is not a child of the launched program.
     wait(fork(|| {
         // Leave the terminal's process group to avoid its signals. Stay in the session, which
         // determines the CPU share.
@@ -56,7 +56,7 @@ fn start(library: &Path) -> Result<()> {
         fork(|| supervise(own, other, library)).map(drop)
     })?);
     if let Some(broker) = Pid::from_raw(reply(&socket)? as i32) {
-        // This fails on kernels without Yama, which do not need it.
+        // Ignore errors: the call fails on kernels without Yama, where it is unnecessary.
         let _ = process::set_ptracer(PTracer::ProcessID(broker));
     }
     (&socket).write_all(&[0])?;
@@ -76,7 +76,7 @@ fn fork(child: impl FnOnce() -> Result<()>) -> Result<Pid> {
 }
 
 fn wait(child: Pid) {
-    // If `SIGCHLD` is ignored, this fails after the child has exited.
+    // Ignore errors: if `SIGCHLD` is ignored, `waitpid` waits for the child and then fails.
     let _ = process::waitpid(Some(child), WaitOptions::empty());
 }
 
@@ -102,7 +102,8 @@ fn supervise(program: Thread, socket: UnixStream, library: File) -> Result<()> {
     Ok(())
 }
 
-/// The broker may outlive the program, and must not keep its pipes, locks or directory in use.
+/// Releases the inherited descriptors, except `keep`, and the working directory. The broker may
+/// outlive the program, and must not keep its pipes, locks or directory in use.
 fn release_inherited(keep: &[i32]) -> Result<()> {
     let entries = fs::read_dir("/proc/self/fd")?.flatten();
     let open: Vec<i32> = entries
@@ -118,7 +119,8 @@ fn release_inherited(keep: &[i32]) -> Result<()> {
         (libc::SIGTTOU, libc::SIG_IGN),
         (libc::SIGXFSZ, libc::SIG_IGN),
         (libc::SIGCHLD, libc::SIG_DFL),
-        // A service manager signals all processes, and the VMM needs the broker to shut down.
+        // Ignore termination signals. A service manager sends them to all processes, and the VMM
+        // still needs the broker while it shuts down.
         (libc::SIGTERM, libc::SIG_IGN),
         (libc::SIGHUP, libc::SIG_IGN),
         (libc::SIGINT, libc::SIG_IGN),

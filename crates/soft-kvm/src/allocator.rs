@@ -19,7 +19,7 @@ pub(crate) fn prepare() {
         let freed = thread::spawn(|| {
             drop([(); BLOCKS].map(|()| black_box(Vec::<u8>::with_capacity(SIZE))));
         });
-        // Best effort: otherwise glibc reads the file later.
+        // Ignore a failure, in which case glibc reads the file later.
         let _ = freed.join();
     });
 }

@@ -36,8 +36,8 @@ fn install_handlers() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         OWNER.store(process::id(), Ordering::Relaxed);
-        // Allocators register their handlers on first use. Our handlers allocate, so they must be
-        // registered after those.
+        // Allocate once, so that the allocator registers its fork handlers before we register ours.
+        // The order matters because our handlers allocate.
         drop(std::hint::black_box(Box::new(0)));
         // SAFETY: the handlers live as long as the process.
         unsafe { libc::pthread_atfork(Some(prepare), Some(in_parent), Some(in_child)) };
@@ -48,7 +48,7 @@ fn install_handlers() {
 /// shares its parent's memory but not its descriptors.
 pub(crate) fn owns_state() -> bool {
     install_handlers();
-    // A seccomp filter may forbid `getpid`.
+    // Skip the PID check under seccomp, because the filter may forbid `getpid`.
     has_seccomp() || OWNER.load(Ordering::Relaxed) == process::id()
 }
 
@@ -64,7 +64,8 @@ extern "C" fn in_parent() {
 extern "C" fn in_child() {
     OWNER.store(process::id(), Ordering::Relaxed);
     if let Ok(Some((memory, mut table))) = LOCKS.try_with(RefCell::take) {
-        // Dropping a VM would signal the parent's threads and helper processes.
+        // Leak the inherited objects, because dropping a VM would signal the parent's threads and
+        // helper processes.
         mem::forget(mem::take(&mut *table));
         memory.forget_parent();
     }

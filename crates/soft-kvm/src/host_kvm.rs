@@ -11,9 +11,11 @@ pub(crate) fn has_kvm() -> bool {
     static HAS_KVM: LazyLock<bool> =
         LazyLock::new(|| match std::env::var(BACKEND_VARIABLE).as_deref() {
             Ok("host") => true,
-            // The server's sandbox applies to every descendant of its VMM.
+            // Even with `soft`, use the server if this process runs under one, so that no
+            // descendant of a VMM escapes the server's sandbox.
             Ok("soft") => open_status().is_some_and(|status| is_from_server(&status)),
-            // The server's `SOFT_KVM=host` does not survive a cleared environment.
+            // Detect the server directly, because the VMM may have cleared the `SOFT_KVM=host` that
+            // the server sets.
             _ => {
                 open_status().is_some_and(|status| is_from_server(&status) || has_virtualization())
             }
@@ -41,7 +43,7 @@ fn is_from_server(status: &libc::stat) -> bool {
 /// The status of the file that opening `/dev/kvm` gives, if that succeeds.
 fn open_status() -> Option<libc::stat> {
     let (path, flags) = (c"/dev/kvm".as_ptr(), libc::O_RDWR | libc::O_CLOEXEC);
-    // SAFETY: a C string.
+    // SAFETY: the path is a C string.
     let file = unsafe { libc::syscall(libc::SYS_openat, libc::AT_FDCWD, path, flags) } as c_int;
     if file < 0 {
         return None;

@@ -66,7 +66,7 @@ fn lock() -> MutexGuard<'static, HostMemory> {
 /// Runs `test` on the filter if the VMM made the current call. Returns the default for the
 /// library's own calls.
 fn check<T: Default>(test: impl FnOnce(&mut Filter) -> T) -> T {
-    // This also protects the lock from a signal handler that maps memory.
+    // The guard also keeps a signal handler that maps memory from deadlocking on the filter's lock.
     let internal = InternalCallGuard::enter();
     if internal.0 {
         T::default()
@@ -342,7 +342,8 @@ impl HostMemory {
                 .change(&[&range], |memory| memory.make_private(&range))
                 .is_err()
             {
-                // The handler cannot make `fork` fail, and the child could corrupt the guest.
+                // Abort, because a fork handler cannot make `fork` fail, and a child that shares
+                // the memory could corrupt the guest.
                 eprintln!(
                     "soft-kvm: no memory to copy the guest's for fork: set SOFT_KVM_NATIVE=off"
                 );

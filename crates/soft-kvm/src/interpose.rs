@@ -54,7 +54,7 @@ unsafe fn is_our_kvm(path: *const c_char) -> bool {
 
 /// # Safety
 ///
-/// As for `openat`.
+/// Same safety contract as `openat`.
 unsafe fn open_at(dirfd: c_int, path: *const c_char, flags: c_int, mode: c_int) -> c_int {
     // SAFETY: the caller passes a C string or null.
     if unsafe { is_our_kvm(path) } {

@@ -59,7 +59,7 @@ fn memfd(length: libc::off_t, flags: u32) -> Result<OwnedFd, c_int> {
     if fd < 0 {
         return Err(errno());
     }
-    // SAFETY: the descriptor is new.
+    // SAFETY: the descriptor was just created, and has no other owner.
     let file = unsafe { OwnedFd::from_raw_fd(fd) };
     // SAFETY: the file is ours.
     if unsafe { libc::ftruncate(fd, length) } < 0 {
@@ -95,7 +95,7 @@ fn set(fd: c_int, entry: Option<Entry>) {
         table.resize(index + 1, None);
     }
     let old = std::mem::replace(&mut table[index], entry);
-    // Dropping a VM closes descriptors, which takes the lock again.
+    // Release the lock first, because dropping a VM closes descriptors, which takes the lock again.
     drop(table);
     drop(old);
 }

@@ -39,7 +39,7 @@ pub(crate) unsafe fn ioctl(object: &Object, request: u32, value: u64) -> IoctlRe
 fn create_vm() -> IoctlResult {
     let checked = kvm_launcher::check_in_process(has_seccomp());
     if let Ok(Some(message)) | Err(message) = &checked {
-        // A daemon's standard error may be a closed pipe, on which `eprintln!` panics.
+        // Avoid `eprintln!`, which panics if a daemon's standard error is a closed pipe.
         let _ = writeln!(io::stderr(), "soft-kvm: {message}");
     }
     checked.map_err(|_| libc::EPERM)?;
@@ -87,7 +87,7 @@ impl Caller for ThisProcess {
         if copy < 0 {
             return Err(errno());
         }
-        // SAFETY: the descriptor is new.
+        // SAFETY: the descriptor was just created, and has no other owner.
         let copy = unsafe { OwnedFd::from_raw_fd(copy) };
         if !has_seccomp()
             && let Ok(name) = fs::read_link(format!("/proc/self/fd/{fd}"))

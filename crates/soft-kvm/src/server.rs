@@ -72,7 +72,8 @@ fn launch(command: &mut Command, library: &Path, is_required: bool) -> String {
     if !host_kvm::has_kvm() {
         // SAFETY: this process has started no thread.
         match unsafe { soft_kvm_server::start_broker(library) } {
-            // Nested launchers, and programs that contain this library, then use the server too.
+            // Set `SOFT_KVM=host`, so that nested launchers and programs linked with this library
+            // use the server too.
             Ok(()) => command.env("SOFT_KVM", "host"),
             Err(error) if is_required => return format!("cannot start the server: {error}"),
             Err(error) => {

@@ -101,7 +101,7 @@ impl Memory {
     }
 
     fn get(self, offset: usize) -> u64 {
-        // SAFETY: inside the mapping.
+        // SAFETY: the access is inside the mapping.
         unsafe { self.at::<u64>(offset).read_volatile() }
     }
 
@@ -111,7 +111,7 @@ impl Memory {
 
     fn load(self, offset: usize, bytes: &[u8]) {
         assert!(offset + bytes.len() <= self.length);
-        // SAFETY: inside the mapping.
+        // SAFETY: the access is inside the mapping.
         unsafe { self.at::<u8>(offset).copy_from(bytes.as_ptr(), bytes.len()) };
     }
 }

@@ -29,7 +29,7 @@ fn watch(guest: &Guest, number: usize, address: u64, fields: u64) {
 }
 
 #[test]
-fn single_steps_are_exits() {
+fn single_step_causes_debug_exit() {
     // inc ax; inc ax; hlt
     let mut guest = Guest::new(&[0x40, 0x40, 0xf4]);
     let steps = kvm_guest_debug {
@@ -60,7 +60,7 @@ fn int3_causes_debug_exit() {
 }
 
 #[test]
-fn debug_registers_stop_before_code_and_after_writes() {
+fn hardware_breakpoints_stop_before_execution_and_after_writes() {
     // inc ax; inc ax; mov [0x2000], ax; mov bx, [0x2000]; hlt
     let mut guest = Guest::new(&[0x40, 0x40, 0xa3, 0x00, 0x20, 0x8b, 0x1e, 0x00, 0x20, 0xf4]);
     watch(&guest, 2, CODE + 1, 0);

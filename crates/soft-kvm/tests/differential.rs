@@ -81,7 +81,7 @@ fn long_linux_6_1_agrees() {
     compare_with("6.1");
 }
 
-/// Together with the comparisons above, this compares the server with Linux.
+/// Compares the server's trace with the preloaded library's, which other tests compare with Linux.
 #[test]
 #[ignore = "system test"]
 fn server_trace_matches_the_library() {

@@ -30,7 +30,7 @@ fn tsc_and_kvmclock_follow_the_requested_rate() {
             let registers = guest.vcpu.get_regs().unwrap();
             (before, registers.rdx << 32 | registers.rax, Instant::now())
         });
-        // These bounds hold under any load.
+        // Bracket each TSC read with host timestamps, so that the bounds hold under any load.
         let [first, .., last] = samples;
         let [least, most] = [last.0 - first.2, last.2 - first.0]
             .map(|time| time.as_nanos() * u128::from(khz) / 1_000_000);
@@ -48,12 +48,12 @@ fn tsc_and_kvmclock_follow_the_requested_rate() {
 }
 
 #[test]
-fn cpuid_reports_no_wrong_tsc_frequency() {
+fn cpuid_reports_tsc_frequency_only_if_tsc_is_unscaled() {
     let supported = Kvm::new()
         .unwrap()
         .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
         .unwrap();
-    // Each step sets a rate, or else the CPUID entries.
+    // A step of `Some` sets the TSC rate, and a step of `None` sets the CPUID entries.
     let scaled = Some(2_500_000);
     for (steps, hz) in [
         (&[scaled][..], None),
@@ -114,7 +114,7 @@ fn ids_and_count_of_vcpus_have_separate_limits() {
 }
 
 #[test]
-fn equal_guests_get_different_random_numbers() {
+fn rdrand_and_rdseed_differ_between_identical_guests() {
     let [first, second] = [(); 2].map(|()| {
         // rdrand eax; rdseed ebx; hlt
         let mut guest = Guest::new(&[0x66, 0x0f, 0xc7, 0xf0, 0x66, 0x0f, 0xc7, 0xfb, 0xf4]);
@@ -130,7 +130,7 @@ fn equal_guests_get_different_random_numbers() {
 }
 
 #[test]
-fn firmware_that_sizes_tseg_is_refused() {
+fn firmware_that_needs_smm_is_refused() {
     let mut guest = Guest::new(&[
         0xba, 0xf8, 0x0c, // mov dx, 0xcf8
         0x66, 0xb8, 0x50, 0, 0, 0x80, 0x66, 0xef, // mov eax, 0x80000050; out dx, eax

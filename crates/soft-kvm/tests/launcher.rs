@@ -54,7 +54,8 @@ fn rejected_ioctl_is_logged_on_request() {
 fn launcher_works_without_installed_library() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let launcher = dir.path().join("softmetal-kvm");
-    // A copy could be open for writing in another test's child, and so fail to execute.
+    // Use a hard link. A copy could fail to execute, because another test's child might inherit its
+    // writable descriptor.
     std::fs::hard_link(env!("CARGO_BIN_EXE_softmetal-kvm"), &launcher).unwrap();
     let mut command = Command::new(launcher);
     command
@@ -151,7 +152,8 @@ fn library_refuses_after_the_vmm_has_cleared_its_environment() {
     assert_eq!(output.stdout, refused.as_bytes(), "{output:?}");
 }
 
-/// The library would warn if it created the VM itself.
+/// Checks that the server still handles the VM, by asserting that the preloaded library prints no
+/// warning.
 #[test]
 #[ignore = "system test"]
 fn sandbox_survives_a_cleared_environment() {

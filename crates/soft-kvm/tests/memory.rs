@@ -10,7 +10,7 @@ use crate::guest::{BYTES, CODE, Guest, Memory, set_slot};
 const ROM: u64 = 0x8000;
 
 #[test]
-fn writes_to_read_only_slots_are_exits() {
+fn write_to_read_only_slot_causes_mmio_exit() {
     // mov al, [0x8000]; mov [0x8000], al; mov bl, [0x8000]; hlt
     let mut guest = Guest::new(&[
         0xa0, 0x00, 0x80, 0xa2, 0x00, 0x80, 0x8a, 0x1e, 0x00, 0x80, 0xf4,
@@ -24,7 +24,7 @@ fn writes_to_read_only_slots_are_exits() {
 }
 
 #[test]
-fn slots_move_between_two_runs() {
+fn slot_can_be_moved_between_runs() {
     // again: mov al, [0x8000]; hlt; jmp again
     let mut guest = Guest::new(&[0xa0, 0x00, 0x80, 0xf4, 0xeb, 0xfa]);
     let other = Box::new(Memory([9; BYTES]));
@@ -79,7 +79,7 @@ fn vmm_write_invalidates_translated_code() {
 }
 
 #[test]
-fn new_code_runs_on_each_of_many_pages() {
+fn vmm_writes_invalidate_code_on_many_pages() {
     const PAGE: usize = 0x1000;
     // A ring of pages with: inc ax; hlt; jmp to the next one
     for pages in 1..=2 * BYTES / PAGE {

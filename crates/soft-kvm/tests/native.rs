@@ -84,7 +84,7 @@ fn user_code_resumes_after_syscall() {
     expect(PROGRAM_CODE, &[7, 14, 21]);
 }
 
-/// The guest has enabled only the x87 state; a host has at least SSE's and AVX's as well.
+/// The guest's XCR0 enables only the x87 state, while the host's also enables at least SSE and AVX.
 #[test]
 fn user_code_xsavec_respects_guest_xcr0() {
     // Guests have XSAVE only on a host with AVX2.
@@ -102,7 +102,7 @@ fn user_code_xsavec_respects_guest_xcr0() {
 
 /// With XGETBV in its page, the program runs from a masked copy on hosts with protection keys.
 #[test]
-fn user_code_follows_writes_of_the_vmm() {
+fn user_code_sees_code_written_by_vmm() {
     const FACTOR: GuestAddress = GuestAddress(PROGRAM + 12);
     // xor ecx, ecx; xgetbv; ret
     for unused in [&b""[..], b"\x31\xc9\x0f\x01\xd0\xc3"] {
@@ -226,7 +226,7 @@ fn programs_run_natively_in_the_sandbox() {
 }
 
 #[test]
-fn reason_for_translating_is_printed_once() {
+fn reason_for_disabling_native_execution_is_printed_once() {
     let check = |command: &mut Command, reason: &str| {
         let errors = server::errors(&command.output().unwrap());
         assert!(

@@ -189,7 +189,7 @@ fn pending_read_completes_before_exception() {
     guest.vcpu.set_vcpu_events(&events).unwrap();
     guest.expect_halt();
     assert_eq!((guest.rip(), guest.rax() & 0xff), (0x1801, 0x66));
-    // IP, which is pushed last.
+    // Check the saved IP, which the exception pushes last.
     assert_eq!(guest.memory.0[0x1ffa..0x1ffc], [0x01, 0x10]);
 }
 
@@ -214,7 +214,7 @@ fn set_irqchip_preserves_pic_state() {
         chip_id: KVM_IRQCHIP_PIC_SLAVE,
         ..Default::default()
     };
-    // Hardware would make it 0x70.
+    // Use an unaligned vector base, which hardware would round down to 0x70.
     chip.chip.pic.irq_base = 0x73;
     vm.set_irqchip(&chip).unwrap();
     let mut back = kvm_irqchip {

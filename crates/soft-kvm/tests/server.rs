@@ -121,7 +121,7 @@ const SUITE: &str = "api:: debugger:: devices:: memory:: msi:: native::user_code
 
 #[test]
 #[ignore = "system test"]
-fn all_requests_work() {
+fn ioctl_test_suite_passes_over_server() {
     test_support::require!("kvm-server", probe());
     assert_passes(&mut tests(SUITE));
 }
@@ -165,7 +165,7 @@ fn unsuitable_host_is_refused() {
 }
 
 #[test]
-fn libvirt_gets_the_server_or_else_the_library() {
+fn libvirt_uses_server_and_falls_back_to_preloaded_library() {
     test_support::require!("kvm-server", probe());
     let directory = tempfile::tempdir().unwrap();
     let virsh = directory.path().join("virsh");

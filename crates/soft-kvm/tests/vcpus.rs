@@ -58,7 +58,7 @@ fn descriptor_is_reusable_after_raw_close() {
     for _ in 0..20 {
         let guest = Guest::new(&[0xf4]);
         for file in [guest.vcpu.as_raw_fd(), guest.vm.as_raw_fd()] {
-            // As `close_range` does it, without the C library's `close`.
+            // Close the descriptor with a raw system call, which bypasses the interposed `close`.
             // SAFETY: nobody uses the descriptor any more.
             assert_eq!(unsafe { libc::syscall(libc::SYS_close, file) }, 0);
         }

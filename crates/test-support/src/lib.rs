@@ -125,7 +125,7 @@ pub fn skip(requirement: &str, reason: impl Display) {
 static SKIPPED: Mutex<BTreeMap<String, BTreeSet<String>>> = Mutex::new(BTreeMap::new());
 
 extern "C" fn print_total() {
-    // A forked child can inherit the lock from a thread that the child does not have.
+    // Do not block on the lock, because a forked child may have inherited it in the locked state.
     let Ok(skipped) = SKIPPED.try_lock() else {
         return;
     };
@@ -140,8 +140,8 @@ extern "C" fn print_total() {
     ));
 }
 
-/// The harness captures `eprintln!`, but not the handle.
+/// Writes to standard error directly, because the test harness captures `eprintln!`.
 fn print_uncaptured(text: &str) {
-    // There is no other place to report a closed standard error.
+    // Ignore errors, because there is nowhere else to report them.
     let _ = io::stderr().write_all(text.as_bytes());
 }

@@ -112,14 +112,15 @@ impl<F> Interrupts<F> {
     /// Raises an interrupt for the device. Returns the event to signal, unless there is none, or
     /// the interrupt is masked and stays pending.
     ///
-    /// The interrupt pin has a level: call this whenever it is high; it is signalled once per
-    /// unmasking.
+    /// INTx is level-triggered, so call this whenever the pin is high. The eventfd is signalled
+    /// once after each unmask.
     pub fn raise(&mut self, index: u32, vector: u32) -> Option<&F> {
         let kind = self.kinds.get_mut(usize::try_from(index).ok()?)?;
         let automasked = kind.info.automasked;
         let vector = kind.vectors.get_mut(usize::try_from(vector).ok()?)?;
         if vector.masked {
-            // A level that is still high when it is unmasked is signalled by the caller.
+            // Do not latch an automasked (level-triggered) interrupt. The caller raises it again if
+            // the line is still high after the unmask.
             vector.pending |= !automasked && vector.event.is_some();
             return None;
         }
@@ -197,8 +198,8 @@ impl<F> Interrupts<F> {
                 let vectors = chosen(numbers, &data);
                 return Ok(InterruptAction::Raise { index, vectors });
             }
-            // There are no events for masking or unmasking, which only kernels support, so there is
-            // nothing to remove.
+            // Accept a request to remove mask or unmask eventfds as a no-op. Only the kernel's VFIO
+            // supports them, so none are ever registered.
             (_, Data::Events(events)) if events.is_empty() => {}
             (_, Data::Events(_)) => return Err(IrqError::Flags { flags }),
             (action, data) => {
@@ -363,13 +364,13 @@ mod tests {
         set(&mut interrupts, MSI, (1, 1), EVENTS, &[]).unwrap();
         let told = [0, 1, 2].map(|vector| interrupts.raise(MSI, vector).copied());
         assert_eq!(told, [Some(5), None, Some(7)]);
-        // As QEMU does for a pin whose interrupts it no longer resamples.
+        // Remove the unmask eventfd of INTx, as QEMU does when it stops resampling the pin.
         let unmask = SetIrqs::EVENTFD | SetIrqs::UNMASK;
         set(&mut interrupts, PIN, (0, 1), unmask, &[]).unwrap();
     }
 
     #[test]
-    fn a_client_may_raise_interrupts_itself() {
+    fn client_can_trigger_interrupts() {
         let mut interrupts = interrupts();
         let irqs = SetIrqs {
             index: MSI,

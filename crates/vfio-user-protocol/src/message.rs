@@ -241,7 +241,7 @@ impl Request {
     fn has_descriptors(&self, count: usize) -> bool {
         match self {
             Self::DmaMap(_) => count <= 1,
-            // Without descriptors, existing events are removed.
+            // A request without descriptors is valid, and removes the existing eventfds.
             Self::SetIrqs(irqs) if irqs.flags & SetIrqs::EVENTFD != 0 => {
                 count == 0 || u32::try_from(count) == Ok(irqs.count)
             }

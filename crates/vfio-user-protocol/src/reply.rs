@@ -174,7 +174,7 @@ fn read(asked: &Request, reader: &mut Reader<'_>) -> Option<Reply> {
             let whole = answered == (*address, *count) && data.len() as u64 == *count;
             whole.then(|| Reply::Data(data.to_vec()))?
         }
-        // Other replies may contain more details, which are not needed.
+        // Ignore the payload of all other replies, which this crate does not need.
         _ => Reply::Done,
     })
 }

@@ -10,8 +10,9 @@ use vfio_user_protocol::linux::{
 use vfio_user_protocol::{Device, IrqInfo, RegionInfo, irq, region};
 use vm_memory::{Bytes, GuestAddress};
 
-/// Doubles numbers in the client's memory: a write to BAR 0 is the number's address, and the result
-/// follows it. The interrupt is up until the client reads BAR 0.
+/// A test device that doubles a number in the client's memory. The client writes the number's
+/// address to BAR 0, and the device stores the result after the number. The interrupt stays
+/// asserted until the client reads BAR 0.
 #[derive(Debug, Default)]
 struct Doubler {
     address: Option<u64>,

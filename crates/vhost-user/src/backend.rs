@@ -52,7 +52,8 @@ struct Vring {
     addresses: Option<VringAddresses>,
     base: u32,
     runs: bool,
-    /// The front end's setting; `None` if it depends on the features.
+    /// Whether the front end has enabled the ring. If it has not said, this is `None`, and the
+    /// negotiated features decide.
     enabled: Option<bool>,
 }
 
@@ -321,8 +322,8 @@ impl<F> Backend<F> {
             | Request::QueueCount
             | Request::Status
             | Request::SetOwner
-            // Old front ends use this to disable all rings, and then continue with existing ones:
-            // the specification recommends ignoring it.
+            // Ignore `RESET_OWNER`, as the specification recommends. Old front ends send it to
+            // disable all rings, and then keep using them.
             | Request::ResetOwner => Ok(Effect::None),
             Request::SetFeatures(features) => self.set_features(features),
             Request::SetProtocolFeatures(features) => self.set_protocol(features),
@@ -432,8 +433,8 @@ impl<F> Backend<F> {
         Ok(Effect::Start { ring, setup, kick })
     }
 
-    /// Stops a ring. One that never ran may be stopped too, because front ends do this for all
-    /// rings.
+    /// Stops a ring. Stopping a ring that never ran is allowed, because front ends stop all rings
+    /// unconditionally.
     fn stop(&mut self, ring: u32) -> Result<Effect<F>, SessionError> {
         let (ring, vring) = self.vring(ring)?;
         vring.runs = false;

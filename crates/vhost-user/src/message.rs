@@ -313,7 +313,8 @@ impl Request {
         }
     }
 
-    /// Returns whether the reply contains more than "done".
+    /// Returns whether the request has a reply with a payload, as opposed to a mere
+    /// acknowledgement.
     #[must_use]
     pub fn has_answer(&self) -> bool {
         matches!(
@@ -381,7 +382,7 @@ impl Request {
 /// A reply of a back end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// A number: features, a count, or a status; 0 means "done" if that was requested.
+    /// A 64-bit value: features, a count or a status. In an acknowledgement, 0 means success.
     Number(u64),
     /// The position at which a ring stopped.
     VringBase {

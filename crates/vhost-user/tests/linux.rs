@@ -51,7 +51,7 @@ fn invalid_messages_end_the_session_with_their_reason() {
         bytes: vec![0; 4],
     };
     let mut message = part.message(GET_CONFIG, false);
-    // The size field.
+    // Corrupt the size field of the payload.
     message[Header::LENGTH + 4] = 5;
     let error = error_after(&message);
     assert!(

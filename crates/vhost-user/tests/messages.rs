@@ -29,7 +29,7 @@ fn messages_are_laid_out_as_documented() {
 }
 
 #[test]
-fn a_header_is_bounded() {
+fn header_with_invalid_size_version_or_flags_is_rejected() {
     let header = |words: [u32; 3]| {
         let bytes = words.map(u32::to_le_bytes);
         Header::decode(bytes.as_flattened().try_into().unwrap())
@@ -60,7 +60,8 @@ fn payload_length_is_validated() {
             let decoded = Request::decode(&header, &payload, 0);
             if let Ok(request) = decoded {
                 let exact = request.encode(false).len() - Header::LENGTH == length;
-                // An unused word, and the rest of a table.
+                // The decoder tolerates one unused word, and unused entries at the end of a memory
+                // table.
                 let tolerated = length == 8 || request == Request::SetMemoryTable(Vec::new());
                 assert!(exact || tolerated, "{code:?} of {length} bytes");
             }

@@ -41,7 +41,7 @@ fn kick(ring: u8) -> Request {
     Request::SetVringKick { ring, has_fd: true }
 }
 
-/// A session whose ring 0 only needs its kick descriptor to start.
+/// Returns a session in which ring 0 is fully configured, except for its kick descriptor.
 fn configured(features: u64) -> Session {
     let mut session = Session::new(2, VERSION_1 | PACKED);
     for request in [
@@ -124,7 +124,7 @@ fn a_running_ring_cannot_be_moved() {
 #[test]
 fn ring_must_be_inside_memory() {
     let mut session = configured(VERSION_1);
-    // In the hole between the regions, and before them.
+    // Try an address in the gap between the regions, and one below the first region.
     for address in [USER + 0x10000, USER - 1, 0] {
         ask(&mut session, addresses(0, address)).unwrap();
         let refused = Err(SessionError::Unmapped { address });

@@ -22,7 +22,7 @@ pub trait Server {
 pub struct Virtio9p {
     tag: Vec<u8>,
     pub(crate) features: Negotiated<P9Features>,
-    /// Whether a call reached its limit with requests left in the queue.
+    /// Whether the last call stopped at its batch limit and left requests in the queue.
     pub(crate) pending: bool,
     /// Whether the server has not been told of a reset yet.
     pub(crate) reset_pending: bool,
@@ -62,7 +62,7 @@ impl Virtio9p {
     /// Number of queues: one, for requests.
     pub const QUEUES: u16 = 1;
 
-    /// Creates a device with the mount tag `tag` that offers those of `offered` that are in
+    /// Creates a device with the mount tag `tag`. It offers the features in `offered`, limited to
     /// [`P9Features::ALL`] and [`P9Features::ACCESS_PLATFORM`].
     ///
     /// # Errors
@@ -162,8 +162,8 @@ impl Virtio9p {
             .chain
             .take()
             .unwrap_or_else(|| Chain::new(queue.config()));
-        // Limited to one ring size, so that a driver that adds requests continuously cannot keep
-        // the device in this loop.
+        // Process at most one ring size of requests, so that a driver that keeps adding requests
+        // cannot keep the device in this loop.
         let limit = queue.config().config().size;
         queue.disable_kicks()?;
         let served = queue.serve(&mut chain, limit, |chain| {
@@ -232,8 +232,8 @@ impl Virtio9p {
     }
 }
 
-/// Returns the size of a Twrite that claims to have no data. Linux before 4.19 excludes data that
-/// it does not copy itself from the size, and gives its length only in the message.
+/// Returns the real size of a Twrite whose size field covers only its header. Linux before 4.19
+/// omits zero-copy data from the size field, and gives its length only in the count field.
 fn twrite_size_with_data<M: GuestMemory + ?Sized>(chain: &Chain, memory: &M) -> u32 {
     let mut count = [0; 4];
     match chain.read(memory, u64::from(WRITE_HEADER) - 4, &mut count) {
@@ -242,7 +242,8 @@ fn twrite_size_with_data<M: GuestMemory + ?Sized>(chain: &Chain, memory: &M) -> 
     }
 }
 
-/// Replies with `Rlerror` to a request that has a tag: without a reply a driver would wait forever.
+/// Replies with `Rlerror` if the request is long enough to contain a tag. Without a reply, the
+/// driver would wait forever.
 fn refuse(request: &[u8], reply: &mut Vec<u8>) {
     reply.clear();
     if let [_, _, _, _, _, low, high, ..] = *request {

@@ -9,16 +9,16 @@ use crate::features::P9Features;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct P9State {
-    /// The features accepted by the driver; empty before that.
+    /// The features accepted by the driver; empty before negotiation.
     pub features: P9Features,
-    /// Whether requests may be pending without a further kick.
+    /// Whether the queue may hold requests for which the driver will not kick again.
     pub pending: bool,
 }
 
 /// Why a saved state was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidState {
-    /// The device does not offer the features, or they require others.
+    /// The saved features are not offered by the device, or depend on features that are missing.
     #[error("features {features:#x} are not valid for this device")]
     Features {
         /// The rejected feature bits from the saved state.
@@ -41,7 +41,7 @@ impl Virtio9p {
     ///
     /// # Errors
     ///
-    /// Returns the first rule that is violated; the device is then unchanged.
+    /// Fails if the saved state is invalid. The device is then unchanged.
     pub fn restore(&mut self, state: P9State) -> Result<(), InvalidState> {
         let Some(features) = self.features.restored(state.features) else {
             let features = state.features.0;

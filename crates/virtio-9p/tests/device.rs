@@ -1,4 +1,4 @@
-//! The device, tested with our own driver side.
+//! Tests the device with a simulated driver.
 
 use virtio_9p::virtqueue::testing::TestRing;
 use virtio_9p::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -77,7 +77,7 @@ fn ask(
 }
 
 #[test]
-fn requests_reach_the_server_and_replies_the_driver() {
+fn requests_reach_server_and_replies_reach_driver() {
     for extra in [
         P9Features::EVENT_IDX,
         P9Features::RING_PACKED,
@@ -165,7 +165,7 @@ fn twrite_accepts_header_only_size() {
     let mut whole = request.clone();
     whole[..4].copy_from_slice(&3023_u32.to_le_bytes());
     assert_eq!(ask(&mut device, &memory, &mut echo, &request, 4000), whole);
-    // Without data, and with less than announced.
+    // Test a Twrite without data, and then Twrites with less data than their count field announces.
     assert_eq!(
         ask(&mut device, &memory, &mut echo, &header(0), 100),
         header(0)

@@ -9,7 +9,7 @@ use crate::client::Field::{Name, Word};
 use crate::client::{ACCES, Client, EXIST, NOENT, NOTDIR, PERM, ROOT, mode_of};
 
 #[test]
-fn names_are_any_bytes() {
+fn names_may_contain_arbitrary_bytes() {
     let mut client = Client::new();
     let longest = [b'n'; 255];
     let names: [&[u8]; 7] = [

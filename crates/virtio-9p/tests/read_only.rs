@@ -14,10 +14,10 @@ fn share() -> Client {
 }
 
 #[test]
-fn reading_works() {
+fn read_requests_succeed_on_read_only_share() {
     let mut client = share();
     let fid = client.fid("file");
-    // With all flags allowed for opening read-only.
+    // Open the file with every flag that a read-only share permits.
     client.lopen(fid, 0o7_566_700 & !0o1000).unwrap();
     assert_eq!(client.read(fid, 0, 100).unwrap(), b"as it was");
     client.getattr(fid).unwrap();

@@ -19,7 +19,7 @@ fn open_files_are_open_after_a_restore() {
         .unwrap();
     let gone = client.create(ROOT, b"gone", 0o600).unwrap();
     client.unlink(ROOT, b"gone", 0).unwrap();
-    // A name like those that the host shows for removed files.
+    // Create a file whose name looks like the host's path for a removed file.
     client.create(ROOT, b"gone (deleted)", 0o600).unwrap();
     client.symlink(ROOT, b"link", b"/anywhere").unwrap();
     let link = client.fid("link");

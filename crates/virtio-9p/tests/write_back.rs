@@ -88,7 +88,7 @@ fn write_back_through_an_appending_fid_stays_in_place_after_a_restore() {
 }
 
 #[test]
-fn write_back_of_a_stale_page_keeps_a_write_but_a_fresh_page_replaces_it() {
+fn stale_page_write_back_preserves_newer_write_but_fresh_page_overwrites_it() {
     let (mut client, [program, pages]) = opened("...", [RDWR | LARGEFILE, RDWR]);
     client.write(program, 1, b"B").unwrap();
     client.write(pages, 0, b"A.C").unwrap();

@@ -43,8 +43,8 @@ pub(crate) struct Figures {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 enum Buffer {
-    /// In the queue, if the driver has added it: Linux does so before the device is running, and
-    /// its kick is lost.
+    /// The buffer has not been read yet, and may already be in the queue. Linux adds it before the
+    /// device is running, so the kick is lost.
     #[default]
     Unread,
     /// In the queue, and already read. It stays there until new statistics are requested.
@@ -76,11 +76,12 @@ impl VirtioBalloon {
     /// Length of the configuration in bytes: 5.5.4.
     pub const CONFIG_LENGTH: u64 = 16;
 
-    /// Creates a device that offers those of `offered` that are in [`BalloonFeatures::ALL`].
+    /// Creates a device. It offers the features in `offered`, limited to [`BalloonFeatures::ALL`].
     #[must_use]
     pub fn new(offered: BalloonFeatures) -> Self {
         Self {
-            // Pages are given by their physical addresses, which no IOMMU translates.
+            // Do not offer `ACCESS_PLATFORM`, because balloon pages are identified by physical
+            // addresses, which an IOMMU does not translate.
             features: Negotiated::new(offered.known().without(BalloonFeatures::ACCESS_PLATFORM)),
             target: 0,
             actual: 0,
@@ -329,7 +330,8 @@ impl Figures {
             let mut bytes = [0; BYTES_MAX];
             let length = chain.read(memory, 0, &mut bytes).unwrap_or(0);
             self.latest = Some(Statistics::from_bytes(&bytes[..length]));
-            // Statistics from before the request do not answer it.
+            // Complete the host's request only if the driver refilled the buffer for it. Statistics
+            // that were queued earlier are outdated.
             self.are_wanted &= self.buffer != Buffer::GivenBack;
             self.buffer = Buffer::Read;
             // The buffer stays in the queue, so that no chain is in flight when the machine is

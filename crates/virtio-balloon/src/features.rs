@@ -9,8 +9,8 @@ virtqueue::feature_set! {
         /// If the guest runs out of memory, it takes pages out of the balloon before it kills a
         /// process.
         DEFLATE_ON_OOM = 2,
-        /// The driver reports the value with which it fills free pages. A driver that fills them
-        /// reports free pages only to a device with this feature.
+        /// The driver reports the poison value with which it fills free pages. A driver that
+        /// poisons pages uses free page reporting only if the device has this feature.
         PAGE_POISON = 4,
         /// The driver reports free pages, and may reuse them without notification.
         REPORTING = 5,

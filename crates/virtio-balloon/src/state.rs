@@ -18,7 +18,7 @@ pub struct BalloonState {
 /// Why a saved state was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidState {
-    /// The device does not offer the features, or they require others.
+    /// The saved features are not offered by the device, or depend on features that are missing.
     #[error("features {features:#x} are not valid for this device")]
     Features {
         /// The rejected feature bits from the saved state.
@@ -43,7 +43,7 @@ impl VirtioBalloon {
     ///
     /// # Errors
     ///
-    /// Returns the first rule that is violated; the device is then unchanged.
+    /// Fails if the saved state is invalid. The device is then unchanged.
     pub fn restore(&mut self, state: BalloonState) -> Result<(), InvalidState> {
         let Some(features) = self.features.restored(state.features) else {
             let features = state.features.0;

@@ -39,8 +39,9 @@ enum QueueKind {
 }
 
 impl VirtioBalloon {
-    /// Returns the purpose of a queue. 5.5.2 gives each queue a fixed number. Linux, like QEMU,
-    /// counts only the queues that it uses; no number has two meanings.
+    /// Returns the purpose of queue `index`. Section 5.5.2 gives each queue a fixed index, but
+    /// Linux and QEMU number only the queues in use. The two schemes never conflict, so both are
+    /// accepted.
     fn queue_kind(&self, index: u16) -> Option<QueueKind> {
         let reporting = self.features().contains(BalloonFeatures::REPORTING);
         let statistics = self.features().contains(BalloonFeatures::STATS_VQ);

@@ -1,4 +1,4 @@
-//! The device, tested with our own driver side.
+//! Tests the device with a simulated driver.
 
 use virtio_balloon::virtqueue::testing::TestRing;
 use virtio_balloon::virtqueue::testing::segment;
@@ -123,7 +123,8 @@ fn non_ram_pages_are_not_released() {
 #[test]
 fn free_page_reporting_accepts_both_queue_indices() {
     let (statistics, reporting) = (BalloonFeatures::STATS_VQ, BalloonFeatures::REPORTING);
-    // Linux counts only the queues that it uses; the specification has a fixed number for each.
+    // Test both numberings: Linux numbers only the queues in use, while the specification assigns
+    // fixed indices.
     for (features, queue) in [
         (reporting, 2),
         (reporting, 4),

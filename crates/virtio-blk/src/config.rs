@@ -143,7 +143,7 @@ impl BlkConfig {
         put(44, &self.discard_alignment.to_le_bytes());
         put(48, &self.range_sectors_max.to_le_bytes());
         put(52, &self.ranges_max.to_le_bytes());
-        // Zeros may be written as holes.
+        // Set `write_zeroes_may_unmap`: the device may deallocate zeroed sectors.
         put(56, &[1]);
         bytes
     }

@@ -103,8 +103,7 @@ impl VirtioBlk {
         if !self.features.accept(features) {
             return false;
         }
-        // 5.2.6.2: if a driver did not accept the flush feature, all its writes must be on the
-        // disk.
+        // Use write-through mode if the driver did not accept the flush feature (5.2.6.2).
         let can_flush = self.offered().contains(BlkFeatures::FLUSH);
         self.writeback = features.contains(BlkFeatures::FLUSH) || !can_flush;
         true
@@ -159,8 +158,8 @@ impl VirtioBlk {
     /// Processes the requests in a queue, including those that arrive in the meantime, then enables
     /// kicks. Returns whether to interrupt the driver, once for all of them.
     ///
-    /// Every remaining request will cause a kick. Processes at most as many requests as the queue
-    /// has descriptors.
+    /// Processes at most as many requests as the queue has descriptors. The driver sends a kick for
+    /// any request that remains.
     ///
     /// # Errors
     ///

@@ -37,7 +37,8 @@ impl VirtioBlk {
         };
         let told = chain.write(memory, room, &[status]);
         self.counts.malformed += u64::from(told.is_err());
-        // 2.7.8.2: a used length means that everything before it was written.
+        // Include the status byte in the used length only if all data before it was written
+        // (2.7.8.2).
         let all = written == room && told.is_ok();
         u32::try_from(written + u64::from(all)).unwrap_or(0)
     }
@@ -246,7 +247,7 @@ impl VirtioBlk {
         Ok(())
     }
 
-    /// Returns the start of the buffer, which grows to the longest piece needed.
+    /// Returns the first `length` bytes of the transfer buffer, and grows the buffer if necessary.
     fn piece(&mut self, length: usize) -> &mut [u8] {
         if self.buffer.len() < length {
             self.buffer.resize(length, 0);
@@ -264,6 +265,6 @@ fn pieces(sector: u64, length: u64) -> impl Iterator<Item = (u64, usize)> {
     })
 }
 
-/// Maximum size of a transfer to or from the disk in bytes: more than in most requests, less than a
-/// processor's cache.
+/// The maximum size in bytes of one disk transfer. It is larger than most requests, but small
+/// enough for the CPU cache.
 const CHUNK_MAX: usize = 256 * 1024;

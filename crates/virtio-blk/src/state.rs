@@ -10,7 +10,7 @@ use crate::features::BlkFeatures;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct BlkState {
-    /// The features accepted by the driver; empty before that.
+    /// The features accepted by the driver; empty before negotiation.
     pub features: BlkFeatures,
     /// Size of the disk in sectors.
     pub sectors: u64,
@@ -52,7 +52,7 @@ impl VirtioBlk {
     ///
     /// # Errors
     ///
-    /// Returns the first rule that is violated; the device is then unchanged.
+    /// Fails if the saved state is invalid. The device is then unchanged.
     pub fn restore(&mut self, state: &BlkState) -> Result<(), InvalidState> {
         let Some(features) = self.features.restored(state.features) else {
             let features = state.features.0;

@@ -27,7 +27,7 @@ fn take_all(driver: &mut DriverQueue<TestRing<'_>>) -> u64 {
         .sum()
 }
 
-/// The goal is at most one exit per ten requests: here there are two for 32.
+/// The goal is at most one VM exit per ten requests. This batch needs two exits for 32 requests.
 #[test]
 fn a_batch_costs_one_kick_and_one_interrupt() {
     let memory = memory();
@@ -124,8 +124,8 @@ fn requests_during_processing_need_no_kick() {
     assert_eq!(machine.driver.publish(), Ok(Notify::Send), "it sleeps");
 }
 
-/// A driver that adds requests continuously gets nothing back before the end of the call, so it
-/// cannot keep the device busy forever.
+/// The device returns no descriptors until the call ends, so a driver that keeps adding requests
+/// runs out of them and cannot keep the device busy forever.
 #[test]
 fn batch_is_bounded_by_queue_size() {
     let memory = memory();

@@ -139,7 +139,7 @@ fn buffers_longer_than_size_max_are_rejected() {
     assert_eq!(machine.request(IN, 0, 1024).0, OK);
 }
 
-/// 5.2.6.2: such requests must fail, without writing any data.
+/// Requests that modify a read-only disk must fail without writing any data (5.2.6.2).
 #[test]
 fn read_only_disk_rejects_every_change() {
     let memory = memory();
@@ -153,7 +153,7 @@ fn read_only_disk_rejects_every_change() {
     assert_unharmed(&mut machine);
 }
 
-/// 5.2.6.2: `VIRTIO_BLK_S_UNSUPP`.
+/// A request with unknown flags must complete with `VIRTIO_BLK_S_UNSUPP` (5.2.6.2).
 #[test]
 fn unknown_flags_are_unsupported() {
     let memory = memory();

@@ -85,7 +85,7 @@ fn many_buffers_are_one_transfer() {
 }
 
 #[test]
-fn serial_is_padded_or_unterminated() {
+fn serial_is_zero_padded_or_truncated_to_20_bytes() {
     let memory = memory();
     for (serial, id) in [
         ("disk-1", *b"disk-1\0\0\0\0\0\0\0\0\0\0\0\0\0\0"),
@@ -121,7 +121,7 @@ fn ranges_are_discarded_and_zeroed() {
 
 /// 5.2.6.2: the three cases in which a completed write must be durable.
 #[test]
-fn writes_through_without_driver_flush() {
+fn writes_are_flushed_unless_driver_uses_write_back_mode() {
     let memory = memory();
     let with = |features| Machine::with_features(&memory, BlkConfig::new(SECTORS), features);
     let asked = |machine: &mut Machine| {

@@ -54,8 +54,8 @@ impl VirtioConsole {
     /// writes.
     pub const CONFIG_LENGTH: u64 = 12;
 
-    /// Creates a device that offers those of `offered` that are in [`ConsoleFeatures::ALL`] and
-    /// [`ConsoleFeatures::ACCESS_PLATFORM`].
+    /// Creates a device. It offers the features in `offered`, limited to [`ConsoleFeatures::ALL`]
+    /// and [`ConsoleFeatures::ACCESS_PLATFORM`].
     #[must_use]
     pub fn new(offered: ConsoleFeatures) -> Self {
         Self {
@@ -69,13 +69,14 @@ impl VirtioConsole {
         }
     }
 
-    /// Delays interrupts for output by a few microseconds, and omits them if the driver has seen by
-    /// then that its buffer is free. Linux polls for that, so each line would cause an interrupt
-    /// without work, and after 100,000 of those Linux disables the interrupt.
+    /// Delays output interrupts by a few microseconds, and omits them if the driver has reclaimed
+    /// its buffer by then. Linux polls for used output buffers, so each line would otherwise cause
+    /// a spurious interrupt, and Linux disables the IRQ after 100,000 of them.
     #[must_use]
     pub fn with_late_interrupts(self) -> Self {
         Self {
-            // On packed queues Linux requests all interrupts, instead of using an event index.
+            // Do not offer packed queues, on which Linux requests every interrupt instead of using
+            // an event index.
             features: Negotiated::new(self.offered().without(ConsoleFeatures::RING_PACKED)),
             delays_interrupts: true,
             ..self
@@ -119,8 +120,8 @@ impl VirtioConsole {
         }
     }
 
-    /// Writes the configuration. The returned byte must be shown: an emergency write (5.3.4), which
-    /// a driver may use before it has any queue.
+    /// Writes the configuration. Returns the byte of an emergency write (5.3.4), which the caller
+    /// must display. A driver may use emergency writes before it has set up any queue.
     #[must_use]
     pub fn write_config(&mut self, offset: u64, data: &[u8]) -> Option<u8> {
         let emergency = self.offered().contains(ConsoleFeatures::EMERG_WRITE) && offset == EMERG_WR;

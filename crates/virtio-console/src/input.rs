@@ -145,8 +145,8 @@ impl Receiver {
     }
 }
 
-/// Tracks chains without buffer space, which the device returns unused while it keeps its data for
-/// the next chain.
+/// Counts zero-length chains. The device returns them unused, and keeps its data for the next
+/// chain.
 pub(crate) struct EmptyChains {
     /// The number of chains that may still be skipped. Before the flush, a driver cannot add more
     /// than the queue has descriptors.

@@ -35,9 +35,9 @@ impl VirtioConsole {
 /// The device's end of a transmit queue.
 #[derive(Debug, Default)]
 pub(crate) struct Transmitter {
-    /// Whether a call reached its limit with requests left in the queue.
+    /// Whether the last call stopped at its batch limit and left requests in the queue.
     pub(crate) is_pending: bool,
-    /// The time of the last output for which the driver may still have to be interrupted.
+    /// The time of the most recent output whose interrupt is still being delayed.
     pub(crate) owed_since: Option<u64>,
     /// Scratch space, reused to avoid allocations.
     chain: Option<Chain>,
@@ -70,7 +70,8 @@ impl Transmitter {
         counts: &mut ConsoleCounters,
         now: u64,
     ) -> Result<Notify, QueueError> {
-        // Check this before new output, which the driver has not seen yet.
+        // Check the delayed interrupt before processing new output, whose buffers the driver has
+        // had no chance to reclaim.
         let notify = match self.interrupt_deadline() {
             Some(at) if at <= now => {
                 self.owed_since = None;
@@ -181,9 +182,9 @@ impl Transmitter {
 
 /// Maximum number of bytes used from one buffer. Linux sends no more than a pipe holds.
 pub const CHAIN_MAX: usize = 1024 * 1024;
-/// A call ends shortly after this number of bytes.
+/// The number of output bytes after which one call stops processing the queue.
 pub const CALL_MAX: u64 = 1024 * 1024;
-/// Longer output is passed on in parts, unless it comes from a single buffer.
+/// The maximum number of bytes passed to the terminal at once, unless a single buffer is longer.
 const RUN_MAX: usize = 64 * 1024;
 /// The interrupt delay, which is far longer than a polling driver needs to see that its buffer is
 /// free.

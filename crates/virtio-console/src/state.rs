@@ -10,7 +10,7 @@ use crate::input::INPUT_MAX;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ConsoleState {
-    /// The features accepted by the driver; empty before that.
+    /// The features accepted by the driver; empty before negotiation.
     pub features: ConsoleFeatures,
     /// The window size.
     pub size: ConsoleSize,
@@ -25,7 +25,7 @@ pub struct ConsoleState {
 /// Why a saved state was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidState {
-    /// The device does not offer the features, or they require others.
+    /// The saved features are not offered by the device, or depend on features that are missing.
     #[error("features {features:#x} are not valid for this device")]
     Features {
         /// The rejected feature bits from the saved state.
@@ -56,7 +56,7 @@ impl VirtioConsole {
     ///
     /// # Errors
     ///
-    /// Returns the first rule that is violated; the device is then unchanged.
+    /// Fails if the saved state is invalid. The device is then unchanged.
     pub fn restore(&mut self, state: ConsoleState) -> Result<(), InvalidState> {
         let Some(features) = self.features.restored(state.features) else {
             let features = state.features.0;
@@ -72,7 +72,8 @@ impl VirtioConsole {
         self.receiver.input = state.input.into();
         self.receiver.waits_for_buffers = state.waits_for_buffers;
         self.transmitter.is_pending = state.transmit_pending;
-        // The queue's state contains the chains for which there was no interrupt yet.
+        // Schedule an interrupt check, because the restored queue may contain used chains whose
+        // interrupt was still being delayed.
         self.transmitter.owed_since = self.delays_interrupts.then_some(0);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The device, tested with our own driver side.
+//! Tests the device with a simulated driver.
 
 use std::collections::VecDeque;
 
@@ -123,7 +123,7 @@ impl Terminal for Reader {
     }
 }
 
-/// Like Linux, which polls until its buffer is free.
+/// The test driver polls until its buffer is used, as Linux does, and so needs no interrupt.
 #[test]
 fn polling_driver_is_not_interrupted() {
     let memory = memory();
@@ -182,7 +182,7 @@ fn endless_output_is_processed_in_batches() {
 }
 
 #[test]
-fn input_waits_for_buffers_and_the_driver_is_asked_for_a_kick() {
+fn pending_input_enables_kicks_until_buffers_arrive() {
     for extra in [
         ConsoleFeatures::VERSION_1,
         ConsoleFeatures::EVENT_IDX,
@@ -263,7 +263,7 @@ fn malformed_chain_needs_reset_after_earlier_output() {
     let mut machine = Machine::new(&memory, ConsoleFeatures::VERSION_1);
     machine.add_output(0, b"before");
     let _ = machine.driver.publish().unwrap();
-    // The second entry of the ring is descriptor 5, which is indirect.
+    // Make the ring's second entry point to descriptor 5, a malformed indirect descriptor.
     memory
         .write_obj([0_u64, 12 | 4 << 32], GuestAddress(0x1050))
         .unwrap();

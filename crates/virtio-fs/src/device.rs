@@ -46,8 +46,9 @@ impl<'a> Request<'a> {
     }
 }
 
-/// The error by which a [`Server`] postpones a request. The device processes other requests, and
-/// repeats this one every few milliseconds. It is Linux's `ERESTARTSYS`, which no reply may carry.
+/// The error code with which a [`Server`] postpones a request. The device continues with other
+/// requests, and retries the postponed one every few milliseconds. The value is Linux's
+/// `ERESTARTSYS`, which is never valid in a reply.
 pub const RETRY: u16 = 512;
 
 /// Processes FUSE requests.
@@ -111,7 +112,7 @@ impl VirtioFs {
         padded[..tag.len()].copy_from_slice(tag.as_bytes());
         Ok(Self {
             tag: padded,
-            // Postponed requests complete out of order.
+            // Do not offer in-order completion, because postponed requests complete out of order.
             features: Negotiated::new(Features::ALL.without(Features::IN_ORDER)),
             batches_forgets: false,
             poll_at: Default::default(),
@@ -307,8 +308,8 @@ impl<S: Server> Serve<S> for VirtioFs {
         let mut chain = kept.unwrap_or_else(|| Chain::new(queue.config()));
         let mut keeps_polling = false;
         queue.disable_kicks()?;
-        // Limited to one ring size, so that a driver that adds requests continuously cannot keep
-        // the device in this loop.
+        // Process at most one ring size of requests, so that a driver that keeps adding requests
+        // cannot keep the device in this loop.
         for _ in 0..queue.config().config().size {
             let Some(head) = queue.pop(&mut chain)? else {
                 break;

@@ -66,7 +66,7 @@ pub struct Directory {
     now: u64,
     /// The results that wait until the guest's caches are current, by request ID.
     held_replies: FxHashMap<u64, Result<Vec<u8>>>,
-    /// The number of host changes at the time when the static directories were last closed.
+    /// The count of host changes when the descriptors of static directories were last closed.
     static_changes: u64,
     /// Whether the guest was restored, and its cached files are not watched yet.
     lacks_watches: bool,
@@ -88,15 +88,16 @@ pub struct Directory {
 /// The operation that a guest thread is in, as inferred from its latest request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Activity {
-    /// The thread has checked its permissions on this directory. If it continues with an entry
-    /// without a LOOKUP, it has used a cached name.
+    /// The thread has checked its permissions on this directory. If its next request concerns an
+    /// entry of the directory and is not a LOOKUP, the thread has used a cached name.
     Searching(u64),
-    /// The thread was granted a lease, whose timeout starts before its next request.
+    /// The thread was just granted a lease. The guest starts the lease's timeout before the
+    /// thread's next request.
     Leasing { parent: u64, node: u64 },
     /// The thread is in `read` on this handle. Any other READ comes from a page fault.
     Reading(u64),
-    /// The thread may be in an append that Linux has split. The rest would have this offset in the
-    /// guest, and belongs at `host_offset`.
+    /// The thread may be in the middle of an append that Linux has split into several writes. The
+    /// next write would carry the recorded guest offset, and must be written at `host_offset`.
     Appending {
         handle: u64,
         offset: u64,
@@ -139,8 +140,8 @@ impl Directory {
         })
     }
 
-    /// Shows the user and group `host`, which should be this process's, as `guest`, and gives the
-    /// guest root's rights on that user's files. Both are `(UID, GID)`.
+    /// Maps the `host` user and group, which should be this process's, to `guest`, and gives the
+    /// guest root's rights on that user's files. Both arguments are `(UID, GID)`.
     #[must_use]
     pub fn with_mapped_owners(mut self, host: (u32, u32), guest: (u32, u32)) -> Self {
         self.nodes.export.map_owners(host, guest);
@@ -151,7 +152,7 @@ impl Directory {
     ///
     /// # Errors
     ///
-    /// As that method.
+    /// Returns the errors of `Export::protect`.
     pub fn with_protected(mut self, path: &Path) -> io::Result<Self> {
         self.nodes.export.protect(path)?;
         Ok(self)
@@ -273,7 +274,8 @@ impl Directory {
             wire::RENAME | wire::RENAME2 => self.writable(node)?.rename(request)?,
             wire::SETXATTR => self.writable(node)?.set_xattr(node, fields)?,
             wire::REMOVEXATTR => self.writable(node)?.remove_xattr(node, fields)?,
-            // After ENOSYS, Linux stops sending the request: POLL and LSEEK among others.
+            // Reject other requests, such as POLL and LSEEK, with ENOSYS, after which Linux stops
+            // sending them.
             _ => return Err(Errno::NOSYS),
         }
         Ok(())
@@ -330,7 +332,8 @@ impl Directory {
         let mut flags =
             wire::ASYNC_READ | wire::PARALLEL_DIROPS | wire::CACHE_SYMLINKS | wire::MAX_PAGES;
         if self.static_part != Static::Everything {
-            // Not FUSE_WRITEBACK_CACHE, with which Linux ignores the host's sizes and times.
+            // Do not enable FUSE_WRITEBACK_CACHE, which would make Linux ignore the host's file
+            // sizes and times.
             flags |= wire::ATOMIC_O_TRUNC
                 | wire::BIG_WRITES
                 | wire::FLOCK_LOCKS
@@ -395,7 +398,8 @@ impl Server for Directory {
             None => self.dispatch_in_order(request, reply),
         };
         self.publish(request.node);
-        // The limit is the system's, not that of the guest's process.
+        // Report `EMFILE` as `ENFILE`, because the guest's process has not reached its own
+        // descriptor limit.
         if result == Err(Errno::MFILE) {
             result = Err(Errno::NFILE);
             self.warnings.insert(

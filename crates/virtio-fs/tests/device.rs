@@ -1,4 +1,4 @@
-//! The device, tested with our own driver side.
+//! Tests the device with a simulated driver.
 
 use virtio_fs::virtqueue::testing::{self, segment};
 use virtio_fs::virtqueue::vm_memory::{Bytes, GuestAddress};
@@ -57,7 +57,7 @@ fn reply_carries_length_and_request_id() {
 }
 
 #[test]
-fn wrong_lengths_are_an_error_for_the_driver() {
+fn request_with_wrong_length_gets_error_reply() {
     for (length, room) in [(39, 99), (43, 99), (u32::MAX, 99), (42, 18)] {
         assert_eq!(ask(&request(length, 0, b"ab"), room), reply(-5, b""));
     }

@@ -380,7 +380,7 @@ fn restored_directory_has_its_open_files_and_locks() {
 }
 
 #[test]
-fn second_user_of_a_databases_shared_memory_waits() {
+fn second_guest_waits_for_database_shared_memory_file() {
     let (mut first, mut second) = (Share::new(false), Share::new(false));
     second.server = Directory::open(&first.path, false).unwrap();
     fs::write(first.path.join("db-shm"), "").unwrap();
@@ -468,7 +468,7 @@ fn directory_lock_excludes_the_host_also_after_a_restore() {
 }
 
 #[test]
-fn sqlite_lock_waits_for_pages_in_another_share_but_not_for_its_database() {
+fn sqlite_lock_refreshes_files_in_other_shares_but_not_its_database() {
     let (mut share, mut other) = (Share::new(false), Share::new(false));
     share.server = share.server.with_refresh_agent();
     other.server = other.server.with_guest(share.server.guest());
@@ -519,7 +519,7 @@ fn host_change_in_a_static_tree_delays_all_replies_once() {
 }
 
 #[test]
-fn static_tree_covers_writes_that_cause_no_modify_event() {
+fn static_tree_detects_writes_without_inotify_modify_event() {
     let top = tempfile::tempdir().unwrap();
     let path = |name| top.path().join(name);
     fs::create_dir(path("etc")).unwrap();
@@ -567,7 +567,7 @@ fn write_back_is_still_checked_after_truncate_punch_and_copy() {
 }
 
 #[test]
-fn unlock_and_append_wait_for_a_mapping_of_pages_that_were_read() {
+fn unlock_and_append_wait_for_refresh_of_cached_pages() {
     for appends in [false, true] {
         let mut share = Share::new(false);
         share.server = share.server.with_refresh_agent();
@@ -615,7 +615,7 @@ fn parent_getattr_is_postponed_while_a_leased_name_is_outdated() {
         if is_restored {
             share.server.restore(&state).unwrap();
         }
-        // The first step is a stopped VMM.
+        // The first, long step simulates a paused VMM, which must not expire the lease.
         for milliseconds in [2000, 5, 5, 5, 5, 5] {
             assert_eq!(search(&mut share), Err(RETRY));
             share.now += milliseconds * 1_000_000;
@@ -652,7 +652,7 @@ fn streams_bypass_the_cache_only_if_the_driver_can_map_them() {
 }
 
 #[test]
-fn uncached_write_outdates_pages_that_were_only_read() {
+fn direct_write_invalidates_cached_pages() {
     for (flags, expected) in [(0, Err(RETRY)), (O_APPEND, Ok(()))] {
         let mut share = Share::new(false);
         share.server = share.server.with_refresh_agent();
@@ -670,7 +670,7 @@ fn uncached_write_outdates_pages_that_were_only_read() {
 }
 
 #[test]
-fn growth_on_the_host_outdates_a_file_without_pages() {
+fn host_append_marks_file_outdated_even_without_cached_pages() {
     let mut share = Share::new(false);
     let node = share.find("a");
     share.open(node, 0).unwrap();

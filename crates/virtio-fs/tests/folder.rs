@@ -57,7 +57,7 @@ impl Share {
 }
 
 #[test]
-fn a_file_is_found_with_its_attributes_and_read_without_being_opened() {
+fn file_can_be_looked_up_and_read_without_open_request() {
     let mut share = Share::new();
     let (folder, node) = (share.find("d").unwrap(), share.find("d a").unwrap());
     let entry = share.ask(1, folder, &[], "a").unwrap();
@@ -125,7 +125,7 @@ fn replaced_file_gets_new_node() {
 }
 
 #[test]
-fn a_node_lives_until_each_lookup_is_forgotten_or_the_session_ends() {
+fn node_is_dropped_after_last_forget_or_end_of_session() {
     let mut share = Share::new();
     let [node, _] = [(); 2].map(|()| share.find("d a").unwrap());
     share.ask(2, node, &[1], "").unwrap();
@@ -155,7 +155,7 @@ fn large_directory_is_listed_and_read() {
         if part.is_empty() {
             break;
         }
-        // Each name has at most eight bytes.
+        // Each entry takes 32 bytes, because no name is longer than eight bytes.
         for entry in part.chunks(32) {
             offset = word(entry, 8);
             names.push(String::from_utf8(entry[24..][..entry[16].into()].into()).unwrap());

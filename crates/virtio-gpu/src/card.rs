@@ -300,7 +300,7 @@ fn check(resource: &Resource, area: Area) -> Result<(), RequestError> {
     fits.then_some(()).ok_or(RequestError::Parameter)
 }
 
-/// There is only one monitor.
+/// Checks that `scanout` is 0, the only monitor.
 fn check_scanout(scanout: u32) -> Result<(), RequestError> {
     (scanout == 0).then_some(()).ok_or(RequestError::ScanoutId)
 }

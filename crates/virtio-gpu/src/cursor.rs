@@ -22,7 +22,8 @@ impl Pointer {
     /// Returns `None` if the resource does not have the size of a pointer.
     pub(crate) fn of(resource: &Resource) -> Option<Self> {
         let format = resource.format();
-        // Linux declares a format without alpha, but stores alpha in the padding byte.
+        // Read alpha from the fourth byte in every format, because Linux declares a format without
+        // alpha but stores alpha in the padding.
         let colour = |point: &[u8; 4]| {
             let [red, green, blue] = format.colours.map(|at| point[at]);
             [red, green, blue, point[format.opacity()]]
@@ -60,8 +61,7 @@ impl Pointer {
         self.hot_spot
     }
 
-    /// Red, green, blue and opacity of each pixel, row by row from the top. Colours are already
-    /// multiplied by the opacity.
+    /// Returns the cursor's RGBA pixels with premultiplied alpha, row by row from the top.
     pub fn points(&self) -> impl Iterator<Item = [u8; 4]> + '_ {
         self.rgba.as_chunks().0.iter().copied()
     }

@@ -45,8 +45,8 @@ impl VirtioGpu {
     /// Valid width and height of the monitor in pixels.
     pub const SIDES: RangeInclusive<u16> = SIDES;
 
-    /// Creates a device that offers those of `offered` that are in [`GpuFeatures::ALL`], with a
-    /// monitor of `width` by `height` pixels.
+    /// Creates a device, with a monitor of `width` by `height` pixels. It offers the features in
+    /// `offered`, limited to [`GpuFeatures::ALL`].
     ///
     /// # Panics
     ///
@@ -121,8 +121,8 @@ impl VirtioGpu {
         self.card.pointer()
     }
 
-    /// The last picture that was visible, with the pointer, even if the guest has turned the screen
-    /// off since, as systems do when they shut down. It is not part of a saved state.
+    /// Returns the last visible picture, including the pointer. It remains available after the
+    /// guest turns the screen off, as guests do at shutdown. It is not part of the saved state.
     #[must_use]
     pub fn last_picture(&self) -> Option<Picture> {
         let Some(picture) = self.picture() else {
@@ -198,5 +198,5 @@ fn monitor(width: u16, height: u16) -> (u16, u16) {
     (width, height)
 }
 
-/// 5.7.4: the monitor has changed.
+/// `VIRTIO_GPU_EVENT_DISPLAY`: the display configuration has changed (5.7.4).
 const DISPLAY: u32 = 1 << 0;

@@ -35,7 +35,7 @@ fn block(width: u16, height: u16) -> [u8; 128] {
     block
 }
 
-/// 3.10.2: 60 frames per second, with the short blanking intervals of flat screens.
+/// Returns a detailed timing descriptor (3.10.2) for 60 Hz with reduced blanking.
 fn timing(width: u16, height: u16) -> [u8; 18] {
     let (pause, lines) = (160, height / 30 + 10);
     let points = u64::from(width + pause) * u64::from(height + lines);
@@ -54,7 +54,8 @@ fn timing(width: u16, height: u16) -> [u8; 18] {
         lower(height),
         lower(lines),
         upper(height, lines),
-        // Sync pulses: 48 pixels after the row, 32 long; 3 rows after the last, 6 long.
+        // The horizontal sync pulse has an offset of 48 pixels and a width of 32. The vertical one
+        // has an offset of 3 lines and a width of 6.
         48,
         32,
         3 << 4 | 6,

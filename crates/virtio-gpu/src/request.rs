@@ -32,7 +32,7 @@ pub(crate) struct Response {
 impl Request {
     /// Number of words in the header, which may be a complete request.
     pub(crate) const HEADER: usize = 6;
-    /// Offset of a list after a request with two fields.
+    /// The byte offset of the entry list in a request that has two fields after its header.
     pub(crate) const LIST: u64 = 4 * (Self::HEADER as u64 + 2);
 
     /// Returns `None` if the header is incomplete or not in memory.

@@ -145,7 +145,7 @@ impl Resource {
         offset: u64,
     ) -> Result<(), RequestError> {
         let stride = 4 * u64::from(self.width);
-        // Whole rows are contiguous.
+        // Copy full-width rows in one piece, because they are contiguous.
         let (rows, length) = match area.width == self.width {
             true => (1, stride * u64::from(area.height)),
             false => (area.height, 4 * u64::from(area.width)),

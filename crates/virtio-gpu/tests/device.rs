@@ -1,4 +1,4 @@
-//! The device, tested with our own driver side.
+//! Tests the device with a simulated driver.
 
 use virtio_gpu::virtqueue::testing::TestRing;
 use virtio_gpu::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -78,14 +78,14 @@ impl<'m> Machine<'m> {
 }
 
 #[test]
-fn the_screen_shows_what_was_transferred() {
+fn scanout_shows_transferred_pixels() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     machine.draw(7);
     assert_eq!(machine.gpu.picture(), None);
     assert_eq!(machine.send(SET_SCANOUT, &[0, 0, 4, 3, 0, 7]), DONE);
     assert_eq!(machine.blue(), [0; 12], "nothing has come yet");
-    // Two pixels at the start, two in the middle, then all.
+    // Transfer the first two pixels, then two pixels in the middle, and then the whole resource.
     assert_eq!(machine.send(TRANSFER, &[0, 0, 2, 1, 0, 0, 7, 0]), DONE);
     assert_eq!(machine.blue(), [0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     assert_eq!(machine.send(TRANSFER, &[1, 1, 2, 1, 20, 0, 7, 0]), DONE);
@@ -130,7 +130,7 @@ fn cursor_is_drawn_over_framebuffer() {
     machine.draw(7);
     machine.send(SET_SCANOUT, &[0, 0, 4, 3, 0, 7]);
     let side = Pointer::SIDE;
-    // Like Linux, with a format that has no opacity.
+    // Create the cursor in a format without alpha, as Linux does.
     assert_eq!(machine.send(CREATE, &[8, B8G8R8X8, side, side]), DONE);
     machine.send(ATTACH, &[8, 1, 0x7_0000, 0, 4 * side * side, 0]);
     // The first pixel is white, the second half-transparent white, and the others are transparent.
@@ -140,7 +140,7 @@ fn cursor_is_drawn_over_framebuffer() {
     machine.send(TRANSFER, &[0, 0, 4, 3, 0, 0, 7, 0]);
     let at = |x: u32, y: u32| [0, x, y, 0, 8, 1, 2, 0];
     assert_eq!(machine.send(UPDATE_CURSOR, &at(2, 1)), DONE);
-    // The pointer no longer depends on the resource.
+    // The cursor must keep its image after its resource is destroyed.
     assert_eq!(machine.send(UNREF, &[8, 0]), DONE);
     let shown = |machine: &Machine<'_>| {
         let picture = machine.gpu.last_picture().unwrap();

@@ -37,9 +37,9 @@ impl Offload {
         Self(header)
     }
 
-    /// Completes a packet in place, and passes each of its frames to `send`: for a driver that does
-    /// not [accept](crate::VirtioNet::takes) it. Returns `false`, without sending anything, if the
-    /// packet does not match.
+    /// Applies the offloads in software, and passes each resulting frame to `send`. Use this if the
+    /// driver does not [accept](crate::VirtioNet::takes) the offload. Returns `false`, without
+    /// sending anything, if the packet does not match the offload.
     pub fn finish(self, packet: &mut [u8], send: &mut dyn FnMut(&[u8])) -> bool {
         segments(self.0, packet, send)
     }
@@ -140,7 +140,7 @@ impl<'a> Segment<'a> {
             return None;
         }
         let length = |at| usize::from(u16::from_be_bytes([frame[at], frame[at + 1]]));
-        // IPv4 options only apply to a single segment.
+        // Do not merge segments with IPv4 options, which apply to a single segment only.
         let end = match is_v4 {
             true if frame[ip] != 0x45 => return None,
             true => ip + length(ip + 2),

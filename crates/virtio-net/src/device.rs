@@ -69,8 +69,8 @@ impl VirtioNet {
     /// Maximum number of queue pairs.
     pub const PAIRS_MAX: u16 = 0x7fff;
 
-    /// Creates a device that offers those of `offered` that are in [`NetFeatures::ALL`] and
-    /// [`NetFeatures::ACCESS_PLATFORM`], with its link up.
+    /// Creates a device, with its link up. It offers the features in `offered`, limited to
+    /// [`NetFeatures::ALL`] and [`NetFeatures::ACCESS_PLATFORM`].
     #[must_use]
     pub fn new(mac: [u8; 6], offered: NetFeatures) -> Self {
         Self::with_pairs(mac, offered, 1)
@@ -248,6 +248,6 @@ pub const PACKET_MAX: usize = 65_535 + 18;
 const COMMAND_MAX: usize = 64 * 1024;
 /// `VIRTIO_NET_S_LINK_UP`.
 const STATUS_LINK_UP: u8 = 1;
-// Class and command of 5.1.6.5.5.
+// The class and command codes for multiqueue control (5.1.6.5.5).
 const MQ: u8 = 4;
 const MQ_VQ_PAIRS_SET: u8 = 0;

@@ -2,8 +2,8 @@
 
 use crate::checksum::{IPV4, IPV6, payload};
 
-/// A hash table of fixed size. Flows that collide may change each other's pair, but no frame is
-/// lost.
+/// A fixed-size hash table from flows to queue pairs. A collision can steer a flow to the wrong
+/// pair, but never loses a frame.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Flows(Vec<u16>);
 
@@ -52,7 +52,8 @@ fn endpoints(frame: &[u8]) -> (Option<Endpoint<'_>>, Option<Endpoint<'_>>) {
         IPV6 => (8, 16, 6, 40),
         _ => return (None, None),
     };
-    // All fragments except the first lack ports, so only their addresses are used.
+    // Hash IP fragments by their addresses only, because only the first fragment contains the
+    // ports.
     let is_fragment = kind == IPV4
         && packet
             .get(6..8)

@@ -94,8 +94,8 @@ fn send_segments(
         if index + 1 < count {
             frame[tcp + 13] &= !(TCP_FIN | TCP_PSH);
         }
-        // The sum over the pseudo-header includes the length of the whole packet; this segment is
-        // shorter.
+        // Adjust the pseudo-header checksum: replace the length of the whole packet with the length
+        // of this segment.
         let at = tcp + usize::from(TCP_CHECKSUM);
         let sum = u32::from(u16_at(frame, at));
         let less = !low(whole);

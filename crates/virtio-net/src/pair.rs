@@ -9,7 +9,7 @@ use crate::features::NetFeatures;
 /// The device's state for a queue pair.
 #[derive(Debug)]
 pub(crate) struct Pair {
-    /// Receive chains that were popped for a frame that needs more of them.
+    /// Receive chains that were already popped for a frame that needs still more buffers.
     pub(crate) stash: Vec<(Head, Chain)>,
     /// Reused storage: a chain is as long as its queue.
     pub(crate) spare: Vec<Chain>,
@@ -38,7 +38,7 @@ impl Pair {
         &mut self,
         queue: &mut DeviceQueue<R>,
     ) -> Result<Option<u64>, QueueError> {
-        // Storage is allocated once per chain held at the same time.
+        // Reuse a spare chain's storage if there is one, to avoid an allocation.
         let chain = self.spare.pop();
         let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
         let Some(head) = queue.pop(&mut chain)? else {
@@ -72,8 +72,9 @@ impl VirtioNet {
         self.flows.find(frame, self.active)
     }
 
-    /// Puts back the receive chains held for a frame for which there were too few, so that the
-    /// device and `queue` can be saved. They will be popped again for that frame.
+    /// Returns to `queue` the receive chains that are held for a frame that is still waiting for
+    /// more buffers, so that the device and the queue can be saved. The chains are popped again
+    /// when the frame is retried.
     pub fn put_back<R: Ring>(&mut self, queue: &mut DeviceQueue<R>) {
         self.put_back_on(0, queue);
     }

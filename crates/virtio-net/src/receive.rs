@@ -218,7 +218,8 @@ impl VirtioNet {
         frame: &[u8],
         mut header: Header,
     ) -> Result<bool, QueueError> {
-        // The header, which counts the frame's chains, must be in the first of them.
+        // Skip leading zero-length chains, because the header with the buffer count must be in the
+        // frame's first chain.
         while self.pairs[usize::from(pair)].stash[0].1.writable_bytes() == 0 {
             self.complete_empty(pair, queue)?;
         }
@@ -237,7 +238,8 @@ impl VirtioNet {
         }
         self.counts.rx_checked += u64::from(header.is_checked());
         let header = header.for_driver(u16::try_from(used).unwrap_or(u16::MAX));
-        // The offset and length of the part of header and frame that the next chain takes.
+        // Returns the offset and length of the next bytes (header followed by frame) that fit into
+        // `chain`, and advances `done`.
         let next_piece = |done: &mut usize, chain: &Chain| {
             let room = usize::try_from(chain.writable_bytes()).unwrap_or(usize::MAX);
             let length = room.min(LENGTH + frame.len() - *done);
@@ -248,7 +250,8 @@ impl VirtioNet {
             let (offset, length) = next_piece(&mut done, chain);
             write_piece(chain, memory, &header, frame, offset, length)
         });
-        // A driver discards empty chains, but would take a partly written frame for a good one.
+        // If any write failed, complete all chains with length 0. The driver discards empty chains,
+        // but would accept a partly written frame as valid.
         done = 0;
         for (head, chain) in pair.stash.drain(..used) {
             let (_, length) = next_piece(&mut done, &chain);

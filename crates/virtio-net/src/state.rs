@@ -10,7 +10,7 @@ use crate::features::NetFeatures;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NetState {
-    /// The features accepted by the driver; empty before that.
+    /// The features accepted by the driver; empty before negotiation.
     pub features: NetFeatures,
     /// The receive filter, including the device's address.
     pub filter: Filter,
@@ -18,7 +18,7 @@ pub struct NetState {
     pub link: bool,
     /// Whether kicks for receive buffers are enabled.
     pub waits_for_buffers: bool,
-    /// Whether packets may be pending without a further kick.
+    /// Whether the transmit queue may hold packets for which the driver will not kick again.
     pub transmit_pending: bool,
 }
 
@@ -43,7 +43,7 @@ pub struct PairsState {
 pub struct PairState {
     /// Whether kicks for receive buffers are enabled.
     pub waits_for_buffers: bool,
-    /// Whether packets may be pending without a further kick.
+    /// Whether the transmit queue may hold packets for which the driver will not kick again.
     pub transmit_pending: bool,
 }
 
@@ -69,8 +69,8 @@ pub enum InvalidPairs {
     Net(#[from] InvalidState),
 }
 
-/// Receive chains that were popped for a frame for which there were too few. They cannot be saved:
-/// [`VirtioNet::put_back`] puts them back into their queue.
+/// The error returned when the device holds receive chains for a frame that is waiting for more
+/// buffers. Call [`VirtioNet::put_back`] to return the chains to their queue before saving.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{count} receive chains are held for the next frame")]
 pub struct HeldChains {
@@ -81,7 +81,7 @@ pub struct HeldChains {
 /// Why a saved state was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidState {
-    /// The device does not offer the features, or they require others.
+    /// The saved features are not offered by the device, or depend on features that are missing.
     #[error("features {features:#x} are not valid for this device")]
     Features {
         /// The rejected feature bits from the saved state.
@@ -139,7 +139,7 @@ impl VirtioNet {
     ///
     /// # Errors
     ///
-    /// Returns the first rule that is violated; the device is then unchanged.
+    /// Fails if the saved state is invalid. The device is then unchanged.
     pub fn restore_pairs(&mut self, state: PairsState) -> Result<(), InvalidPairs> {
         let (saved, here) = (state.others.len() + 1, self.pairs());
         if saved != usize::from(here) {
@@ -164,7 +164,7 @@ impl VirtioNet {
     ///
     /// # Errors
     ///
-    /// Returns the first rule that is violated; the device is then unchanged.
+    /// Fails if the saved state is invalid. The device is then unchanged.
     pub fn restore(&mut self, state: NetState) -> Result<(), InvalidState> {
         let Some(features) = self.features.restored(state.features) else {
             let features = state.features.0;

@@ -95,8 +95,8 @@ impl VirtioNet {
         memory: &M,
         sink: &mut Sink<'_>,
     ) -> Result<Pending, QueueError> {
-        // Limited to one ring size, so that a driver that adds requests continuously cannot keep
-        // the device in this loop.
+        // Process at most one ring size of requests, so that a driver that keeps adding requests
+        // cannot keep the device in this loop.
         let limit = queue.config().config().size;
         queue.disable_kicks()?;
         queue.serve(chain, limit, |chain| {

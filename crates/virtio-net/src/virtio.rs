@@ -106,8 +106,8 @@ impl VirtioNet {
         2 * self.pair_for(frame)
     }
 
-    /// Delivers the first pending frames as long as they belong to the pair and it has buffers.
-    /// Otherwise the driver will kick when it adds some.
+    /// Delivers pending frames in order, until a frame belongs to another pair or the pair runs out
+    /// of buffers. In the latter case, the driver kicks when it adds buffers.
     fn deliver_for<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         pair: u16,
@@ -119,7 +119,8 @@ impl VirtioNet {
             && self.pair_for(first) == pair
         {
             let delivered = self.deliver_first(pair, queue, memory, cable.waiting());
-            // If the driver's error was found during a delivery, that frame is lost.
+            // Remove the delivered frames. On a queue error, drop the frame that was being
+            // delivered.
             cable.forget(*delivered.as_ref().unwrap_or(&1));
             if delivered? == 0 {
                 break;
@@ -137,7 +138,8 @@ impl VirtioNet {
         memory: &M,
         waiting: &VecDeque<Vec<u8>>,
     ) -> Result<usize, QueueError> {
-        // Merging verifies and copies up to 64 KiB, too much for each poll of an empty queue.
+        // Check for a free buffer before merging, because merging verifies and copies up to 64 KiB,
+        // which is too slow to repeat on each poll of an empty queue.
         if waiting.len() > 1 && !self.may_deliver(pair, queue, &waiting[0])? {
             let outcome = self.receive_on(pair, queue, memory, &waiting[0], Offload::NONE)?;
             return Ok(usize::from(outcome != RxOutcome::NoBuffers));
@@ -148,8 +150,8 @@ impl VirtioNet {
         let mut gone = joined.count;
         let mut received = self.receive_on(pair, queue, memory, joined.packet, joined.offload);
         if gone > 1 && received == Ok(RxOutcome::NoBuffers) {
-            // A short ring may never have room for the merged packet, although it has room for a
-            // single frame.
+            // Fall back to the first frame alone, because a short ring may never have room for the
+            // merged packet.
             gone = 1;
             received = self.receive_on(pair, queue, memory, &waiting[0], Offload::NONE);
         }

@@ -74,7 +74,7 @@ fn coalescing_reverses_segmentation() {
             }
             let mut expected = packet.clone();
             if packet[12] == 8 {
-                // Here the driver leaves out the checksum of the IP header.
+                // Fill in the IPv4 header checksum, which the test packet omits.
                 expected[24..26].fill(0);
                 let sum = !ones_complement_sum(&expected[14..34]);
                 expected[24..26].copy_from_slice(&sum.to_be_bytes());
@@ -267,7 +267,8 @@ fn invalid_offload_headers_are_not_delivered() {
     assert_eq!(machine.receive(&frame(60)), RxOutcome::Delivered);
 }
 
-/// Waiting for more buffers than a ring can hold would never end.
+/// The device must drop a packet that needs more buffers than the ring can hold, instead of waiting
+/// forever.
 #[test]
 fn packet_larger_than_ring_is_dropped() {
     let memory = memory();

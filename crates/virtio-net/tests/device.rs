@@ -1,4 +1,4 @@
-//! The device, tested with our own driver side.
+//! Tests the device with a simulated driver.
 
 use virtio_net::virtqueue::vm_memory::{Bytes, GuestAddress};
 use virtio_net::virtqueue::{ChainError, Notify, QueueError, Segment};
@@ -118,7 +118,7 @@ fn invalid_header_drops_packet() {
 }
 
 #[test]
-fn a_frame_arrives_after_its_header() {
+fn received_frame_follows_virtio_header() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[]);
     machine.add_receive_buffers(&[2048]);
@@ -173,7 +173,7 @@ fn a_frame_is_spread_over_merged_buffers() {
 
 /// If there are too few buffers for a frame, they are kept for it.
 #[test]
-fn a_frame_waits_for_buffers_and_the_driver_is_asked_for_a_kick() {
+fn frame_without_enough_buffers_waits_and_enables_kicks() {
     let memory = memory();
     let features = [NetFeatures::MRG_RXBUF, NetFeatures::EVENT_IDX];
     let mut machine = Machine::new(&memory, &features);
@@ -350,7 +350,7 @@ fn valid_checksum_sets_data_valid() {
         let frame = finished(payload);
         assert_eq!(flags_of(&frame, &guest_csum), DATA_VALID, "{payload}");
         assert_eq!(flags_of(&frame, &[]), 0, "not negotiated");
-        // Any changed bit from the IP header on makes a checksum invalid.
+        // Flipping any bit from the IP header onwards must invalidate a checksum.
         for at in 14..frame.len() {
             let mut spoilt = frame.clone();
             spoilt[at] ^= 0x10;

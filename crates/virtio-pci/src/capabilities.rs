@@ -9,9 +9,9 @@ use crate::transport::{
 };
 
 impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
-    /// Creates the function's configuration space, with a capability for each structure and one for
-    /// the window, and returns it with the window's offset: 4.1.4. With `messages` there is an
-    /// MSI-X table.
+    /// Creates the function's PCI configuration space, with one capability for each virtio
+    /// structure and one for the configuration access window (4.1.4). Returns the space and the
+    /// window's offset. If `messages` is set, the function also has an MSI-X table.
     pub(crate) fn function(
         identity: &Identity,
         sriov_role: SriovRole,
@@ -54,15 +54,16 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
             if kind == 2 {
                 contents.extend(NOTIFY_MULTIPLIER.to_le_bytes());
             }
-            // cap_len includes the id and the link before it.
+            // `cap_len` also counts the capability ID and the next pointer, which precede these
+            // contents.
             contents[0] = u8::try_from(contents.len() + 2).unwrap_or(0);
             let read_only = vec![0; contents.len()];
             space
                 .add_capability(VENDOR_SPECIFIC, &contents, &read_only)
                 .expect("room for four capabilities");
         }
-        // 4.1.4.9: the driver selects BAR, offset and length, and accesses the register's value
-        // after these fields.
+        // Add the PCI configuration access capability (4.1.4.9). The driver writes a BAR, offset
+        // and length to it, and then accesses that register through its data field.
         let length = 20;
         let mut contents = vec![0; length - 2];
         let mut writable = vec![0; length - 2];

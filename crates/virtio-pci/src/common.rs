@@ -13,7 +13,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         let mut now = vec![0; self.identity.config_length.into()];
         device.read_config(0, &mut now);
         if now != self.configuration {
-            // The initial configuration does not change the number.
+            // Increment the generation, except when the configuration is read for the first time.
             self.generation = self
                 .generation
                 .wrapping_add(u8::from(!self.configuration.is_empty()));
@@ -105,7 +105,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         self.driver_features = kept | value;
     }
 
-    /// Returns the vector if it exists; 4.1.5.1.2.1: otherwise it reads back as none.
+    /// Returns `vector` if it exists in the MSI-X table, and `NO_VECTOR` otherwise (4.1.5.1.2.1).
     pub(crate) fn vector(&self, vector: u16) -> u16 {
         if self.msix.is_some() && vector <= self.identity.queues {
             vector
@@ -167,7 +167,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         };
         if queue.enabled {
             let index = u16::try_from(index).unwrap_or(u16::MAX);
-            // A queue that is already running is not changed: the write came too late.
+            // Ignore the error for a queue that is already running, whose configuration can no
+            // longer change.
             let _ = self.queues.configure(index, config);
         }
     }
@@ -194,7 +195,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
 
     fn negotiate(&self, device: &mut (impl VirtioDevice + ?Sized)) -> bool {
         let chosen = self.driver_features;
-        // 6.1: a device may reject a driver that does not accept its kind of addresses.
+        // Reject a driver that does not accept a required `ACCESS_PLATFORM`, as section 6.1
+        // permits.
         let platform = chosen & ACCESS_PLATFORM != 0;
         platform == self.translated && device.negotiate(chosen & !self.own_features())
     }
@@ -217,7 +219,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
     }
 }
 
-// Feature bits of virtio 1.3, chapter 6: addresses are translated by the platform's IOMMU; there
-// are virtual functions.
+// The transport's feature bits (virtio 1.3, chapter 6): `ACCESS_PLATFORM` for IOMMU translation,
+// and `SR_IOV` for virtual functions.
 const ACCESS_PLATFORM: u64 = 1 << 33;
 const SR_IOV: u64 = 1 << 37;

@@ -12,9 +12,10 @@ impl<R: Ring> VirtioPci<R> {
     /// function is number 0.
     pub const MAX_VIRTUAL_FUNCTIONS: u16 = 7;
 
-    /// Creates the registers of a device with `count` virtual functions, and its configuration
-    /// space; it must be function 0 of a device on the first bus. The registers of each virtual
-    /// function are created by [`new_virtual`](Self::new_virtual), with the same identity.
+    /// Creates an SR-IOV physical function with `count` virtual functions, and returns its
+    /// transport and configuration space. It must be function 0 of a device on the first bus.
+    /// Create each virtual function with [`new_virtual`](Self::new_virtual), using the same
+    /// identity.
     ///
     /// # Panics
     ///

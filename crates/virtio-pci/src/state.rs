@@ -22,7 +22,7 @@ pub struct VirtioPciState {
     pub isr: u8,
     /// The interrupt vector for configuration changes.
     pub config_vector: u16,
-    /// The generation number, and the device configuration that it stands for.
+    /// The configuration generation, and the device configuration to which it applies.
     pub configuration: (u8, Vec<u8>),
     /// Causes of interrupts that were not delivered, and kicks that were not processed.
     pub pending: (u64, u64),
@@ -72,13 +72,13 @@ pub enum InvalidState {
         /// Number of queues of the device.
         own: usize,
     },
-    /// Only one of state and device has an MSI-X table.
+    /// The saved state and the device disagree about whether there is an MSI-X table.
     #[error("only one of the state and the device has an MSI-X table")]
     Messages,
     /// The MSI-X table is invalid.
     #[error("the saved MSI-X table is invalid")]
     Msix(#[from] MsixError),
-    /// A bit belongs to a queue that does not exist.
+    /// A pending interrupt or kick refers to a queue that does not exist.
     #[error("pending work for queues that do not exist")]
     Pending,
     /// An interrupt vector does not exist, so the driver cannot have set it.

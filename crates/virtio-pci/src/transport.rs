@@ -47,7 +47,7 @@ pub struct VirtioPci<R, F = MakeRing<R>> {
     pub(crate) config_vector: u16,
     /// Offset of the window to the registers in configuration space.
     pub(crate) window: u8,
-    /// The generation number, and the device configuration that it stands for.
+    /// The configuration generation, which is incremented when the device configuration changes.
     pub(crate) generation: u8,
     pub(crate) configuration: Vec<u8>,
     /// Causes of interrupts that were not delivered yet: one bit per queue, and one for the
@@ -89,8 +89,8 @@ impl<R: Ring> VirtioPci<R> {
         Self::shared(identity, SriovRole::Alone, messages, make_ring)
     }
 
-    /// Creates the configuration space of a function of its own, with MSI-X, as [`new`](Self::new)
-    /// returns it.
+    /// Creates the configuration space of a standalone function with MSI-X, the same as
+    /// [`new`](Self::new) returns.
     #[must_use]
     pub fn configuration(identity: &Identity) -> ConfigSpace {
         Self::function(identity, SriovRole::Alone, true).0
@@ -287,8 +287,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         }
     }
 
-    /// Delivers pending interrupts: messages are passed to `send`, otherwise the level of INTA# is
-    /// returned.
+    /// Delivers pending interrupts. With MSI-X enabled, each message is passed to `send`. Returns
+    /// the level of INTA#.
     pub fn interrupt(&mut self, space: &ConfigSpace, send: &mut dyn FnMut(MsiMessage)) -> bool {
         let due = std::mem::take(&mut self.due);
         let configuration_due = self.configuration_due();
@@ -323,7 +323,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         }
     }
 
-    /// The configuration's bit among the causes of interrupts, after those of the queues.
+    /// Returns the pending-interrupt bit for configuration changes, which follows the bits of the
+    /// queues.
     fn configuration_due(&self) -> u64 {
         1 << self.identity.queues
     }

@@ -316,8 +316,8 @@ fn pf_offers_sriov_and_vfs_lack_intx() {
 
     let mut own = VirtioPci::new_virtual(identity, rings());
     assert_eq!(upper_features(&mut own, &mut device), 1);
-    // The driver is notified of configuration changes once it is running; without messages this
-    // would use a pin.
+    // Signal a configuration change to the running driver. Without MSI-X, an ordinary function
+    // would assert its interrupt pin.
     let space = ConfigSpace::virtual_function(pci_config::Header::default());
     for status in [1, 3] {
         own.write(0x14, &[status], &mut device);
@@ -337,7 +337,7 @@ fn pf_offers_sriov_and_vfs_lack_intx() {
 }
 
 #[test]
-fn reset_clears_a_pending_message() {
+fn reset_clears_pending_msix_interrupt() {
     let mut machine = Machine::new();
     // Enables MSI-X, whose vectors start masked.
     let byte = |function: &mut ConfigSpace, offset: u8| {

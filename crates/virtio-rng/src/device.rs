@@ -10,7 +10,7 @@ use crate::features::RngFeatures;
 #[derive(Debug)]
 pub struct VirtioRng {
     pub(crate) features: Negotiated<RngFeatures>,
-    /// Whether a call reached its limit with requests left in the queue.
+    /// Whether the last call stopped at its batch limit and left requests in the queue.
     pub(crate) pending: bool,
     /// Scratch space, reused to avoid allocations.
     chain: Option<Chain>,
@@ -37,7 +37,7 @@ impl VirtioRng {
     /// The device has no configuration: 5.4.4.
     pub const CONFIG_LENGTH: u64 = 0;
 
-    /// Creates a device that offers those of `offered` that are in [`RngFeatures::ALL`] and
+    /// Creates a device. It offers the features in `offered`, limited to [`RngFeatures::ALL`] and
     /// [`RngFeatures::ACCESS_PLATFORM`].
     #[must_use]
     pub fn new(offered: RngFeatures) -> Self {

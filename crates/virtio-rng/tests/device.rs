@@ -1,4 +1,4 @@
-//! The device, tested with our own driver side.
+//! Tests the device with a simulated driver.
 
 use virtio_rng::virtqueue::testing::TestRing;
 use virtio_rng::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -10,7 +10,7 @@ struct Machine<'m> {
     memory: &'m GuestMemoryMmap,
     driver: DriverQueue<TestRing<'m>>,
     queue: DeviceQueue<TestRing<'m>>,
-    /// Counts up, so that a test can recognize its data.
+    /// The next byte of a counting sequence, which lets tests recognize the data.
     next: u8,
 }
 

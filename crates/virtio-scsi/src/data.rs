@@ -102,7 +102,7 @@ impl<'c, M: GuestMemory + ?Sized> CommandBuffers<'c, M> {
     }
 }
 
-/// "If the content of the CDB requires more data than is available", 5.6.6.1.
+/// Fails if the command needs more data than the buffer holds (5.6.6.1).
 fn check_length(available: u64, needed: u64) -> Result<(), CommandError> {
     if needed > available {
         return Err(CommandError::Device(OVERRUN));

@@ -65,7 +65,7 @@ pub(crate) fn sense(disk: &ScsiDisk, mode: ModeSense) -> Result<Vec<u8>, Sense> 
 
 /// MODE SELECT, with pages in the format of [`sense`]. Fails without effect if a fixed bit differs.
 pub(crate) fn select(disk: &mut ScsiDisk, is_long: bool, list: &[u8]) -> Result<(), Sense> {
-    // "This condition shall not be considered as an error."
+    // An empty parameter list is not an error.
     if list.is_empty() {
         return Ok(());
     }

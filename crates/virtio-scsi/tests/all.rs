@@ -354,7 +354,7 @@ fn queries_describe_disk() {
     assert_eq!(own[4..], *b"\x02\x01\x00\x10SOFTMETLDISK one");
     let id = data(&mut host, 1, &[0x12, 1, 0x83, 0, 252]);
     assert_eq!(id[4..], *b"\x02\x00\x00\x03hd0");
-    // All pages that are listed are there.
+    // Every VPD page in the list of supported pages must be readable.
     for disk in [0, 1] {
         for page in &data(&mut host, disk, &[0x12, 1, 0, 0, 252])[4..] {
             let page = data(&mut host, disk, &[0x12, 1, *page, 0, 252]);

@@ -67,7 +67,8 @@ fn hold_and_delay_postpone_delivery() {
     );
 }
 
-/// Minimizing a failing fault schedule relies on this.
+/// Removing one fault must not change the fate of other frames, because schedule shrinking relies
+/// on that.
 #[test]
 fn removing_fault_does_not_affect_other_frames() {
     let arrivals = |faults: &str| {

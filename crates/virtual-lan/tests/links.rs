@@ -136,7 +136,8 @@ fn corruption_flips_exactly_one_bit() {
 }
 
 proptest! {
-    /// Running VMs in parallel for one lookahead interval relies on this.
+    /// No frame may arrive sooner than the lookahead, because VMs run in parallel for that long
+    /// without exchanging frames.
     #[test]
     fn arrivals_respect_lookahead_and_order(
         seed: u64,

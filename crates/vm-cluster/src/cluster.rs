@@ -18,7 +18,7 @@ use crate::schedule::{NodeFault, Schedule, ScheduledFault};
 /// VMs on a simulated network, ready to run clients under faults.
 pub struct Cluster {
     machines: Machines,
-    /// One per node, or empty.
+    /// The disk of each node. Empty if the nodes have no disks.
     disks: Vec<LossyDisk>,
     /// The virtual time at which runs start. The times of faults are relative to it.
     start_ns: u64,
@@ -302,7 +302,8 @@ mod tests {
     use super::*;
     use crate::guests::Software;
 
-    /// `RUNS=100` makes 100 runs each on one thread, on three, and on three without translation.
+    /// Set `RUNS=100` to repeat the run 100 times in each configuration: on one thread, on three
+    /// threads, and on three threads without translation.
     #[test]
     #[ignore = "long test"]
     fn long_runs_with_the_same_seed_are_identical() {

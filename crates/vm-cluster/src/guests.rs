@@ -36,7 +36,7 @@ pub struct Guests {
     kernel: KernelImage,
     initrds: Vec<Vec<u8>>,
     memory: u64,
-    /// One per node, or empty.
+    /// The disk of each node. Empty if the nodes have no disks.
     pub(crate) disks: Vec<LossyDisk>,
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn package(name: &str) -> Result<PathBuf> {
         python(&["zipfile", "-e"], &[&file?.path(), &unpacked])?;
     }
     new_file::sync_below(&unpacked)?;
-    // Another process may have been faster.
+    // Tolerate a failed rename if another process has unpacked the same package first.
     if let Err(source) = fs::rename(&unpacked, &directory)
         && !directory.exists()
     {

@@ -90,7 +90,7 @@ impl fmt::Display for ScheduledFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = self.scope().to_string();
         let mut words = text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        // Links come before the time.
+        // Prefix each port with `n` in the link list, which is the second-to-last word.
         let links = words.len() - 2;
         words[links] = words[links]
             .split_inclusive([',', '>'])
@@ -215,7 +215,7 @@ const TENTH_SECOND: u64 = 100_000_000;
 mod tests {
     use super::*;
 
-    /// The README of `examples/cluster` shows this run.
+    /// This seed must keep producing the schedule that the README of `examples/cluster` shows.
     #[test]
     fn published_seed_keeps_its_schedule() {
         let schedule = Schedule::random(7, 3, 15_000_000_000, false);

@@ -20,7 +20,7 @@ pub struct Scenario {
 ///
 /// # Errors
 ///
-/// As [`Cluster::run`].
+/// See [`Cluster::run`].
 pub fn search(
     cluster: &mut Cluster,
     seeds: Range<u64>,

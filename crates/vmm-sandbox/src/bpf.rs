@@ -24,7 +24,7 @@ pub fn masked(argument: u32, mask: i32, value: i32) -> Condition {
     }
 }
 
-/// Tests an argument of which the kernel uses 32 bits.
+/// Matches if a 32-bit argument equals `value`. The upper half is ignored, as it is by the kernel.
 pub fn equal(argument: u32, value: i32) -> Condition {
     masked(argument, -1, value)
 }
@@ -84,7 +84,7 @@ impl Filter {
             mask: u32::MAX,
             value: number.cast_unsigned() as u32,
         };
-        // Built backwards, so that the distance to the next rule is known.
+        // Build the rule backwards, so that each jump's distance to the next rule is already known.
         let mut rule = vec![instruction(BPF_RET, action)];
         for condition in [&number].into_iter().chain(conditions).rev() {
             rule.push(sock_filter {

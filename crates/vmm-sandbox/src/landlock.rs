@@ -25,7 +25,8 @@ const TRUNCATE: u64 = 1 << 14;
 const SCOPE_SIGNAL: u64 = 1 << 1;
 const RESTRICT_SELF_TSYNC: u32 = 1 << 3;
 
-/// What a process may do with a path. None of these executes a file or creates a device node.
+/// The access that a process has to a path. No variant permits executing a file or creating a
+/// device node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Access {
@@ -98,7 +99,8 @@ impl Landlock {
             return Ok(());
         }
         let since = |version, bits| if self >= version { bits } else { 0 };
-        // The seccomp filter covers the later rights: ioctls and sockets.
+        // Handle the file system rights up to truncation. The seccomp filter restricts what newer
+        // Landlock versions add: ioctls and sockets.
         let handled = (REFER - 1) | since(Self::RENAMES, REFER) | since(Self::TRUNCATION, TRUNCATE);
         let attributes = [handled, 0, since(Self::SIGNALS, SCOPE_SIGNAL)];
         // SAFETY: the kernel reads the given size.
@@ -110,7 +112,7 @@ impl Landlock {
                 0,
             )
         })?;
-        // SAFETY: the descriptor is new.
+        // SAFETY: the descriptor was just created, and has no other owner.
         let ruleset = unsafe { OwnedFd::from_raw_fd(ruleset as RawFd) };
         for (path, access) in paths {
             add_rule(&ruleset, path, access.rights() & handled)?;
@@ -150,8 +152,8 @@ fn add_rule(ruleset: &OwnedFd, path: &Path, rights: u64) -> io::Result<()> {
             0,
         )
     });
-    // File systems that create a new inode for a name once it is no longer in use. A rule belongs
-    // to an inode, and would be lost.
+    // The magic numbers of file systems that replace a file's inode when it is no longer in use. A
+    // Landlock rule is attached to an inode, and would be lost with it.
     const V9FS_MAGIC: i64 = 0x0102_1997;
     if rustix::fs::fstatfs(&file)
         .is_ok_and(|about| [rustix::fs::PROC_SUPER_MAGIC, V9FS_MAGIC].contains(&about.f_type))
@@ -159,7 +161,8 @@ fn add_rule(ruleset: &OwnedFd, path: &Path, rights: u64) -> io::Result<()> {
         mem::forget(file);
     }
     match added {
-        // Pipes need no rule, and a file has no use for the rights of directories.
+        // Ignore the errors for a pipe, which needs no rule, and for a file that was granted only
+        // directory rights.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EBADFD | libc::ENOMSG)) => Ok(()),
         added => added.map(drop),
     }

@@ -65,9 +65,9 @@ impl Sandbox {
         self
     }
 
-    /// Prepares a process whose stubs another process supervises. The stubs stay in its process
-    /// group. If Landlock cannot confine signals, `kill` only writes its arguments to `socket`, as
-    /// two `i32`.
+    /// Configures a process whose stubs are supervised by another process. The stubs stay in this
+    /// process's process group. If Landlock cannot confine signals, `kill` sends no signal, and
+    /// instead writes its two `i32` arguments to `socket`.
     pub fn relay_signals(&mut self, socket: OwnedFd) -> &mut Self {
         self.relay = Some(socket);
         self
@@ -75,7 +75,8 @@ impl Sandbox {
 
     /// Confines all threads of this process, and its future children, permanently.
     ///
-    /// Before Landlock 8, other threads get `SIGRTMAX` for this, and cannot signal stubs.
+    /// Before Landlock version 8, each other thread is sent `SIGRTMAX` to make it confine itself,
+    /// and cannot signal stubs afterwards.
     ///
     /// # Errors
     ///

@@ -211,14 +211,16 @@ pub(crate) fn filter(groups: &[Calls], is_supervised: bool, traps_kill: bool) ->
             filter.add(SYS_kill, &[], SECCOMP_RET_TRAP);
         }
         if is_supervised {
-            // Report success, but keep stubs in the process group that the supervisor kills.
+            // Make `setpgid` a successful no-op, so that stubs stay in the process group that the
+            // supervisor kills.
             filter.add(SYS_setpgid, &[], fail(0));
         }
     }
     for group in groups {
         group.allow(&mut filter);
     }
-    // A filter cannot read this call's flags. The C library falls back to `clone`.
+    // Fail `clone3` with `ENOSYS`, because seccomp cannot inspect its flags. The C library then
+    // falls back to `clone`.
     filter.add(SYS_clone3, &[], fail(ENOSYS));
     filter
 }
@@ -229,7 +231,7 @@ impl Calls {
             |number, conditions: &[_]| filter.add(number, conditions, SECCOMP_RET_ALLOW);
         let ioctl_type = |kind: u8| [masked(1, 0xff00, c_int::from(kind) << 8)];
         let socket_type = |kind| masked(1, !(SOCK_CLOEXEC | SOCK_NONBLOCK), kind);
-        // Unlike a datagram socket, a stream cannot send to an address.
+        // Allow only stream socket pairs, because a datagram socket could send to any address.
         let stream_pair = [equal(0, AF_UNIX), socket_type(SOCK_STREAM)];
         let unconditional = match self {
             Self::Files => {
@@ -257,7 +259,8 @@ impl Calls {
                 ] {
                     allow(SYS_ioctl, &[equal(1, request as c_int)]);
                 }
-                // Options of other levels let root change the firewall.
+                // Allow only socket-level and TCP options, because other levels let root change the
+                // firewall.
                 for level in [SOL_SOCKET, IPPROTO_TCP] {
                     allow(SYS_setsockopt, &[equal(1, level)]);
                 }
@@ -277,7 +280,7 @@ impl Calls {
             }
             Self::Kvm => {
                 allow(SYS_ioctl, &ioctl_type(0xae));
-                // A preloaded `soft-kvm` copies the arguments of ioctls with these.
+                // Allow the calls with which a preloaded `soft-kvm` copies ioctl arguments.
                 for number in [SYS_process_vm_readv, SYS_process_vm_writev] {
                     allow(number, &[equal(0, std::process::id().cast_signed())]);
                 }

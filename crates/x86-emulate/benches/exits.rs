@@ -32,8 +32,8 @@ impl Memory for Device {
 const EXITS: u32 = 1_000;
 const ROUNDS: u32 = 1_000;
 
-/// Nanoseconds for each of a thousand exits, whose instructions are all at one address or at new
-/// ones.
+/// Returns the nanoseconds per exit, averaged over 1,000 exits. The instructions are either all at
+/// one address or each at a new address.
 fn measure(emulator: &mut Emulator, bytes: &[u8], vectors: bool, round: u32, is_new: bool) -> u128 {
     let mut device = Device(0);
     let began = Instant::now();

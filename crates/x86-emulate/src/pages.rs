@@ -110,6 +110,6 @@ impl<T: Translate> Memory for Pages<T> {
 
 /// Returns the number of bytes from `linear` to the end of its page.
 pub(crate) fn in_page(linear: u64) -> usize {
-    // At most 4,096.
+    // The conversion cannot fail, because the value is at most 4,096.
     usize::try_from(PAGE - linear % PAGE).unwrap_or(0)
 }

@@ -123,7 +123,7 @@ impl Translate for OnePage {
 }
 
 #[test]
-fn pages_are_translated_before_any_is_written() {
+fn page_crossing_write_changes_nothing_if_second_page_faults() {
     let mut memory = Pages(OnePage(TwoPages::new()));
     let mut emulator = Emulator::new().unwrap();
     let mut state = state(&[(RAX, u64::MAX), (RBX, 0x8ffc)]);

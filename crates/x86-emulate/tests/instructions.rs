@@ -29,7 +29,7 @@ fn an_immediate_is_extended_to_the_operand() {
 }
 
 #[test]
-fn operands_relative_to_rip_follow_the_instruction() {
+fn rip_relative_operand_is_relative_to_next_instruction() {
     let mut memory = TwoPages::with(0x2816, &[0x34, 0x12]);
     // mov eax, [rip + 0x10]
     let after = registers(&[], b"\x8b\x05\x10\x00\x00\x00", &mut memory);
@@ -37,7 +37,7 @@ fn operands_relative_to_rip_follow_the_instruction() {
 }
 
 #[test]
-fn low_bytes_of_rsp_and_rbp_are_registers() {
+fn rex_prefix_selects_spl_and_bpl() {
     let mut memory = TwoPages::new();
     let values = [(RBX, 0x1010), (RSP, 0x1f56), (RBP, 0x1f78)];
     registers(&values, b"\x40\x88\x23", &mut memory); // mov [rbx], spl
@@ -75,7 +75,7 @@ fn missing_bytes_are_fetched() {
 }
 
 #[test]
-fn code_and_data_have_segments_in_16_bit_code() {
+fn real_mode_applies_segment_bases_to_code_and_data() {
     let registers = Registers {
         rip: 0x10,
         rflags: 2,
@@ -131,7 +131,7 @@ fn emulator_can_be_sent_to_another_thread() {
 }
 
 #[test]
-fn an_instruction_that_changes_in_place_is_decoded_again() {
+fn modified_instruction_at_same_address_is_decoded_again() {
     let mut memory = TwoPages::new();
     let mut emulator = Emulator::new().unwrap();
     for (bytes, expected) in [(b"\xb0\x01", 1), (b"\xb0\x02", 2), (b"\xb4\x03", 0x300)] {

@@ -70,7 +70,7 @@ impl Memory for Pages {
     }
 }
 
-/// The first byte from which an operand can reach the end of 4 GiB.
+/// The lowest address at which an operand can cross the 4 GiB boundary.
 const LAST: u64 = (1 << 32) - 15;
 
 struct EmulatorSubject(Emulator);
@@ -99,7 +99,7 @@ impl Subject for EmulatorSubject {
         let mut outcome = case.unchanged();
         match self.0.execute(&mut state, case.bytes(), &mut memory) {
             Ok(_) => {}
-            // The host has loaded a part of the registers.
+            // Skip a faulting POPA, after which the host has already loaded some of the registers.
             Err(Error::Exception(_))
                 if matches!(
                     compare::decode(case).mnemonic(),

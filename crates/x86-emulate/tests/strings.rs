@@ -34,7 +34,7 @@ fn repeated_copies_complete() {
 }
 
 #[test]
-fn a_count_of_zero_does_nothing() {
+fn rep_with_zero_count_does_nothing() {
     let mut memory = TwoPages::new();
     let after = registers(&[(RAX, 1), (RDI, 0)], b"\xf3\xaa", &mut memory);
     assert_eq!(after.gpr[RDI], 0);
@@ -70,7 +70,7 @@ fn faulting_rep_keeps_completed_iterations() {
 }
 
 #[test]
-fn a_copy_whose_write_fails_does_not_advance() {
+fn movs_with_failing_write_does_not_advance_pointers() {
     let mut memory = TwoPages::new();
     let mut state = state(&[(RSI, 0x1000), (RDI, BROKEN)]);
     let before = state.clone();

@@ -21,9 +21,10 @@ pub enum RegisterFile {
 /// Returns the register file of a purely computational instruction, and `None` for any other
 /// instruction.
 ///
-/// Such an instruction does not branch, divide integers, use the stack, or change a control word, a
-/// segment or the direction flag. It has at most one memory operand, which is explicit and has at
-/// most 32 bytes. BT, BTS, BTR and BTC add a bit offset in a register to its address.
+/// A purely computational instruction does not branch, divide integers, use the stack, or change a
+/// control word, a segment or the direction flag. It has at most one memory operand, which is
+/// explicit and has at most 32 bytes. Note that BT, BTS, BTR and BTC add a register's bit offset to
+/// the operand's address.
 #[must_use]
 pub fn register_file(i: &Instruction) -> Option<RegisterFile> {
     if i.flow_control() != FlowControl::Next || !(0..i.op_count()).all(|n| is_data(i, n)) {

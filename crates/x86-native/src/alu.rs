@@ -94,7 +94,8 @@ pub trait Width: Copy + Eq + Default + core::fmt::Debug + 'static {
     fn swap_bytes(self) -> Self;
 }
 
-/// Converts the status bits of RFLAGS for `add al, 127; sahf`: AH as LAHF stores them, OF in AL.
+/// Converts the status flags of RFLAGS to the AX value that `add al, 127; sahf` restores them from:
+/// AH in LAHF format, and OF in AL.
 #[inline(always)]
 pub fn image(flags: u64) -> u64 {
     ((flags & 0xd5) << 8) | ((flags >> 11) & 1)
@@ -480,7 +481,7 @@ mod tests {
     use crate::flags::{AF, OF, PF, SF, ZF};
 
     #[test]
-    fn add_sets_every_status_flag_of_the_manual() {
+    fn add_sets_status_flags_as_specified() {
         let mut flags = 2;
         assert_eq!(0x7fu8.add(1, &mut flags), 0x80);
         assert_eq!(flags & STATUS, SF | OF | AF);
@@ -489,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn carry_is_consumed_and_produced() {
+    fn adc_sbb_and_rcl_propagate_carry() {
         let mut flags = CF;
         assert_eq!(u64::MAX.adc(0, &mut flags), 0);
         assert_eq!(flags & CF, CF);

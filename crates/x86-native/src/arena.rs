@@ -150,7 +150,8 @@ impl Arena {
                 (false, true) => (1, len - back - HUGE_PAGE),
                 (false, false) => return,
             };
-            // The host creates a huge page only from existing memory.
+            // Touch the range first, because the host collapses only populated memory into a huge
+            // page.
             self.write(from, &[0]);
             self.executable.collapse(from);
             self.huge[part] += HUGE_PAGE;

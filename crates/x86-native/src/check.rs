@@ -84,7 +84,8 @@ impl NativeUnit {
     pub(super) fn place<C: Convention>(&mut self, code: &[u8]) -> Option<Stub<C>> {
         if let Err(violation) = check::<C>(code, &mut self.factory) {
             self.rejected += 1;
-            // A guest that can trigger a rejection must not be able to flood the host's log.
+            // Log only when the count is a power of two, so that a guest cannot flood the host's
+            // log with rejections.
             if self.rejected.is_power_of_two() {
                 log::error!(
                     "the stub {code:02x?} is rejected: {violation}; please report this bug"
@@ -202,7 +203,8 @@ impl HostState {
             (Code::Ldmxcsr_m32, Operand::HostMxcsr) => replace(&mut self.mxcsr, Saved) != Unsaved,
             (Code::Ldmxcsr_m32, Operand::Mxcsr) => replace(&mut self.mxcsr, Changed) != Unsaved,
             (Code::Fnstcw_m2byte, Operand::HostFcw) => replace(&mut self.fcw, Saved) != Changed,
-            // FLDCW would raise a pending exception of the guest.
+            // Reject FLDCW while the guest's x87 state is loaded, because it would raise the
+            // guest's pending exception on the host.
             (Code::Fldcw_m2byte, Operand::HostFcw) => {
                 replace(&mut self.fcw, Saved) != Unsaved && !self.uses_x87
             }

@@ -118,9 +118,9 @@ pub(super) fn describe(
     }
 }
 
-/// Returns whether the decoder has treated a preceding WAIT as part of the instruction. The decoder
-/// also provides this information, but only through a table of all instructions, which takes
-/// milliseconds to build at guest startup. The next function avoids that table for the same reason.
+/// Returns whether the decoder has merged a preceding WAIT into the instruction. This avoids the
+/// decoder's own instruction table, which takes milliseconds to build at guest startup. The next
+/// function avoids that table for the same reason.
 pub(super) fn begins_with_wait(mnemonic: Mnemonic) -> bool {
     use Mnemonic as M;
     let settings = matches!(
@@ -228,8 +228,8 @@ fn is_x87(instruction: &Instruction) -> bool {
 }
 
 /// Returns whether the instruction uses x87 or MMX state. CVTPI2PD with a memory operand does not
-/// enter MMX state (SDM volume 2), nor does CVTPI2PS on AMD processors; according to Intel's manual
-/// it does.
+/// enter MMX state (SDM volume 2). CVTPI2PS with a memory operand is treated the same way, which
+/// matches AMD processors but not Intel's manual.
 fn uses_fx(instruction: &Instruction) -> bool {
     is_x87(instruction)
         || instruction.mnemonic() == Mnemonic::Emms

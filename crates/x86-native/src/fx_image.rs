@@ -43,8 +43,8 @@ impl FxFormat {
     pub fn image(self, state: &FxState) -> [u8; 512] {
         let mut image = *state.image();
         if !self.wide && self.xmm_count == 16 {
-            // These fields contain a selector above a 32-bit offset; 64-bit code does not store the
-            // selector.
+            // Clear the selectors above the 32-bit FIP and FDP offsets, because 64-bit code does
+            // not store them.
             image[FIP + 4..FIP + 8].fill(0);
             image[FDP + 4..FDP + 8].fill(0);
         }

@@ -96,7 +96,8 @@ pub enum NativeMemory {
     Read(u16),
     /// The memory operand is written after execution, if the outcome says so.
     Write(u16),
-    /// At DS:rDI (or the override); the bytes that [`NativeIo::byte_mask`] selects are written.
+    /// A masked store to DS:rDI, or to the override segment. Only the bytes that
+    /// [`NativeIo::byte_mask`] selects are written.
     Masked(u16),
     /// One byte that is checked like a read, but whose value is not used (CLFLUSH, CLWB).
     Touch,
@@ -131,8 +132,8 @@ pub struct NativeOp {
     /// The register that receives [`NativeIo::gpr_out`]. A 32-bit register clears the upper half in
     /// 64-bit mode.
     pub gpr_out: Option<Register>,
-    /// The register that receives [`NativeIo::second_out`], before the other one is written: the
-    /// low half of the result of MULX.
+    /// The register that receives [`NativeIo::second_out`], which is the low half of a MULX result.
+    /// It is written before `gpr_out`.
     pub second_out: Option<Register>,
     /// Whether the instruction reads a condition from [`NativeIo::eflags`].
     pub reads_flags: bool,
@@ -145,7 +146,8 @@ pub struct NativeOp {
     /// The rules of a VEX-encoded instruction. They replace those of its class.
     pub vex: Option<Vex>,
     pub(super) run: Run,
-    /// The opcode and its immediate, for the flags of an unmasked exception.
+    /// The opcode and its immediate, which are needed to compute the flags of an unmasked
+    /// exception.
     pub(super) code: (Code, u8),
 }
 

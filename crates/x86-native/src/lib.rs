@@ -291,7 +291,8 @@ fn soft_op(soft: Soft, instruction: &Instruction) -> NativeOp {
     }
 }
 
-/// Returns `op`, prepared for another use of the same stub, with the registers of this instruction.
+/// Returns `op` with its register operands replaced by `operands`, so that another instruction can
+/// reuse the same stub.
 fn with_operands(mut op: NativeOp, operands: Operands) -> NativeOp {
     if let Some(gpr) = operands.gpr {
         op.gpr_in = op.gpr_in.map(|register| register.map(|_| gpr));
@@ -319,8 +320,8 @@ fn merge_flags(op: &NativeOp, io: &mut NativeIo) {
     }
 }
 
-/// A pending exception that the instruction itself caused suppresses its store, except for
-/// precision exceptions, which are reported after the result is stored (SDM volume 1, 8.5).
+/// Returns whether an unmasked exception raised by the instruction suppresses its store. Precision
+/// exceptions do not, because they are reported after the result is stored (SDM volume 1, 8.5).
 fn store_suppressed(state: &FxState) -> bool {
     const PRECISION: u16 = 1 << 5;
     state.fsw() & !state.fcw() & X87_EXCEPTIONS & !PRECISION != 0

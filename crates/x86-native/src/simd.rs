@@ -59,7 +59,8 @@ impl NativeUnit {
         commit_or_raise(op, flags, &before, state, io)
     }
 
-    /// Runs the instruction masked, and returns its flags, with underflow as under `state`'s mask.
+    /// Runs the instruction with all exceptions masked, and returns its exception flags. The
+    /// underflow flag is computed as it would be under the mask in `state`.
     ///
     /// If underflow is masked, an exact tiny result does not set the flag; if unmasked,
     /// every tiny result does. Flush-to-zero sets it for every tiny result too, so it is used to
@@ -95,14 +96,16 @@ fn commit_or_raise(
     let entered_mmx = op.waits && state.top() == 0 && state.ftw_abridged() == 0xff;
     state.clone_from(before);
     if entered_mmx {
-        // The change to MMX state happens before the exception and is kept.
+        // Re-enter MMX state, because that transition precedes the exception and is not rolled
+        // back.
         state.enter_mmx();
     }
     add_flags(state, flags);
     NativeOutcome::SimdException
 }
 
-/// An unmasked pre-computation exception ends the instruction before results are rounded.
+/// Returns the exception flags to report. An unmasked pre-computation exception aborts the
+/// instruction before rounding, and so hides the post-computation flags.
 fn reported(flags: u32, unmasked: u32) -> u32 {
     if flags & unmasked & PRE_COMPUTATION == 0 {
         flags

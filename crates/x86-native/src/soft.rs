@@ -89,7 +89,8 @@ struct Pointer {
 }
 
 impl Pointer {
-    /// The linear address, which an environment contains in real-address mode.
+    /// Returns the linear address (selector * 16 + offset), which the real-mode x87 environment
+    /// format stores.
     fn linear(self) -> u32 {
         (u32::from(self.selector) << 4).wrapping_add(self.offset)
     }
@@ -344,7 +345,8 @@ fn pointers_32(io: &NativeIo) -> (u64, u64, u16) {
     }
 }
 
-/// The 14-byte protected-mode format does not contain the opcode.
+/// Reads the pointers from a 16-bit x87 environment. The 14-byte protected-mode format has no
+/// opcode field.
 fn pointers_16(io: &NativeIo) -> (u64, u64, u16) {
     if io.real_mode {
         let linear =

@@ -143,8 +143,8 @@ impl Plan {
             writes: Vec::new(),
             writes_flags: instruction.rflags_modified() != 0,
             undefined: undefined_flags(instruction),
-            // AVX2 instructions are all integer instructions. Some others do not need MXCSR either,
-            // but then it costs little.
+            // Load MXCSR for all vector instructions except AVX2, which has only integer
+            // instructions. Some others do not need it either, but the cost is small.
             mxcsr: vex == Vex::Vector && !features.contains(&CpuidFeature::AVX2),
         };
         for op in 0..instruction.op_count() {
@@ -212,7 +212,8 @@ impl Plan {
         }
     }
 
-    /// Returns `op`, prepared for an instruction of the same shape, with the registers of this one.
+    /// Returns `op` with its register operands replaced by this instruction's. `op` must have been
+    /// prepared for an instruction of the same shape.
     fn with_operands(&self, mut op: NativeOp) -> NativeOp {
         let guest = |list: &[(Register, Register)], n: usize| list.get(n).map(|pair| pair.0);
         op.gpr_in = [guest(&self.reads, 0), guest(&self.reads, 1)];

@@ -52,7 +52,8 @@ pub struct State {
     pub rflags: u64,
     /// CS, SS, DS, ES, FS, GS.
     pub selectors: [u16; 6],
-    /// In 64-bit code; otherwise the base of the segment.
+    /// The GS base in 64-bit code. In other modes, this is the base from the GS segment's
+    /// descriptor.
     pub gs_base: u64,
     /// An FXSAVE64 image; the pointers FIP, FDP and FOP are ignored.
     pub fx: [u8; 512],

@@ -126,8 +126,9 @@ fn registers(
     }
 }
 
-/// The register with undefined bits, and these bits: the destination of BSF and BSR of zero, and
-/// bits 19:16 of LAR's.
+/// Returns the register that the instruction leaves partly undefined, and the mask of its undefined
+/// bits. This applies to the destination of BSF and BSR with a zero source, and to bits 19:16 of
+/// LAR's result.
 fn undefined_register(instruction: &Instruction, host: &Outcome) -> (usize, u64) {
     let zero = host.rflags & 1 << 6 != 0;
     let bits = match instruction.mnemonic() {

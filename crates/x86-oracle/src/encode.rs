@@ -30,7 +30,8 @@ pub(crate) fn encode(
 ) -> Option<Encoded> {
     let mut bytes = Vec::with_capacity(24);
     if vary && rng.chance(8) {
-        // In 64-bit code only FS and GS override, and FS is the harness's own.
+        // Use only the GS override in 64-bit code, where the only other effective override is FS,
+        // which the harness needs for itself.
         let prefix = if form.mode == Mode::Long {
             GS
         } else {
@@ -41,7 +42,8 @@ pub(crate) fn encode(
     if vary && form.memory && form.code.op_code().can_use_lock_prefix() && rng.chance(15) {
         bytes.push(LOCK);
     }
-    // XACQUIRE, XRELEASE and MPX's BND are hints. A form's first templates rarely have them.
+    // Sometimes add an XACQUIRE, XRELEASE or BND hint prefix, which a form's templates rarely
+    // include.
     let info = form.code.op_code();
     if vary && (info.can_use_xrelease_prefix() || info.can_use_bnd_prefix()) && rng.chance(20) {
         bytes.push(rng.pick(&[0xf2, 0xf3]));
@@ -64,7 +66,7 @@ pub(crate) fn encode(
         };
         bytes[last] = modrm_mod | reg | random & 7;
     }
-    // SIB, displacement and immediates: small values are more frequent than in random bytes.
+    // Append bytes for the SIB, displacement and immediates, biased towards small values.
     for _ in 0..12 {
         let byte = if rng.chance(70) {
             rng.byte()
@@ -88,8 +90,8 @@ pub(crate) fn encode(
     })
 }
 
-/// Changes the registers and, in half of the cases, the additional register in the prefix. If the
-/// instruction has no such register, decoding fails.
+/// Randomizes the register bits of a VEX prefix, and in half of the cases also its `vvvv` field.
+/// Decoding then fails if the instruction has no `vvvv` operand.
 fn vary_vex(bytes: &mut [u8], mode: Mode, rng: &mut Rng) {
     if mode == Mode::Long {
         bytes[1] = bytes[1] & 0x1f | rng.byte() & 0xe0;

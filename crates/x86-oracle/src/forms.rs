@@ -126,8 +126,8 @@ fn templates(mode: Mode) -> impl Iterator<Item = Template> {
     })
 }
 
-/// All combinations of map, W, L and implied prefix, with the additional register that instructions
-/// without one must encode; and combinations for gathers, which must encode another one.
+/// Returns VEX prefixes for all combinations of map, W, L and implied prefix, with the `vvvv` value
+/// that means "unused". It adds prefixes with another `vvvv` value for gathers, which need one.
 fn vex_prefixes() -> impl Iterator<Item = Vec<u8>> {
     let prefix = |map: u8, bits: u8, register: u8| {
         vec![
@@ -191,7 +191,8 @@ pub fn reason_left_out(code: Code) -> Option<&'static str> {
     ) {
         return Some("AMD raises #UD where Intel does nothing");
     }
-    // Hints run on processors without their feature, too. Some opcodes include their ModRM byte.
+    // Keep hint instructions, which execute even on processors without their feature. Use only the
+    // first opcode byte, because some opcodes include their ModRM byte.
     let opcode = op_code.op_code() >> (8 * op_code.op_code_len().saturating_sub(1));
     if op_code.table() == OpCodeTableKind::T0F && matches!(opcode, 0x0d | 0x18..=0x1f) {
         return None;

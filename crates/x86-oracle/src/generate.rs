@@ -190,7 +190,8 @@ fn memory_operand(instruction: &Instruction) -> Option<u32> {
     (0..instruction.op_count()).find(|&op| instruction.op_kind(op) == OpKind::Memory)
 }
 
-/// Places the address of an operand that has no registers, or is relative to RIP.
+/// Sets the displacement of an absolute or RIP-relative operand, so that the operand addresses
+/// `offset`.
 fn place_displacement(encoded: &mut Encoded, op: u32, offset: u64, state: &State) {
     let instruction = &encoded.instruction;
     let relative = instruction.is_ip_rel_memory_operand();
@@ -211,7 +212,8 @@ fn place_displacement(encoded: &mut Encoded, op: u32, offset: u64, state: &State
     encoded.refresh(state.mode, state.rip);
 }
 
-/// Places the address of an operand that has an index register but no base.
+/// Sets the index register of an operand without a base register, so that the operand addresses
+/// `offset`.
 fn place_index(instruction: &Instruction, offset: u64, state: &mut State) {
     let index = instruction.memory_index();
     if instruction.memory_base() != Register::None || !index.is_gpr() {
@@ -270,12 +272,13 @@ fn is_model_specific(instruction: &Instruction, state: &State) -> bool {
         instruction.mnemonic(),
         Mnemonic::Maskmovq | Mnemonic::Maskmovdqu | Mnemonic::Vmaskmovdqu
     ) {
-        // Models differ in whether the instruction checks alignment, and the bytes that it does not
-        // access.
+        // Processors differ in whether a masked move checks alignment, and in whether masked-out
+        // bytes can fault.
         let address = instruction.virtual_address(0, 0, value).unwrap_or(0);
         return alignment_check || !is_in_writable_page(address, 16);
     }
-    // The host kernel's GDT has more entries than `segments`, and RSP cannot be chosen.
+    // Skip selectors taken from RSP. The generator cannot choose that value, and the host's GDT has
+    // entries that `segments` does not model.
     let source = operands::selector_source(instruction).unwrap_or_default();
     if source.full_register() == Register::RSP {
         return true;

@@ -182,7 +182,7 @@ struct Child<'a> {
 static CHILD: AtomicPtr<Child<'static>> = AtomicPtr::new(ptr::null_mut());
 
 fn child(shared: &Shared) -> ! {
-    // Cases use the LDT only if `offers_ldt` returned `true`.
+    // Ignore errors, because cases use the LDT only if `offers_ldt` returned `true`.
     let _ = install_ldt();
     if let Ok(code) = map_pages() {
         let mut child = Child {
@@ -335,8 +335,8 @@ fn capture(context: &libc::ucontext_t, segments: &Segments, state: &State) -> Ou
     let is_int3 = matches!(state.bytes(), [.., 0xcc] | [.., 0xcd, 3]);
     let event = match vector {
         1 => Event::Retired,
-        // TF was cleared or delayed (IRET, MOV SS): the INT3 at the next address stopped the
-        // processor.
+        // An INT3 trap after another instruction means that the instruction retired, but cleared or
+        // delayed TF (IRET, MOV SS), so the padding stopped the processor.
         3 if !is_int3 => {
             rip -= 1;
             Event::Retired

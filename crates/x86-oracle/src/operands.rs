@@ -1,5 +1,5 @@
-//! Operand values that random bytes would hardly ever have: selectors, branch targets, bit offsets,
-//! numbers in memory.
+//! Generates operand values that random bytes would rarely produce: selectors, branch targets, bit
+//! offsets and numbers in memory.
 
 use iced_x86::{Code, Instruction, MemorySize, Mnemonic, OpKind, Register};
 
@@ -211,8 +211,8 @@ fn far_frame(code: Code, state: &mut State, rng: &mut Rng) {
         _ => 4,
     };
     let target = code_target(rng);
-    // Processors differ in the order of faults, so a target that is out of range is combined with
-    // valid selectors.
+    // Combine an out-of-range target only with valid selectors, because processors differ in which
+    // of several faults they report.
     let canonical = target < 1 << 47;
     let within_limits = target < PAGE as u64;
     let cs = if canonical {

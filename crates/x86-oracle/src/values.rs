@@ -133,7 +133,7 @@ pub(crate) fn near_range_ends(state: &mut State, is_double: bool, rng: &mut Rng)
     } else {
         (4, 23, 127)
     };
-    // The last four are the ends of the narrower formats.
+    // The exponents to test. The last four are the limits of the narrower floating-point formats.
     let ends = [
         0,
         1,

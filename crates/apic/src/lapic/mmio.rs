@@ -23,8 +23,8 @@ impl LocalApic {
         }
     }
 
-    /// Writes at `offset` of the register page. Only aligned double words have an effect: that of
-    /// others is undefined (SDM 11.4.1).
+    /// Writes at `offset` of the register page. Only aligned 32-bit writes have an effect, because
+    /// the SDM leaves all other writes undefined (11.4.1).
     #[must_use = "the machine must route what the write sends"]
     pub fn write(&mut self, offset: u64, data: &[u8]) -> Option<Output> {
         let word = <[u8; 4]>::try_from(data).map(u32::from_le_bytes).ok()?;
@@ -69,7 +69,7 @@ impl LocalApic {
             }
             // "Processor model specific" (SDM 11.4.6); it is read-only in processors with x2APIC.
             ID if !self.config.x2apic => self.s.xapic_id = value.to_le_bytes()[3],
-            // Read-only; a write does not cause an error in ESR.
+            // Ignore writes to read-only registers, without recording an error in ESR.
             ID | VERSION | APR | PPR | RRD | ISR..=IRR_LAST | CURRENT_COUNT => {}
             _ if self.write_common(register, value) => {}
             _ => self.raise_error(ESR_ILLEGAL_REGISTER),

@@ -116,7 +116,7 @@ impl LocalApic {
         }
     }
 
-    /// Returns `None` for #GP.
+    /// Writes an x2APIC register. Returns `None` if the write raises #GP.
     fn write_x2apic(&mut self, register: u8, value: u64) -> Option<Option<Output>> {
         if register == ICR_LOW {
             let [a, b, c, d, e, f, g, h] = value.to_le_bytes();
@@ -146,8 +146,9 @@ impl LocalApic {
     }
 }
 
-/// Returns the bits that may be set in a write without #GP, including read-only ones, which drivers
-/// write back as they read them. `None` for a register that is read-only or does not exist.
+/// Returns the bits that a write to an x2APIC register may set without raising #GP, or `None` if
+/// the register is read-only or does not exist. The mask includes read-only bits, because drivers
+/// write them back.
 fn x2apic_writable(register: u8) -> Option<u32> {
     Some(match register {
         TPR | SELF_IPI => 0xff,

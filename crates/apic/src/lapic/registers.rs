@@ -61,7 +61,8 @@ pub(crate) const LVT_WRITABLE: [u32; 6] = [
     0x0001_a7ff,
     0x0001_00ff,
 ];
-/// Delivery status in each entry, and remote IRR of the pins: not changed by a write.
+/// The read-only bits of each LVT entry: the delivery status, and for LINT0 and LINT1 also remote
+/// IRR.
 pub(crate) const LVT_READ_ONLY: [u32; 6] = [
     LVT_DELIVERY_STATUS,
     LVT_DELIVERY_STATUS,

@@ -140,7 +140,7 @@ fn eoi_of_a_level_interrupt_is_broadcast_unless_suppressed() {
 }
 
 #[test]
-fn illegal_vectors_are_errors_that_esr_reports_after_a_write() {
+fn illegal_vector_error_appears_in_esr_after_esr_write() {
     let mut lapic = enabled();
     out(&mut lapic, 0x370, 0xfe);
     lapic.accept(&fixed(15, Trigger::Edge));
@@ -186,7 +186,7 @@ fn software_disable_rejects_vectors_and_masks_lvt() {
 }
 
 #[test]
-fn one_shot_counts_down_once() {
+fn one_shot_timer_fires_once() {
     let mut lapic = enabled();
     out(&mut lapic, 0x3e0, 0b1011);
     out(&mut lapic, 0x320, 0x40);
@@ -232,7 +232,7 @@ fn changing_the_divider_keeps_the_count() {
 }
 
 #[test]
-fn periodic_stays_in_phase_and_merges_missed_periods() {
+fn periodic_timer_stays_in_phase_and_merges_missed_periods() {
     let mut lapic = enabled();
     out(&mut lapic, 0x3e0, 0b1011);
     out(&mut lapic, 0x320, 0x2_0040);
@@ -400,7 +400,7 @@ fn x2apic_validates_register_writes() {
 }
 
 #[test]
-fn init_resets_but_keeps_the_base() {
+fn init_resets_registers_but_keeps_apic_base() {
     let mut lapic = enabled();
     lapic.accept(&fixed(0x55, Trigger::Edge));
     lapic.accept(&Message {
@@ -458,7 +458,7 @@ fn apic_id_is_writable_without_x2apic() {
     assert!(lapic.matches(Destination::Physical(7)) && !lapic.matches(Destination::Physical(3)));
     lapic.init_reset();
     assert_eq!(get(&mut lapic, 0x20), 0x0700_0000);
-    // Disabled and enabled again: the state is that after reset.
+    // Disabling and re-enabling the APIC restores its reset state.
     for base in [0xfee0_0000, 0xfee0_0800] {
         lapic.write_msr(0x1b, base).unwrap();
     }
@@ -470,7 +470,7 @@ fn apic_id_is_writable_without_x2apic() {
 }
 
 #[test]
-fn odd_accesses_are_harmless() {
+fn accesses_of_any_size_and_offset_do_not_panic() {
     let mut lapic = enabled();
     for offset in (0..0x420).chain([0xfff, 0x1000, u64::MAX]) {
         for length in 0..9 {
@@ -521,8 +521,8 @@ fn restore_rejects_invalid_state() {
 }
 
 proptest! {
-    /// The next vector is the highest whose class is above those of the TPR and everything in
-    /// service: the priority rule of SDM 11.8.3, implemented with a sorted list.
+    /// Compares delivery with a sorted-list model of SDM 11.8.3: the APIC delivers the highest
+    /// pending vector whose priority class exceeds that of the TPR and of every vector in service.
     #[test]
     fn delivery_follows_the_priority_rule(
         steps in prop::collection::vec((0u8..4, any::<u8>()), 1..200),

@@ -149,8 +149,8 @@ impl Timebase {
     }
 }
 
-/// Returns the number of ticks from time zero to `ns`. VMMs call this at each exit, and 128-bit
-/// divisions are slow.
+/// Returns the number of ticks from time zero to `ns`. It avoids the slow 128-bit division where
+/// possible, because VMMs call it at each exit.
 fn ticks_at(ns: u64, hz: u64) -> u64 {
     if let Some(tick) = tick_ns(hz) {
         return if tick == 1 { ns } else { ns / tick };

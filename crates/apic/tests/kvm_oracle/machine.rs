@@ -39,7 +39,7 @@ impl Oracle {
         unsafe { vm.set_user_memory_region(slot) }.unwrap();
         let vcpu = vm.create_vcpu(0).unwrap();
         let mut cpuid = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).unwrap();
-        // Some kernels leave the TSC-deadline timer out of this list, for the VMM to add.
+        // Enable the TSC-deadline timer, which some kernels omit from the supported CPUID.
         for entry in cpuid.as_mut_slice() {
             if entry.function == 1 {
                 entry.ecx |= 1 << 24;
@@ -53,7 +53,7 @@ impl Oracle {
             keeps_in_service: host.keeps_in_service,
             _memory: memory,
         };
-        // KVM starts LINT0 as ExtINT; the model starts it masked.
+        // Mask LINT0 to match the model, because KVM initializes it as ExtINT.
         oracle.write(LAPIC + 0x350, 0x1_0000);
         oracle
     }
@@ -101,7 +101,7 @@ impl Oracle {
 
     pub(crate) fn signal(&mut self, address: u64, data: u32) {
         let address_lo = u32::try_from(address).unwrap();
-        // EPERM means that there is no destination APIC.
+        // Ignore the result: KVM returns EPERM if no APIC matches the destination.
         let _ = self.vm.signal_msi(kvm_msi {
             address_lo,
             data,

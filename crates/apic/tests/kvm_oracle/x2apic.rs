@@ -84,7 +84,7 @@ fn step(tpr_mask: u8) -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The result of a step: `None` is #GP.
+/// The result of a step, or `None` if the step raised #GP.
 type Answer = Option<u64>;
 
 fn step_model(lapics: &mut [LocalApic; 1], step: &Step) -> Answer {
@@ -150,7 +150,7 @@ fn kvm_and_the_model_agree_in_x2apic_mode() {
         for (index, step) in enter.iter().chain(steps).enumerate() {
             let ours = step_model(&mut lapics, step);
             let theirs = step_oracle(&mut oracle, step);
-            // KVM has no ESR, and its own version and time.
+            // Skip reads of ESR, the version and the timer count, where KVM differs from the model.
             if !matches!(step, Step::Read(0x803 | 0x828 | 0x839)) {
                 prop_assert_eq!(ours, theirs, "the answer to step {}: {:x?}", index, step);
             }

@@ -25,7 +25,8 @@ enum Step {
 fn step(tpr_mask: u8) -> impl Strategy<Value = Step> {
     let vector = 16u32..=255;
     let lvt = (0u64..6, vector.clone(), any::<bool>()).prop_map(|(entry, vector, masked)| {
-        // Fixed delivery; LINT0 and LINT1 without modes that the guest would accept at once.
+        // Program LVT entries with fixed delivery, and avoid LINT0 and LINT1 modes that would
+        // interrupt the guest immediately.
         Step::Lapic(0x320 + entry * 16, vector | u32::from(masked) << 16)
     });
     let icr = (vector.clone(), 0u32..=1, any::<bool>(), 0u32..=2).prop_map(
@@ -38,16 +39,16 @@ fn step(tpr_mask: u8) -> impl Strategy<Value = Step> {
             )
         },
     );
-    // Lowest priority with several logical id bits is excluded: KVM selects one by hashing the
-    // vector and drops the message if nobody has it.
+    // Use at most one logical ID bit with lowest-priority delivery. With several bits, KVM picks
+    // one by hashing the vector, and drops the message if no APIC has that bit.
     let narrow = prop_oneof![Just(0u8), (0u8..4).prop_map(|bit| 1 << bit)];
     let single = prop_oneof![4 => narrow.clone(), 1 => Just(0xff)];
     let destination = (any::<u8>(), single.clone());
     let lapic = prop_oneof![
         4 => Just(Step::Lapic(0xb0, 0)),
         2 => any::<u8>().prop_map(move |tpr| Step::Lapic(0x80, (tpr & tpr_mask).into())),
-        // A single logical id bit: otherwise KVM leaves its fast path, on which a message without a
-        // destination sets remote IRR.
+        // Set only one logical ID bit. With more, KVM takes its slow path, which sets remote IRR
+        // even for a message that reaches no APIC.
         1 => (0u32..4).prop_map(|bit| Step::Lapic(0xd0, 1 << (24 + bit))),
         1 => any::<bool>().prop_map(|flat| Step::Lapic(0xe0, if flat { !0 } else { !0 >> 4 })),
         1 => (vector.clone(), prop::bool::weighted(0.8))

@@ -15,7 +15,7 @@ pub(crate) struct RawFile {
     pub(super) file: File,
     /// Length of the file in bytes when it was opened.
     length: u64,
-    /// Held until the file is closed.
+    /// The file lock, which is held until the image is closed.
     _lock: Lock,
 }
 

@@ -13,9 +13,9 @@ pub enum Progress {
     /// No data transfer is in progress.
     #[default]
     Idle,
-    /// A block for the guest.
+    /// A data block is being transferred to the guest.
     In(Block),
-    /// A block from the guest.
+    /// A data block is being transferred from the guest.
     Out(Block),
 }
 
@@ -79,7 +79,7 @@ impl<D: Sectors> Ata<D> {
             SET_FEATURES => self.set_features(),
             0x10..=0x1f | 0xe0..=0xe3 => self.finish(0),
             CHECK_POWER => {
-                // "Active or idle".
+                // Report the power mode "active or idle".
                 self.registers.count[0] = 0xff;
                 self.finish(0);
             }
@@ -198,8 +198,8 @@ impl<D: Sectors> Ata<D> {
         }
     }
 
-    /// Accepts features that the disk supports; any other request, such as disabling its cache, is
-    /// an error.
+    /// Executes SET FEATURES. Unsupported requests, such as disabling the write cache, fail with an
+    /// error.
     fn set_features(&mut self) {
         let takes = match self.registers.features {
             // Transfer modes: programmed I/O only.

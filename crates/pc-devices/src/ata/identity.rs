@@ -57,7 +57,7 @@ impl Identity {
         (words[60], words[61]) = (low_28, high_28);
         // ATA-4, -5 and -6.
         words[80] = 0b111_0000;
-        // A cache that is always enabled, so that drivers flush it.
+        // Report a write cache that is always enabled, so that drivers send flush commands.
         (words[82], words[85]) = (WRITE_CACHE, WRITE_CACHE);
         (words[83], words[84]) = (VALID | FLUSH_EXT | FLUSH | LBA_48, VALID);
         (words[86], words[87]) = (FLUSH_EXT | FLUSH | LBA_48, VALID);

@@ -48,8 +48,8 @@ impl<D: Sectors> Ata<D> {
     ///
     /// # Errors
     ///
-    /// [`InvalidState`] for a block that no command creates, or that exceeds the disk; the channel
-    /// is then unchanged.
+    /// Returns [`InvalidState`] if the saved data block is inconsistent or lies beyond the disk.
+    /// The channel is then unchanged.
     pub fn set_state(&mut self, state: AtaState) -> Result<(), InvalidState> {
         let valid = |valid, field| check(valid, "ATA", field);
         let most = Self::MAX_MULTIPLE;

@@ -75,7 +75,7 @@ fn the_disk_has_a_write_cache_that_stays_on() {
 }
 
 #[test]
-fn sectors_are_read_with_an_interrupt_each_and_none_at_the_end() {
+fn pio_read_interrupts_before_each_sector_but_not_after_the_last() {
     let mut ata = channel(300);
     command(&mut ata, 0x20, 7, 3);
     for sector in 7..10 {
@@ -89,7 +89,7 @@ fn sectors_are_read_with_an_interrupt_each_and_none_at_the_end() {
 }
 
 #[test]
-fn zero_count_and_multiple_mode_transfers() {
+fn zero_sector_count_and_multiple_mode_transfer_expected_sectors() {
     let mut ata = channel(300);
     command(&mut ata, 0xc4, 0, 1);
     assert_eq!((inb(&mut ata, 7), inb(&mut ata, 1)), (0x51, 4), "not set");

@@ -6,7 +6,7 @@
 
 use crate::state_error::{InvalidState, check};
 
-/// A latched count, which reads of the counter return until it is used up.
+/// A latched count. Reads of the counter return this value until all of its bytes have been read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Latch {
@@ -204,7 +204,7 @@ impl Channel {
             self.count_down(distance - 1);
             self.pulse();
             pulses -= distance;
-            // After a reload all periods are the same.
+            // Skip whole periods, which are all identical after a reload.
             if let Some(period) = self.period() {
                 pulses %= period;
             }
@@ -216,8 +216,8 @@ impl Channel {
     pub(crate) fn ticks_to_output_change(&self) -> Option<u64> {
         let mut ahead = self.clone();
         let mut pulses = 0;
-        // Load, terminal count, end of strobe: there are never more events without a change of OUT,
-        // except in mode 2 with the illegal count 1.
+        // Simulate up to four events, because OUT changes at the latest after a load, a terminal
+        // count and the end of a strobe. The only exception is mode 2 with the illegal count 1.
         for _ in 0..4 {
             let distance = ahead.next_event()?;
             ahead.count_down(distance - 1);
@@ -301,13 +301,15 @@ impl Channel {
                 self.s.load_pending = true;
             }
             4 => self.s.load_pending = true,
-            // The current period continues with the old count.
+            // In modes 2 and 3, load only the first count immediately. A later count takes effect
+            // at the end of the current period.
             2 | 3 if !self.s.loaded => self.s.load_pending = true,
             _ => {}
         }
     }
 
-    /// Returns the number of CLK pulses until the next one that does more than decrement.
+    /// Returns the number of CLK pulses until the next event: a pulse that does more than decrement
+    /// the count.
     fn next_event(&self) -> Option<u64> {
         let s = &self.s;
         let strobe = matches!(self.mode(), 4 | 5) && !s.out;
@@ -327,7 +329,7 @@ impl Channel {
         }
     }
 
-    /// Decrements for `pulses` without an event.
+    /// Counts down by `pulses` CLK pulses, during which no event may occur.
     fn count_down(&mut self, pulses: u64) {
         if !self.counts() {
             return;
@@ -339,7 +341,7 @@ impl Channel {
     }
 
     fn decrement(&mut self, by: u64) {
-        // A full count is distinct from zero, because its first pulse is still to come.
+        // Return early, because the modulo below would turn the maximum count into zero.
         if by == 0 {
             return;
         }
@@ -356,14 +358,14 @@ impl Channel {
         }
         match self.mode() {
             2 => Some(u64::from(self.s.initial)),
-            // A count of 1 results in two halves of one pulse each.
+            // In mode 3, a count of 1 gives a period of two pulses: one high and one low.
             3 => Some(u64::from(self.s.initial.max(2))),
             _ => None,
         }
     }
 
     fn pulses_left_in_half(&self) -> u64 {
-        // "Odd counts: ... one CLK pulse after the count expires": the high half has one more.
+        // With an odd count, the high half of the period is one pulse longer than the low half.
         let extra = u64::from(self.s.out && self.s.initial % 2 == 1);
         (u64::from(self.s.counting_element) / 2 + extra).max(1)
     }
@@ -413,8 +415,8 @@ impl Channel {
     }
 }
 
-/// Returns 1 to 10000. Digits above 9 are multiplied by their place value: the data sheet does not
-/// define them.
+/// Decodes a BCD count, giving 1 to 10000. The data sheet does not define digits above 9, so they
+/// are simply multiplied by their place value.
 fn from_bcd(raw: u16) -> u32 {
     let sum = [12, 8, 4, 0]
         .iter()

@@ -106,7 +106,7 @@ fn mode_2_gate_forces_high_and_reloads() {
 }
 
 #[test]
-fn mode_3_halves_even_counts_and_gives_odd_ones_to_the_high_half() {
+fn mode_3_is_a_square_wave_with_longer_high_half_for_odd_counts() {
     assert_eq!(waveform(&mut channel(3, 4), 9), "--__--__-");
     assert_eq!(waveform(&mut channel(3, 5), 11), "---__---__-");
 }
@@ -126,7 +126,7 @@ fn mode_5_strobes_after_a_trigger() {
 }
 
 #[test]
-fn zero_is_the_largest_count() {
+fn count_of_zero_means_maximum_count() {
     let mut binary = channel(0, 0);
     binary.advance(65_536);
     assert!(!binary.output());
@@ -248,7 +248,7 @@ fn speaker_tones_are_recorded() {
     beep(&mut pit, 1193);
     pit.listen();
     pit.advance(1_000_000);
-    // 440 Hz, as calculated by programmers.
+    // Use the divisor that programs commonly use for 440 Hz.
     beep(&mut pit, 2712);
     pit.advance(5_000_000);
     out(&mut pit, 0x61, 0);
@@ -257,7 +257,7 @@ fn speaker_tones_are_recorded() {
         .iter()
         .map(|tone| (tone.at / 1_000_000, tone.hertz))
         .collect();
-    // The clock's pulses are 0.8 us apart.
+    // The times and frequencies are rounded, because the timer counts in pulses of 0.8 us.
     assert_eq!(tones, [(0, 439), (4, 0)]);
     assert!(pit.take_tones().is_empty());
 }

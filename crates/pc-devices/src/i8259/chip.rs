@@ -102,8 +102,8 @@ impl Chip {
         self.state.vector_base | irq
     }
 
-    /// An edge is kept when its line goes low, as in QEMU and KVM, since guests pulse lines.
-    /// According to the data sheet, vector 7 would be returned.
+    /// Sets the level of an input. A latched edge survives when the line goes low, as in QEMU and
+    /// KVM, because guests pulse lines. A real 8259A would deliver the spurious vector 7 instead.
     pub(crate) fn set_line(&mut self, irq: u8, level: bool) {
         let bit = 1 << irq;
         let s = &mut self.state;
@@ -208,8 +208,8 @@ impl Chip {
 
     fn write_icw1(&mut self, value: u8) {
         let s = &self.state;
-        // Data sheet, "Initialization Command Words": ICW1 clears this. The lines and the
-        // edge/level register are outside of the chip.
+        // ICW1 resets the chip (data sheet, "Initialization Command Words"). Keep the line levels
+        // and the edge/level register, which are outside the chip.
         self.state = ChipState {
             lines: s.lines,
             elcr: s.elcr,
@@ -297,7 +297,7 @@ impl Chip {
     }
 }
 
-// Data sheet, figures 7 and 8.
+// Bits of the command words (data sheet, figures 7 and 8).
 const ICW1: u8 = 1 << 4;
 const ICW1_IC4: u8 = 1 << 0;
 const ICW1_SNGL: u8 = 1 << 1;

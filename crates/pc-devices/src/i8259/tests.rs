@@ -45,7 +45,7 @@ fn an_uninitialized_pair_delivers_nothing() {
 }
 
 #[test]
-fn an_edge_is_delivered_once() {
+fn edge_triggered_irq_is_delivered_once() {
     let mut pic = linux_pair();
     pic.set_line(0, true);
     assert!(pic.intr());
@@ -57,7 +57,7 @@ fn an_edge_is_delivered_once() {
 }
 
 #[test]
-fn a_level_is_delivered_again_after_eoi() {
+fn level_triggered_irq_is_delivered_again_after_eoi() {
     let mut pic = linux_pair();
     out(&mut pic, 0x4d0, 1 << 5);
     pic.set_line(5, true);
@@ -143,7 +143,7 @@ fn edge_stays_latched_after_line_drops() {
 }
 
 #[test]
-fn a_level_that_drops_before_acknowledge_is_spurious() {
+fn level_irq_deasserted_before_acknowledge_is_spurious() {
     let mut pic = linux_pair();
     pic.write(0x4d0, &[1 << 3]);
     pic.set_line(3, true);
@@ -175,7 +175,7 @@ fn a_spurious_slave_request_sets_only_the_masters_bit() {
 }
 
 #[test]
-fn masked_lines_wait() {
+fn masked_irq_stays_pending_until_unmasked() {
     let mut pic = linux_pair();
     out(&mut pic, 0x21, 0xff);
     pic.set_line(4, true);
@@ -274,7 +274,7 @@ fn poll_acknowledges_without_a_vector() {
 }
 
 #[test]
-fn icw1_needs_a_new_edge() {
+fn icw1_discards_latched_edges() {
     let mut pic = linux_pair();
     pic.set_line(1, true);
     init(&mut pic, 0x01, 0x01);
@@ -284,7 +284,7 @@ fn icw1_needs_a_new_edge() {
 }
 
 #[test]
-fn single_mode_without_icw4_takes_one_word() {
+fn single_mode_without_icw4_ends_initialization_after_icw2() {
     let mut pic = I8259Pair::new();
     out(&mut pic, 0x20, 0x12);
     out(&mut pic, 0x21, 0x48);

@@ -127,7 +127,7 @@ fn the_periodic_interrupt_has_the_rate_of_register_a() {
 }
 
 #[test]
-fn the_alarm_fires_at_its_time_and_with_dont_cares() {
+fn alarm_fires_at_its_time_and_honours_dont_care_bytes() {
     let mut rtc = Mc146818::new(LEAP);
     for (index, value) in [(1, 0x00), (3, 0x36), (5, 0x12), (0x0b, 0x22)] {
         put(&mut rtc, index, value);

@@ -77,7 +77,8 @@ fn lapic_config(id: u32) -> LocalApicConfig {
         virtual_wire: false,
         timer_hz: HZ.into(),
         tsc_hz: HZ.into(),
-        // The vCPU checks the base against its own CPUID.
+        // Allow the maximum width here, because the vCPU validates the APIC base against its own
+        // CPUID.
         physical_address_bits: 52,
     }
 }
@@ -167,7 +168,7 @@ impl Irqchip {
     pub(crate) fn write_lapic_msr(&mut self, id: usize, index: u32, mut value: u64) -> bool {
         self.lapics[id].advance(now());
         match index {
-            // KVM ignores the delivery status, where hardware raises #GP.
+            // Clear the delivery status bit, which KVM ignores although hardware would raise #GP.
             X2APIC_ICR => value &= !(1 << 12),
             X2APIC_EOI => self.before_eoi(id),
             _ => {}

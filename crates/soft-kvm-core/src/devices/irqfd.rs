@@ -54,7 +54,8 @@ impl Irqfds {
             flushed: Condvar::new(),
         });
         let polled = Arc::clone(&shared);
-        // The thread inherits the mask, and so takes no signal that is meant for the VMM.
+        // Block all signals while spawning. The new thread inherits the mask, and so never receives
+        // a signal meant for the VMM.
         let _blocked = BlockedSignals::new(u64::MAX);
         let builder = thread::Builder::new().name("soft-kvm irqfd".to_owned());
         let thread = builder
@@ -114,8 +115,8 @@ impl Irqfds {
         }
     }
 
-    /// Waits until all earlier signals have reached the interrupt controllers. Without this, a
-    /// snapshot could miss an interrupt.
+    /// Waits until every irqfd that was signalled before this call has been delivered to the
+    /// interrupt controllers. Without this, a snapshot could miss an interrupt.
     pub(crate) fn flush(&self) {
         let mut state = self.shared.state.lock();
         state.requested += 1;
@@ -155,7 +156,8 @@ impl Shared {
             }
             state = self.state.lock();
             for (irqfd, polled) in irqfds.iter().zip(polled) {
-                // The counter of a deassigned eventfd belongs to the VMM again.
+                // Do not read an eventfd that was deassigned during the poll, because the VMM owns
+                // its counter again.
                 let is_assigned = || state.irqfds.iter().any(|other| Arc::ptr_eq(other, irqfd));
                 if polled.revents & libc::POLLIN != 0 && is_assigned() && irqfd.event.take() {
                     let mut irqchip = self.irqchip.lock();

@@ -149,7 +149,8 @@ impl VcpuFile {
             codes::GET_SUPPORTED_HV_CPUID => system::ioctl(number, argument),
             codes::GET_TSC_KHZ => Ok(vcpu.context.tsc_rate.khz.cast_signed()),
             codes::SET_TSC_KHZ => self.set_tsc_khz(vcpu, argument.number() as u32),
-            // The following features can only be switched off.
+            // TPR access reporting and the vAPIC are unsupported, so accept only requests that
+            // disable them.
             codes::TPR_ACCESS_REPORTING | codes::SET_VAPIC_ADDR => {
                 require(argument.read::<u64>()? == 0)
             }

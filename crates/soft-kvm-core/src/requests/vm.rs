@@ -107,7 +107,8 @@ impl Vm {
             codes::CHECK_EXTENSION => Ok(extension(argument.number() as u32)),
             codes::ENABLE_CAP => self.enable(&argument.read()?),
             codes::GET_DIRTY_LOG => self.dirty_log(&argument.read()?, argument.caller),
-            // These three give KVM guest memory for its own use, which only some hardware needs.
+            // Validate and ignore the next three requests. They reserve memory for KVM's own use,
+            // which only some hardware needs.
             codes::SET_IDENTITY_MAP_ADDR => require(self.lock().handles.is_empty()),
             codes::SET_TSS_ADDR => require(argument.number() <= 0xffff_d000),
             codes::SET_NR_MMU_PAGES => require(argument.number() >= 64),
@@ -151,7 +152,8 @@ impl Vm {
             codes::GET_CLOCK => argument.write(self.lock().clock_data()),
             codes::CREATE_DEVICE => {
                 let device = argument.read::<kvm_create_device>()?;
-                // VMMs probe for device assignment this way.
+                // Create no devices, but let a VFIO probe succeed, because VMMs use it to check for
+                // device assignment.
                 let is_probe = device.flags & KVM_CREATE_DEVICE_TEST != 0;
                 let is_vfio = device.type_ == kvm_device_type_KVM_DEV_TYPE_VFIO;
                 if is_vfio && is_probe {
@@ -192,7 +194,8 @@ impl Vm {
         }
         require(state.handles.len() < VCPUS_MAX as usize)?;
         if state.handles.len() == 1 {
-            // With a second vCPU, memory is accessed concurrently.
+            // Switch to shared memory access, because a second vCPU runs concurrently with the
+            // first.
             state.slots.share();
         }
         let mut vcpu = Vcpu::new(id, state.slots.ram()?.0)?;

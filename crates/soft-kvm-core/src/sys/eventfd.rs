@@ -19,7 +19,7 @@ impl EventFd {
         if fd < 0 {
             return Err(errno());
         }
-        // SAFETY: the descriptor is new.
+        // SAFETY: the descriptor was just created, and has no other owner.
         Ok(Self(unsafe { File::from_raw_fd(fd) }))
     }
 
@@ -48,8 +48,9 @@ impl EventFd {
 
     /// Whether both descriptors refer to the same eventfd.
     ///
-    /// All eventfds share an inode, and sandboxes forbid `kcmp`. But duplicates share their status
-    /// flags, of which `O_APPEND` has no effect on an eventfd.
+    /// The check toggles `O_APPEND`, which has no effect on an eventfd, and tests whether the other
+    /// descriptor shares it. Inodes cannot be compared because all eventfds share one, and
+    /// sandboxes forbid `kcmp`.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         static PROBING: Mutex<()> = Mutex::new(());
         let control = |event: &Self, command, flags: c_int| {

@@ -165,9 +165,11 @@ impl Mapping {
             .ok()
     }
 
-    /// Whether a shared mapping of a file can stand in for this one.
+    /// Returns whether this mapping can be replaced by a shared file mapping without changing its
+    /// behaviour.
     pub fn can_move(&self) -> bool {
-        // userfaultfd; locked, hugetlb and device pages; `MADV_WIPEONFORK`; stacks; guard pages.
+        // The `VmFlags` that prevent a move: userfaultfd, locked, hugetlb and device pages,
+        // `MADV_WIPEONFORK`, stacks and guard pages.
         let special = ["um", "uw", "ui", "lo", "ht", "io", "pf", "wf", "gd", "gu"];
         self.is_private_anonymous()
             && self.protection == READ_WRITE

@@ -64,7 +64,8 @@ impl BlockedSignals {
     pub(crate) fn new(mask: u64) -> Self {
         /// The C library needs signals 32 to 34 in all threads, for `setuid` and cancellation.
         const RESERVED: u64 = 7 << 31;
-        // A seccomp trap is fatal while `SIGSYS` is blocked.
+        // Never block fault signals. In particular, a seccomp trap is fatal while `SIGSYS` is
+        // blocked.
         let faults: u64 = FAULTS
             .iter()
             .chain(&[libc::SIGSYS])
@@ -75,9 +76,9 @@ impl BlockedSignals {
         Self { mask, previous }
     }
 
-    /// Whether a signal is pending that the thread blocks but the vCPU's signal mask does not.
-    /// Under `KVM_SET_SIGNAL_MASK` such a signal ends `KVM_RUN` and stays pending, so it is polled:
-    /// unblocking would deliver it.
+    /// Returns whether a pending signal is blocked by the thread's mask but not by the vCPU's mask.
+    /// With `KVM_SET_SIGNAL_MASK`, that signal must end `KVM_RUN` and stay pending. It has to be
+    /// polled, because unblocking it would deliver it.
     pub(crate) fn has_unmasked_signal(&self) -> bool {
         let mut pending = 0_u64;
         // SAFETY: the kernel writes eight bytes.

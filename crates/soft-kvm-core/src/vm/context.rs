@@ -191,7 +191,8 @@ impl VcpuContext {
             self.taken += 1;
             return;
         }
-        // Succeeds only if the VMM has changed the repeat count of a string instruction.
+        // Use leftover INS data, which exists only if the VMM has changed the instruction's repeat
+        // count.
         if self.take_string(data) {
             return;
         }

@@ -15,8 +15,8 @@ const HYPERVISOR: u32 = 0x4000_0000;
 /// kvmclock (old and new MSRs), no I/O delay, asynchronous page faults, steal time, paravirtual
 /// EOI, and the stable-clock bit.
 const KVM_FEATURES: u32 = 0b111_1011 | 1 << 24;
-/// The leaf with the TSC's frequency. It is empty for a scaled TSC, as it always is in KVM: Linux's
-/// 32-bit arithmetic overflows for most exact ratios.
+/// The CPUID leaf that reports the TSC frequency. For a scaled TSC it is left empty, as in KVM,
+/// because most exact ratios would overflow Linux's 32-bit arithmetic.
 const TSC_LEAF: u32 = 0x15;
 /// The same limit as in KVM.
 const ENTRIES_MAX: usize = 256;
@@ -124,7 +124,8 @@ pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2], rate: TscRate) -> Resul
     if leaf(1).ecx & RDRAND != 0 || leaf(7).ebx & RDSEED != 0 {
         cpuid = cpuid.with_rdrand(RandomSource::Host);
     }
-    // The features of x86-64-v3 are implemented together.
+    // Enable all of x86-64-v3 if the VMM requests XSAVE or BMI, because the emulator implements
+    // these features only as a set.
     let needs_v3 = leaf(1).ecx & XSAVE != 0 || leaf(7).ebx & BMI != 0;
     Ok(if needs_v3 { with_avx2(cpuid) } else { cpuid })
 }

@@ -195,7 +195,7 @@ pub(crate) fn set(vcpu: &mut Vcpu, wanted: &kvm_guest_debug) -> IoctlResult {
         vcpu.debug.own_control = detects.then_some(own);
     }
     vcpu.debug.arm(&mut vcpu.cpu);
-    // The debugger may have written or removed an INT3.
+    // Revalidate translated code, because the debugger may have inserted or removed an INT3.
     vcpu.cpu.mmu_mut().revalidate_all_code();
     Ok(0)
 }

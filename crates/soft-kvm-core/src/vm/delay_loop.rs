@@ -7,8 +7,8 @@ const ITERATION_MAX: u64 = 200;
 const SPIN_BEFORE_SLEEP_NS: u64 = 300_000;
 /// The length of each sleep in nanoseconds; a delay can overshoot by this much.
 pub(crate) const STEP: u64 = 100_000;
-/// The number of runs after a TSC read in which PAUSE exits. One is not enough: a loop may access
-/// devices between iterations, and would then spin for a whole run.
+/// The number of runs after a TSC read for which PAUSE exits stay enabled. One run is not enough,
+/// because a delay loop may access devices between iterations, and would then spin for a whole run.
 const WATCHED_RUNS: u32 = 16;
 
 /// Detects delay loops on one vCPU.

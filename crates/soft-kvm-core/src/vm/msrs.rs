@@ -95,7 +95,8 @@ fn rule(index: u32) -> Option<Rule> {
         // MISC_FEATURES_ENABLES, MMIO_CONF_BASE.
         0x140 | 0xc001_0058 => Rule::Stored(0),
         HWCR => Rule::Stored(MC_STATUS_WRITABLE | 1 << 24),
-        // These enable optimizations that the host is free not to use.
+        // Store the values without acting on them, because both MSRs only enable optional
+        // optimizations.
         ASYNC_PF_EN => Rule::Stored(!0x30),
         PV_EOI_EN => Rule::Stored(!2),
         // SPEC_CTRL, PRED_CMD, FLUSH_CMD, TSX_CTRL, MCi_CTL2, XSS.
@@ -120,7 +121,8 @@ impl EmulatedMsrs {
     }
 
     fn value(&self, index: u32) -> u64 {
-        // Fast strings, and neither branch trace storage nor precise sampling.
+        // `MISC_ENABLE` resets to fast strings enabled, with branch trace storage and PEBS
+        // unavailable.
         let initial = if index == MISC_ENABLE { 0x1801 } else { 0 };
         self.values.get(&index).copied().unwrap_or(initial)
     }
@@ -136,7 +138,7 @@ impl EmulatedMsrs {
     }
 
     pub(crate) fn write(&mut self, index: u32, value: u64, is_vmm: bool) -> bool {
-        // Controls of caches and of the IGNNE pin, which KVM drops.
+        // Like KVM, ignore the HWCR bits that control caches and the IGNNE pin.
         let value = if index == HWCR { value & !0x148 } else { value };
         match rule(index) {
             Some(Rule::Constant(_)) => false,

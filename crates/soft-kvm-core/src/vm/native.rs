@@ -162,7 +162,8 @@ impl NativeExecution {
 /// Makes `cpu` allocate a huge page before its first write to a page. Otherwise each small page of
 /// the memfd costs a fault now and a copy later.
 fn use_huge_pages(cpu: &mut Cpu, memory: &GuestMemoryMmap) {
-    /// The VMM copies the kernel here at the firmware's request, bypassing the first-write hook.
+    /// The range into which the VMM copies the kernel at the firmware's request. Those writes
+    /// bypass the first-write hook.
     const LOADED: Range<u64> = 0..16 << 20;
     const CR0_PE: u64 = 1;
     let mut pages = HugePages::new(memory, Instant::now());

@@ -139,7 +139,7 @@ impl Paravirt {
             );
         }
         if let Some(gpa) = self.pairing.take() {
-            // Five words are flags and padding.
+            // Write `kvm_clock_pairing`, whose last five words are flags and padding.
             let fields = [
                 date.as_secs(),
                 date.subsec_nanos().into(),

@@ -34,7 +34,8 @@ impl<'a> VcpuPlatform<'a> {
         }))
     }
 
-    /// Whether the VMM waits to inject an interrupt, and only the guest's flags can prevent that.
+    /// Returns whether the VMM has requested an interrupt window that only the guest's interrupt
+    /// flag and interrupt shadow can still delay.
     fn awaits_window(&self) -> bool {
         self.context.wants_window
             && !self.context.has_window
@@ -182,7 +183,8 @@ impl InterruptSource for VcpuPlatform<'_> {
         if let Some(mut lapic) = self.lapic() {
             lapic.set_task_priority(class);
         } else if class < self.context.priority {
-            // The VMM's local APIC may have an interrupt now.
+            // Exit to the VMM, because the lower task priority may unblock an interrupt in its
+            // local APIC.
             (self.context.plain_exit, self.context.exit_requested) = (Some(KVM_EXIT_SET_TPR), true);
         }
         self.context.priority = class;

@@ -114,7 +114,8 @@ impl Slots {
             let page = NonZeroUsize::new(PAGE as usize).expect("a page has bytes");
             let memory = self.memory(|length| AtomicBitmap::new(length, page))?;
             self.logged = Some(memory.clone());
-            // QEMU always logs its frame buffer, which must not slow down all other memory.
+            // Track writes only in slots with dirty logging. QEMU always logs its frame buffer, and
+            // that must not slow down all other memory.
             let logged = self.slots.values().filter(|slot| slot.is_logged);
             Ram::new(memory).map(|ram| ram.with_tracked(logged.map(Slot::range)))
         } else {

@@ -10,7 +10,8 @@ use x86_dbt::Cpu;
 
 const PCI_ADDRESS: u16 = 0xcf8;
 const PCI_DATA: u16 = 0xcfc;
-/// Register 50h of device 00:00.0, and the value that queries it.
+/// The PCI configuration address of the extended TSEG register (offset 0x50 of device 00:00.0).
+/// Firmware writes `QUERY` to it to request the size.
 const EXTENDED_TSEG: [u8; 4] = 0x8000_0050_u32.to_le_bytes();
 const QUERY: [u8; 2] = [0xff; 2];
 
@@ -29,12 +30,13 @@ impl SmmProbe {
         }
     }
 
-    /// Fails once after a query by firmware, which unlike a 64-bit kernel runs below 4 GiB.
+    /// Returns an error, once, if firmware has queried the TSEG size. Queries from above 4 GiB come
+    /// from a 64-bit kernel, and are ignored.
     pub(crate) fn check(&mut self, cpu: &Cpu) -> Result<(), c_int> {
         if !std::mem::take(&mut self.is_queried) || cpu.registers().rip >> 32 != 0 {
             return Ok(());
         }
-        // VMMs show only errno.
+        // Print the cause, because VMMs report only the errno.
         let _ = io::stderr().write_all(
             b"soft-kvm: the firmware needs System Management Mode (SMM), which is not supported: \
               use a build without Secure Boot, such as OVMF_CODE_4M.fd\n",

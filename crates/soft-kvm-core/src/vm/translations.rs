@@ -25,7 +25,7 @@ pub fn open(writes_by_default: bool) {
             VARIABLES.map(|name| env::var_os(name).filter(|it| !it.is_empty()));
         let cache =
             (cache.map(PathBuf::from)).or_else(|| Some(PathBuf::from(home?).join(".cache")));
-        // `softmetal run` keeps its guests from writing here.
+        // Use a directory that `softmetal run` write-protects against its guests.
         let directory = cache
             .filter(|it| it.is_absolute())?
             .join("softmetal/guests/private/translations");

@@ -68,7 +68,8 @@ impl Marshalled {
             0 => vec![0; length],
             _ => call.thread.read_vec(address, length)?,
         };
-        // This request never creates a device, and the VMM would take its output for a descriptor.
+        // Discard the output of `KVM_CREATE_DEVICE`. No device is ever created, and the VMM would
+        // treat the output as a descriptor.
         let has_output = direction & OUTPUT != 0 && code != codes::CREATE_DEVICE;
         Ok(Self {
             bytes,

@@ -155,7 +155,8 @@ impl<'a> Call<'a> {
         if let Some((registers, mask)) = &self.saved {
             self.thread.set_registers(registers)?;
             self.thread.replace_signal_mask(*mask)?;
-            // The thread then reports any group stop that the injection has skipped.
+            // Interrupt the thread, so that it reports any group stop that was skipped during the
+            // injection.
             self.thread.interrupt()?;
         }
         self.thread.return_from_call(result)

@@ -82,6 +82,6 @@ pub(crate) fn probe() -> Result<()> {
 
 fn listen(filter: Filter) -> Result<OwnedFd> {
     let listener = filter.install(libc::SECCOMP_FILTER_FLAG_NEW_LISTENER)?;
-    // SAFETY: the descriptor is new.
+    // SAFETY: the descriptor was just created, and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(listener as i32) })
 }

@@ -134,8 +134,8 @@ impl Vmm {
             )),
             _ => {
                 self.moved.discard(range)?;
-                // Files do not support `MADV_FREE`. Ignoring it is valid, also for the rest of the
-                // range.
+                // Skip `MADV_FREE`, which files do not support. It is only a hint, so ignoring it
+                // is valid for the whole range.
                 Ok(if advice == libc::MADV_FREE {
                     Outcome::Return(0)
                 } else {
@@ -181,7 +181,8 @@ impl Vmm {
         if old.is_empty() || self.moved.has_origin(&old, Origin::SharedAnonymous) {
             return Err(Error::unsupported("this mremap of shared guest memory"));
         }
-        // The file cannot grow or move with the mapping.
+        // Move the memory back to an anonymous mapping first, because the memfd cannot grow or move
+        // with it.
         self.moved
             .copy_out(call, &old)
             .map_err(fatal_mirror_error)?;
@@ -200,7 +201,7 @@ impl Vmm {
             return Ok(());
         }
         let mut old = self.moved.take(range);
-        // Guests use the old pages until the update.
+        // Update the VMs before discarding the old pages, which guests use until then.
         self.update(call, range)?;
         old.discard(range)
     }

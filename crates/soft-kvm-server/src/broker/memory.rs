@@ -110,7 +110,8 @@ impl Vm {
                 &[],
                 &[file.file().as_fd()],
             )?;
-            // `brk` is not intercepted.
+            // Never treat heap memory as mirrored, because `brk` can change it without being
+            // intercepted.
             if !moved.is_in_heap(start) {
                 self.mirrored.insert(mapping.range);
             }

@@ -23,7 +23,8 @@ use crate::{HUGE_PAGE, PAGE};
 /// The number of pages that are copied at once.
 const CHUNK: usize = 256;
 
-/// The kind of mapping that the VMM has created, and whose behaviour it expects.
+/// The kind of mapping that the VMM originally created. The moved memory must keep behaving like
+/// that kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
     Anonymous,
@@ -195,7 +196,7 @@ pub(super) fn copy_for_child(call: &mut Call<'_>, moved: &MovedMemory) -> Result
 fn restore_advice(call: &mut Call<'_>, mapping: &Mapping) {
     let Range { start, end } = mapping.range;
     for advice in mapping.advice() {
-        // The memory is usable without the advice.
+        // Ignore errors, because the memory is usable without the advice.
         let _ = call.inject(libc::SYS_madvise, &[start, end - start, register(advice)]);
     }
 }

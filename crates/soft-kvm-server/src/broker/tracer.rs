@@ -78,7 +78,7 @@ impl Tracer {
         // SAFETY: the kernel reads eight bytes.
         let signals =
             checked(unsafe { libc::syscall(libc::SYS_signalfd4, -1, mask, 8_u64, flags) })?;
-        // SAFETY: the descriptor is new.
+        // SAFETY: the descriptor was just created, and has no other owner.
         let signals = unsafe { OwnedFd::from_raw_fd(signals as c_int) };
         let mut tracer = Self {
             listener,
@@ -171,7 +171,7 @@ impl Tracer {
             let mut files =
                 [&self.listener, &self.signals].map(|file| PollFd::new(file, PollFlags::IN));
             retry_on_intr(|| poll(&mut files, None))?;
-            // The notifications of parked threads are never answered.
+            // Drop notifications from other threads. Those threads are parked, and need no answer.
             if let Some(notification) = self.receive()
                 && notification.pid == thread.0.cast_unsigned()
             {

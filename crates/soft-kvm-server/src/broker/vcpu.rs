@@ -154,7 +154,7 @@ impl Vcpu {
             ..
         }) = &mut self.run
         {
-            // These requests fail only if the thread was killed.
+            // Ignore ptrace errors, which occur only if the thread was killed.
             *phase = Phase::Parked(
                 self.signal_mask
                     .and_then(|mask| thread.replace_signal_mask(mask).ok()),
@@ -196,7 +196,8 @@ impl Vcpu {
             self.pio_length = message.len() - RUN_STATE;
             self.page.write_bytes(PIO, &message[RUN_STATE..]);
         } else {
-            // A failed run has no exit of its own.
+            // A failed run produces no exit, so preserve the exit details that are already in the
+            // VMM's `kvm_run`.
             self.page.read_bytes(DETAILS.start, &mut message[DETAILS]);
             if !matches!(field(&message, REASON), KVM_EXIT_INTR | KVM_EXIT_UNKNOWN) {
                 self.page.read_bytes(REASON, &mut message[REASON..][..4]);
@@ -216,7 +217,8 @@ impl Vcpu {
             return self.send(run);
         }
         if let Phase::Parked(_) = run.phase {
-            // Linux counts notifications that were never received, and that count can overflow.
+            // Receive the parked thread's notification. Linux counts unreceived notifications, and
+            // that counter can overflow.
             tracer.receive();
             run.thread.interrupt()?;
             tracer.wait_for(run.thread)?;

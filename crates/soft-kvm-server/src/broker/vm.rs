@@ -84,7 +84,8 @@ pub(super) struct Vm {
     pub(super) slots: BTreeMap<u32, Range<u64>>,
     /// The address ranges of current slots, and of deleted ones, which VMMs often add again.
     pub(super) watched: RangeSet<u64>,
-    /// The part of `watched` that the process has mapped, and that cannot change unnoticed.
+    /// The part of `watched` that the VM's process has mapped, and whose changes the broker is
+    /// certain to intercept.
     pub(super) mirrored: RangeSet<u64>,
 }
 

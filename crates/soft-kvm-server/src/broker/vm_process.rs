@@ -93,7 +93,8 @@ impl VmProcess {
             &[],
             &[reply_end.as_fd(), other.as_fd()],
         )?;
-        // Close our copy of this end, or the process's death would not end the wait.
+        // Close our copy of the child's socket end, so that waiting for a reply ends if the child
+        // dies.
         drop(reply_end);
         receive_reply(&process.replies, 0)?.0?;
         Ok(process)
@@ -170,7 +171,7 @@ pub(crate) fn relay_signals(mut socket: &UnixStream, group: Pid) {
 }
 
 fn join_cgroups(vmm: Thread, pid: Pid) -> Result<()> {
-    // A kernel without cgroups has neither file.
+    // Treat a missing file as empty, because a kernel without cgroups has no `cgroup` files.
     let [own, wanted] = ["/proc/self/cgroup", &vmm.path("cgroup")]
         .map(|path| fs::read_to_string(path).unwrap_or_default());
     for line in wanted
@@ -195,7 +196,8 @@ fn join_cgroups(vmm: Thread, pid: Pid) -> Result<()> {
 
 /// Applies the VMM's CPU affinity, priority and hard resource limits.
 fn copy_limits(vmm: Thread, pid: Pid) -> Result<()> {
-    /// The column of the hard limit. The file needs no privilege, unlike `prlimit`.
+    /// The column of the hard limit in `/proc/PID/limits`. Unlike `prlimit`, reading that file
+    /// needs no privilege.
     const HARD: usize = 47;
     let (source, target) = (Pid::from_raw(vmm.0), Some(pid));
     sched_setaffinity(target, &sched_getaffinity(source)?)?;

@@ -12,7 +12,8 @@ use crate::error::Result;
 /// Switches to the VMM's user and group, and drops all capabilities.
 pub(super) fn drop_privileges(uid: u32, gid: u32) -> Result<()> {
     let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
-    // An unprivileged process cannot drop its groups, and neither can its VMM.
+    // Ignore errors: an unprivileged process cannot drop its supplementary groups, and neither can
+    // its VMM.
     let _ = thread::set_thread_groups(&[]);
     if (process::getgid(), process::getegid()) != (gid, gid) {
         thread::set_thread_res_gid(gid, gid, gid)?;
@@ -29,7 +30,8 @@ pub(super) fn drop_privileges(uid: u32, gid: u32) -> Result<()> {
             inheritable: none,
         },
     )?;
-    // Other processes of that user, such as a jailed VMM, must not take over this one.
+    // Become non-dumpable, so that other processes of the same user, such as a jailed VMM, cannot
+    // ptrace this one.
     process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     process::setrlimit(
         Resource::Core,
@@ -43,8 +45,9 @@ pub(super) fn drop_privileges(uid: u32, gid: u32) -> Result<()> {
     ))?)
 }
 
-/// Enters a sandbox without file system access. Where `landlock` is too old to confine the signals
-/// of native execution, the broker sends those that are requested on `signals`.
+/// Enters a sandbox without file system access. If `landlock` is too old to confine signals, this
+/// process cannot signal its stubs directly, and asks the broker to do so through the `signals`
+/// socket.
 pub(super) fn restrict(landlock: Landlock, signals: OwnedFd) -> Result<()> {
     native::probe_host();
     let mut sandbox = Sandbox::with_landlock(landlock);

@@ -69,7 +69,7 @@ impl Window {
     /// Reserves addresses that are congruent to the VMM's modulo `alignment`.
     fn new(range: Range<u64>, alignment: u64) -> Result<Self> {
         let length = range.end - range.start + alignment;
-        // SAFETY: a new mapping.
+        // SAFETY: this creates a new mapping, which affects no existing memory.
         let first = unsafe { mmap(&(0..length), libc::PROT_NONE, RESERVE, -1, 0) }?;
         Ok(Self {
             start: first + range.start.wrapping_sub(first) % alignment,
@@ -182,7 +182,8 @@ impl Memory {
         {
             return Ok(window.local(&range).start);
         }
-        // hugetlbfs reports its page size.
+        // Align the window to the largest page size of its files, which hugetlbfs reports as the
+        // block size.
         let sizes = self
             .files
             .overlapping(&range)

@@ -96,10 +96,11 @@ fn try_access(landlock: u64) -> ! {
             checked(unsafe { libc::syscall(number, first, second, 0_u64, 0_u64, 0_u64, 0_u64) });
         assert_eq!(result, Err(libc::EPERM.into()), "system call {number}");
     }
-    // The relay reports no errors. The test fails by dying if the signal arrives.
+    // Try to kill the parent. A relayed `kill` always reports success, so the real check is that
+    // the parent survives.
     let killed = process::kill_process(parent, Signal::KILL);
     assert_eq!(killed.is_ok(), landlock == 1);
-    // Dropping a stub kills it and waits.
+    // Create and drop a stub, which checks that the sandbox can kill and reap it.
     assert_eq!(Stub::new(&[]).is_ok(), has_stubs && landlock != 0);
     std::process::exit(PASSED)
 }

@@ -58,7 +58,7 @@ impl MemoryFile {
         const LENGTH: u64 = 1 << 56;
         // SAFETY: the name is a C string.
         let fd = unsafe { libc::memfd_create(c"guest-memory".as_ptr(), libc::MFD_CLOEXEC) };
-        // SAFETY: the descriptor is new.
+        // SAFETY: the descriptor was just created, and has no other owner.
         let file = (fd >= 0).then(|| unsafe { File::from_raw_fd(fd) })?;
         file.set_len(LENGTH).ok()?;
         Some(Self(Arc::new(file)))
@@ -96,7 +96,7 @@ impl MemoryFile {
     fn copy_used_pages(&self, mapping: &Mapping) -> Result<(), c_int> {
         let (mut at, length) = (mapping.range.start, length(&mapping.range));
         let mut used = vec![1_u8; length / PAGE];
-        // Pages in swap would count as unused.
+        // Skip `mincore` if any page is swapped out, because it would report that page as unused.
         if !mapping.is_swapped {
             // SAFETY: the memory is mapped, and there is a byte for each of its pages.
             unsafe { libc::mincore(pointer(at), length, used.as_mut_ptr()) };
@@ -122,16 +122,19 @@ impl MemoryFile {
     ) -> Result<(), c_int> {
         let range = &mapping.range;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        // SAFETY: a new mapping. Its parts merge again at their destination.
+        // SAFETY: this creates a new mapping, which affects no existing memory. Its chunks merge
+        // again at their destination.
         let mut new = mapped(unsafe {
             libc::mmap(ptr::null_mut(), length(range), READ_WRITE, flags, -1, 0)
         })?;
-        // SAFETY: the mapping is ours. A huge page would populate holes.
+        // SAFETY: this function owns the mapping. Huge pages are disabled because they would
+        // populate holes.
         unsafe { libc::madvise(new, length(range), libc::MADV_NOHUGEPAGE) };
         for start in range.clone().step_by(CHUNK as usize) {
             let chunk = start..range.end.min(start + CHUNK);
             if let Err(errno) = self.move_chunk(&chunk, new, &mut done) {
-                // SAFETY: the part behind this chunk is still ours.
+                // SAFETY: this function still owns the part of the new mapping that follows this
+                // chunk.
                 unsafe {
                     libc::munmap(
                         new.wrapping_byte_add(length(&chunk)),

@@ -15,7 +15,7 @@ fn duplicated(fd: c_int, result: c_long) -> c_int {
 
 /// # Safety
 ///
-/// As for `fcntl`.
+/// Same safety contract as `fcntl`.
 unsafe fn handle_fcntl(fd: c_int, command: c_int, argument: c_ulong) -> c_int {
     // SAFETY: the caller upholds this function's contract.
     let result = unsafe { libc::syscall(libc::SYS_fcntl, fd, command, argument) };
@@ -27,7 +27,7 @@ unsafe fn handle_fcntl(fd: c_int, command: c_int, argument: c_ulong) -> c_int {
 
 /// # Safety
 ///
-/// As for `close`.
+/// Same safety contract as `close`.
 unsafe fn close_one(fd: c_int) -> c_int {
     // Remove the entry first: once closed, another thread may reuse the descriptor.
     objects::remove(fd.cast_unsigned()..=fd.cast_unsigned());
@@ -37,7 +37,7 @@ unsafe fn close_one(fd: c_int) -> c_int {
 
 /// # Safety
 ///
-/// As for `close_range`.
+/// Same safety contract as `close_range`.
 unsafe fn close_many(first: c_uint, last: c_uint, flags: c_uint) -> c_int {
     if flags & !libc::CLOSE_RANGE_UNSHARE == 0 {
         objects::remove(first..=last);

@@ -88,7 +88,8 @@ unsafe extern "C" fn mmap(
     let result = if flags & libc::MAP_FIXED != 0 {
         replace_mapping(&pages(start as u64, length), protection, call)
     } else {
-        // The kernel may place the mapping in an unmapped part of a slot.
+        // Record the new mapping even without `MAP_FIXED`, because the kernel may place it in an
+        // unmapped part of a slot.
         checked(call())
             .and_then(|at| replace_mapping(&pages(at, length), protection, || at.cast_signed()))
     };
@@ -182,7 +183,7 @@ unsafe extern "C" fn mremap(
 
 /// # Safety
 ///
-/// As for `munmap`.
+/// Same safety contract as `munmap`.
 unsafe fn unmap(start: *mut c_void, length: usize) -> Result<u64, c_int> {
     // SAFETY: the caller upholds this function's contract.
     let call = || unsafe { libc::syscall(libc::SYS_munmap, start, length) };
@@ -191,7 +192,7 @@ unsafe fn unmap(start: *mut c_void, length: usize) -> Result<u64, c_int> {
 
 /// # Safety
 ///
-/// As for `pkey_mprotect`, which is `mprotect` for key -1.
+/// Same safety contract as `pkey_mprotect`, which is `mprotect` for key -1.
 unsafe fn protect(
     start: *mut c_void,
     length: usize,
@@ -216,7 +217,7 @@ unsafe fn protect(
         let result = checked(call());
         match result {
             Ok(_) => memory.set_protection(&range, protection),
-            // The call may have changed a part of the range.
+            // Reread the protection, because a failed call may have changed part of the range.
             Err(_) => memory.inspect(&range),
         }
         result
@@ -225,7 +226,7 @@ unsafe fn protect(
 
 /// # Safety
 ///
-/// As for `madvise`.
+/// Same safety contract as `madvise`.
 unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64, c_int> {
     // SAFETY: the caller upholds this function's contract.
     let call =
@@ -254,7 +255,7 @@ unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64
             host_memory::make_private(&range)?;
             call(advice)
         }
-        // QEMU preallocates with several threads, which the lock would serialize.
+        // Populate without taking the lock, which would serialize QEMU's preallocation threads.
         libc::MADV_POPULATE_READ | libc::MADV_POPULATE_WRITE => call(advice),
         _ if is_moved(&range) => locked(|_| call(advice)),
         _ => call(advice),

@@ -1,6 +1,6 @@
 //! Interposes the libc functions with which programs check for `/dev/kvm` before they choose an
-//! accelerator. The functions report the properties of `/dev/null`: a character device that
-//! everyone may open.
+//! accelerator. For that path, the functions report the properties of `/dev/null`: a character
+//! device that everyone may open.
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 
@@ -21,7 +21,7 @@ unsafe fn redirected(path: *const c_char) -> *const c_char {
 
 /// # Safety
 ///
-/// As for `fstatat`.
+/// Same safety contract as `fstatat`.
 unsafe fn status_at(dirfd: c_int, path: *const c_char, to: *mut c_void, flags: c_int) -> c_int {
     // SAFETY: the caller upholds this function's contract.
     let path = unsafe { redirected(path) };
@@ -32,7 +32,7 @@ unsafe fn status_at(dirfd: c_int, path: *const c_char, to: *mut c_void, flags: c
 
 /// # Safety
 ///
-/// As for `faccessat`.
+/// Same safety contract as `faccessat`.
 unsafe fn access_at(dirfd: c_int, path: *const c_char, mode: c_int, flags: c_int) -> c_int {
     // SAFETY: the caller upholds this function's contract.
     let path = unsafe { redirected(path) };
@@ -60,7 +60,8 @@ replace! {
         => status_at(AT_FDCWD, path, to, AT_SYMLINK_NOFOLLOW);
     [fstatat, fstatat64](dirfd: c_int, path: *const c_char, to: *mut c_void, flags: c_int)
         => status_at(dirfd, path, to, flags);
-    // Programs built for glibc before 2.33, such as portable builds of Python, pass a version.
+    // Programs built for glibc before 2.33, such as portable builds of Python, call these variants,
+    // which take a version argument.
     [__xstat, __xstat64](_: c_int, path: *const c_char, to: *mut c_void)
         => status_at(AT_FDCWD, path, to, 0);
 }

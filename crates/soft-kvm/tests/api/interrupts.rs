@@ -93,7 +93,8 @@ fn irqfd_is_resampled_at_pics_eoi() {
 
 #[test]
 fn missed_pit_ticks_are_reinjected() {
-    // Waits for eight periods with interrupts disabled, then takes those that are pending at once.
+    // The guest waits for eight timer periods with interrupts disabled, and then takes all pending
+    // ticks.
     let vm = Vm::with_irqchip(code!(
         "mov al, 0x11; out 0x20, al; mov al, 0x40; out 0x21, al; mov al, 4; out 0x21, al",
         "mov al, 1; out 0x21, al; mov al, 0x34; out 0x43, al; mov al, 0; out 0x40, al; out 0x40, al",

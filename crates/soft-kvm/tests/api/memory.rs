@@ -13,7 +13,7 @@ fn reader() -> (Vm, Vcpu) {
 }
 
 fn discard(memory: Memory, offset: usize) {
-    // SAFETY: the test's own memory.
+    // SAFETY: the test owns this mapping.
     checked(unsafe { libc::madvise(memory.at(offset), 4096, libc::MADV_DONTNEED) }).unwrap();
 }
 
@@ -31,9 +31,9 @@ fn discard_is_not_lost_while_another_thread_changes_mapping() {
         let vm = Vm::new(&[]);
         let ram = vm.ram;
         ram.load(MIB, &vec![1; 3 * MIB]);
-        // Like `fork`, this makes soft-kvm copy the memory.
+        // Call `mprotect` concurrently. Like `fork`, it makes soft-kvm copy the guest memory.
         let protector = thread::spawn(move || {
-            // SAFETY: the test's own memory.
+            // SAFETY: the test owns this mapping.
             checked(unsafe { libc::mprotect(ram.at(0), ram.length, READ_WRITE | libc::PROT_EXEC) })
         });
         while !protector.is_finished() {
@@ -69,7 +69,7 @@ fn compute_bound_program_sees_new_mapping() {
         "mov rax, [0x200000]; mov [0x200008], rax; out 1, al; jmp 3b"
     ));
     let mut vcpu = vm.vcpu(0);
-    // With Linux's selectors the program can run natively.
+    // Use Linux's segment selectors, so that the program can run natively.
     let changed = vcpu.change_sregs(|sregs| {
         (
             sregs.cs.selector,
@@ -79,7 +79,7 @@ fn compute_bound_program_sees_new_mapping() {
         ) = (0x33, 0x2b, 3, 3);
     });
     changed.unwrap();
-    // OSXSAVE, which native execution needs where the processor has it.
+    // Set CR4.OSXSAVE, which native execution requires on hosts with XSAVE.
     let _ = vcpu.change_sregs(|sregs| sregs.cr4 |= 1 << 18);
     for value in [1, 2] {
         vm.ram.set(DATA, value);
@@ -93,7 +93,7 @@ fn mremap_moves_content_between_guest_addresses() {
     let (vm, mut vcpu) = reader();
     vm.ram.set(MIB, 9);
     let flags = libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED | libc::MREMAP_DONTUNMAP;
-    // SAFETY: the test's own memory.
+    // SAFETY: the test owns this mapping.
     unsafe { libc::mremap(vm.ram.at(MIB), 4096, 4096, flags, vm.ram.at::<u8>(DATA)) };
     assert_eq!((vcpu.result(), vm.ram.get(MIB)), (9, 0));
 }
@@ -107,7 +107,7 @@ fn unmapped_memory_is_freed() {
         .for_each(|offset| more.set(offset, 1));
     vm.set_slot(1, 64 * MIB, Memory { length: 0, ..more }, 0)
         .unwrap();
-    // SAFETY: the test's own memory.
+    // SAFETY: the test owns this mapping.
     unsafe { libc::munmap(more.at(0), more.length) };
     let files = std::fs::read_dir("/proc/self/fd")
         .unwrap()
@@ -126,7 +126,7 @@ fn protected_memory_is_efault_until_it_is_accessible() {
         ));
         let mut vcpu = vm.vcpu(0);
         vm.ram.set(DATA, 40);
-        // SAFETY: the test's own memory.
+        // SAFETY: the test owns this mapping.
         let protect = |protection| unsafe { libc::mprotect(vm.ram.at(DATA), 4096, protection) };
         protect(protection);
         assert_eq!([vcpu.run(), vcpu.run()], [Err(libc::EFAULT); 2]);
@@ -199,8 +199,8 @@ fn dirty_log_is_complete_while_slots_change() {
 }
 
 #[test]
-fn code_that_vmm_loads_replaces_old_code() {
-    // The number of pages decides how soft-kvm notices the change.
+fn code_written_by_vmm_replaces_translated_code() {
+    // Vary the number of code pages, which determines how soft-kvm detects the change.
     for (pages, sets_registers) in [(1, false), (9, false), (9, true)] {
         let vm = Vm::new(code!(
             "2: mov esi, 0x200000; call rsi; out 1, al; cpuid; jmp 2b"

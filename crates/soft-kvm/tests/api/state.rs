@@ -1,4 +1,4 @@
-//! The state that a VMM sets is the state that the guest has.
+//! Tests that the guest sees the vCPU state that the VMM sets.
 
 use super::*;
 
@@ -48,7 +48,7 @@ fn vcpu_is_reset_after_triple_fault_in_x2apic_mode() {
 }
 
 #[test]
-fn debug_registers_need_no_fixed_bits() {
+fn set_debug_regs_accepts_zero_dr6_and_dr7() {
     let mut vcpu = Vm::new(code!("mov rax, dr2; out 1, al")).vcpu(0);
     vcpu.0
         .set_debug_regs(&kvm_debugregs {
@@ -60,7 +60,7 @@ fn debug_registers_need_no_fixed_bits() {
 }
 
 #[test]
-fn kvmclock_reports_pause_and_stops_by_either_msr() {
+fn kvmclock_reports_guest_pause_and_is_disabled_through_old_msr() {
     let vm = Vm::new(code!(
         "mov ecx, 0x4b564d01; mov eax, 0x200001; wrmsr; 2: out 1, al; jmp 2b"
     ));
@@ -84,7 +84,7 @@ fn unmasked_signal_interrupts_run_and_stays_pending() {
     let empty_mask = [8_u32, 0, 0];
     // SAFETY: `KVM_SET_SIGNAL_MASK` reads a length and so many bytes.
     checked(unsafe { libc::ioctl(vcpu.0.as_raw_fd(), 0x4004_ae8b, empty_mask.as_ptr()) }).unwrap();
-    // The pending signal ends with the thread.
+    // Run on a separate thread, so that the pending signal is discarded when the thread exits.
     let runs = thread::spawn(move || {
         let blocked = 1_u64 << (libc::SIGUSR2 - 1);
         // SAFETY: the kernel reads eight bytes.
@@ -164,7 +164,7 @@ fn cpuid_returns_vmm_entries() {
 }
 
 #[test]
-fn registers_pass_through_kvm_run() {
+fn sync_regs_and_cr8_are_exchanged_through_kvm_run() {
     let mut vcpu = Vm::new(code!("2: mov rax, cr8; add rax, rbx; out 1, al; jmp 2b")).vcpu(0);
     vcpu.0.get_kvm_run().cr8 = 9;
     vcpu.0.set_sync_valid_reg(kvm_ioctls::SyncReg::Register);

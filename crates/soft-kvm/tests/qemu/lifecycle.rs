@@ -49,7 +49,7 @@ fn each_operation(qemu: &str, options: &str) {
         return;
     };
     let mut vm = linux.boot(options);
-    // TCG has no such clock.
+    // Check for kvm-clock, which proves that QEMU did not fall back to TCG.
     assert_eq!(
         vm.shell("grep -o kvm-clock /sys/devices/system/clocksource/*/avail*"),
         "kvm-clock"
@@ -110,7 +110,7 @@ fn migrate(mut source: Vm, mut target: Vm, is_postcopy: bool) -> Vm {
     let address = json!({"uri": format!("unix:socket-{is_postcopy}")});
     target.qmp("migrate-incoming", &address);
     if is_postcopy {
-        // Pre-copy must not finish first.
+        // Throttle pre-copy, so that it cannot finish before post-copy starts.
         source.monitor("migrate_set_parameter max-bandwidth 1M");
     }
     source.qmp("migrate", &address);

@@ -163,7 +163,7 @@ impl Vm {
 
 impl Drop for Vm {
     fn drop(&mut self) {
-        // It may have ended already.
+        // Ignore errors, because QEMU may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
         if thread::panicking() {

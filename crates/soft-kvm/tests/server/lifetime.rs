@@ -16,7 +16,7 @@ fn signal(process: &str, signal: i32) {
 }
 
 #[test]
-fn program_keeps_its_id_job_control_and_exit_code() {
+fn launched_program_keeps_its_pid_job_control_and_exit_code() {
     test_support::require!("kvm-server", probe());
     let script = "trap 'exit 7' TERM; echo $$; kill -STOP $$; exit 1";
     let mut child = launcher()
@@ -51,7 +51,7 @@ fn daemon_is_served_after_the_launcher_has_exited() {
         .spawn()
         .unwrap();
     let (input, mut output) = (child.stdin.take(), child.stdout.take().unwrap());
-    // This waits for the end of standard error, which the broker must release.
+    // Wait until standard error is closed. This hangs unless the broker releases its copy.
     assert!(child.wait_with_output().unwrap().status.success());
     drop(input);
     let mut text = String::new();
@@ -70,7 +70,8 @@ fn death_of_any_process_is_reported() {
             _ => std::process::id().to_string(),
         };
         signal(&id, libc::SIGKILL);
-        // Calls fail with `ENOSYS` between the broker's end and the kernel's signal.
+        // Ignore the result: after the broker dies, calls fail with `ENOSYS` until the kernel kills
+        // this process.
         let _ = guest.vcpu.run();
         loop {
             thread::park();
@@ -206,12 +207,12 @@ fn run_under_timer(exits: u16) {
 }
 
 #[test]
-fn timer_loses_no_exit_and_fails_no_request() {
+fn timer_signals_cause_no_lost_exits_or_failed_ioctls() {
     run_under_timer(300);
 }
 
 #[test]
 #[ignore = "long test"]
-fn long_timer_loses_no_exit_and_fails_no_request() {
+fn long_timer_signals_cause_no_lost_exits_or_failed_ioctls() {
     run_under_timer(20_000);
 }

@@ -15,7 +15,8 @@ unsafe extern "C" {
 fn static_vmm_runs_under_its_own_filter() {
     test_support::require!("kvm-server", probe());
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    // If this process wrote the file, another test's child could hold it open and block `execve`.
+    // Write the file from a subprocess. Otherwise another test's child could inherit the writable
+    // descriptor, and `execve` would fail.
     let mut writer = Command::new("sh")
         .args(["-c", "cat > vmm && chmod +x vmm"])
         .current_dir(&directory)

@@ -107,7 +107,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`read`](Self::read).
+    /// See [`read`](Self::read).
     pub fn write(
         &mut self,
         region: u32,
@@ -186,8 +186,8 @@ impl Client {
         Ok(())
     }
 
-    /// Lets the function access memory: a part of `file`, or without one by requests to this
-    /// client.
+    /// Gives the function DMA access to a memory range. The function uses `file` if there is one,
+    /// and otherwise sends DMA requests to this client.
     ///
     /// # Errors
     ///
@@ -201,7 +201,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// As [`map`](Self::map).
+    /// See [`map`](Self::map).
     pub fn map_everything(&mut self) -> Result<()> {
         let everything = |size| DmaMap {
             direction: Direction {
@@ -339,5 +339,6 @@ fn access(region: u32, offset: u64, length: usize) -> Result<Access> {
 
 /// Size of the address space that PCI Express devices use in practice.
 const ADDRESSES: u64 = 1 << 52;
-/// Maximum size that libvfio-user maps at once; few guests have memory beyond it.
+/// A smaller address space, which is the largest that libvfio-user maps at once. Few guests have
+/// memory beyond it.
 const FEWER_ADDRESSES: u64 = 8 << 40;

@@ -196,7 +196,7 @@ impl ClientMemory {
             return Ok(memory.get_slice(offset, count)?);
         }
         let count = count.min(DATA_MAX);
-        // The device must see its own writes.
+        // Flush pending writes before a read, so that the device sees its own writes.
         if reads(access) || !self.bounce.has_capacity(count) {
             self.flush();
         }
@@ -248,8 +248,8 @@ impl Bounce {
         self.used.get() + count <= BOUNCE
     }
 
-    /// Allocates space in the buffer, and starts again from its beginning when it is full: pieces
-    /// are only needed until they are copied.
+    /// Allocates `count` bytes of the bounce buffer, wrapping around when it is full. Reuse is safe
+    /// because each allocation is needed only until its data is copied.
     fn take(&self, count: usize) -> usize {
         let at = if self.has_capacity(count) {
             self.used.get()

@@ -28,8 +28,8 @@ impl Link {
         }
     }
 
-    /// Sends a request, and waits for the reply. Commands that arrive meanwhile are passed to
-    /// `serve`; if it returns them, they are queued.
+    /// Sends a request and waits for its reply. Commands that arrive in the meantime are passed to
+    /// `serve`, and any command that `serve` hands back is queued.
     pub(super) fn call(
         &mut self,
         request: &Request,

@@ -34,8 +34,8 @@ pub trait Function {
     /// [`idle`](Self::idle) has passed.
     fn work(&mut self, memory: &ClientMemory);
 
-    /// Time until the device needs to do something without a request; `None` if it only needs
-    /// requests.
+    /// Returns the time until the device next has work to do on its own, or `None` if it acts only
+    /// on requests.
     fn idle(&self) -> Option<Duration> {
         None
     }
@@ -145,7 +145,8 @@ impl<D: Function> Session<D> {
             payload,
             descriptors,
         } = message;
-        // Some of the received descriptors are eventfds, which a session may signal at any time.
+        // Make every received descriptor non-blocking, because any of them may be an eventfd that
+        // the session signals later.
         for descriptor in &descriptors {
             events::make_nonblocking(descriptor).map_err(io::Error::from)?;
         }
@@ -185,8 +186,8 @@ impl<D: Function> Session<D> {
             }
             Effect::Write(access, data) => {
                 self.function.write(access.region, access.offset, &data);
-                // When a register write returns, the action that it starts is complete as far as
-                // possible.
+                // Let the device work before replying, so that an action started by a register
+                // write has completed when the write returns.
                 self.work();
             }
             Effect::Interrupts(InterruptAction::Raise { index, vectors }) => {

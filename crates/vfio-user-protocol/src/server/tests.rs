@@ -75,7 +75,8 @@ fn version_is_negotiated_first_and_once() {
 
 #[test]
 fn older_client_version_is_accepted() {
-    // As QEMU requires, which rejects a higher minor version and more than 16 descriptors.
+    // The reply must satisfy QEMU, which rejects a minor version above its own and a limit of more
+    // than 16 descriptors.
     let mut server = Server::<u8>::new(device());
     let version = Request::Version(Version {
         minor: 0,
@@ -152,7 +153,7 @@ fn accesses_stay_in_their_regions() {
 }
 
 #[test]
-fn memory_is_mapped_when_the_effect_has_succeeded() {
+fn dma_map_is_recorded_only_after_caller_reports_success() {
     let mut server = negotiated_server();
     let outcome = call(&mut server, &map(0x1000), &[9]).unwrap();
     let Effect::Map(region, Some(9)) = outcome.effect else {

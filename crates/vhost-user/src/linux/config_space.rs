@@ -1,5 +1,5 @@
-//! Device configuration space over vhost-user: two requests and a protocol feature, handled before
-//! the session that handles all others.
+//! Access to the device configuration space over vhost-user. This module handles the two
+//! configuration requests and their protocol feature before other messages reach the session.
 
 use super::ConnectionError;
 use super::socket::Message;

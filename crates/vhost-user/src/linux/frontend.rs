@@ -86,6 +86,7 @@ pub fn start_ring(
 /// If the connection fails.
 pub fn enable_ring(socket: &mut Socket, ring: u32, enabled: bool) -> Result<(), ConnectionError> {
     socket.ask(&Request::SetVringEnable { ring, enabled }, &[])?;
-    // Enabling a ring has no reply, but requests are handled in order.
+    // `SET_VRING_ENABLE` has no reply, so send a request that has one. Requests are handled in
+    // order, so its reply confirms the change.
     socket.ask(&Request::Features, &[]).map(drop)
 }

@@ -18,14 +18,16 @@ pub type Memory = GuestMemoryMmap<()>;
 ///
 /// # Errors
 ///
-/// If a file is shorter than its region: accessing the rest would end this process.
+/// Fails if a file is shorter than its region, because accessing the missing part would raise
+/// SIGBUS.
 pub fn map(mut regions: Vec<(Region, OwnedFd)>) -> Result<Arc<Memory>, ConnectionError> {
     regions.sort_by_key(|(region, _)| region.guest_address);
     let ranges = regions.into_iter().map(|(region, file)| {
         let file = File::from(file);
         let metadata = file.metadata()?;
         let end = region.file_offset.checked_add(region.size);
-        // Devices, such as persistent memory, have no length.
+        // Check the length of regular files only, because devices such as persistent memory report
+        // none.
         let is_short = metadata.is_file() && end.is_none_or(|end| metadata.len() < end);
         let size = usize::try_from(region.size).ok().filter(|_| !is_short);
         let size = size.ok_or(ConnectionError::ShortFile {

@@ -17,7 +17,8 @@ use crate::{Backend, Effect, Outcome, RingSetup, VHOST_USER_F_PROTOCOL_FEATURES}
 
 type Result<T> = std::result::Result<T, ConnectionError>;
 
-/// A session of a device `V` with its back end `B`, for example a block device and its disk.
+/// A vhost-user session that serves the virtio device `V`. `B` is the resource behind the device,
+/// such as the disk of a block device.
 #[derive(Debug)]
 pub struct Served<V, B> {
     socket: Socket,
@@ -220,7 +221,8 @@ impl<V: Serve<B>, B> Served<V, B> {
     /// Starts a ring, which may already contain requests.
     fn start(&mut self, ring: usize, setup: &RingSetup, kick: OwnedFd) -> Result<()> {
         let features = setup.features & !VHOST_USER_F_PROTOCOL_FEATURES;
-        // The driver's features are only known for certain now. They are the same for all rings.
+        // Negotiate the device's features now, because they are not final until a ring starts. All
+        // rings share the same features.
         if self.features.replace(features) != Some(features) && !self.device.negotiate(features) {
             return Err(ConnectionError::Features { features });
         }
@@ -248,8 +250,8 @@ impl<V: Serve<B>, B> Served<V, B> {
     }
 }
 
-/// Serves a queue until the device is done with it, or makes no progress. There is no new kick for
-/// the requests that the device leaves in the ring.
+/// Serves a queue until the device has no more work or stops making progress. The loop is needed
+/// because the driver does not kick again for requests that the device leaves in the ring.
 fn serve_while_wanted<V: Serve<B>, B>(
     device: &mut V,
     behind: &mut B,
@@ -258,12 +260,12 @@ fn serve_while_wanted<V: Serve<B>, B>(
     memory: &Memory,
     mut interrupt: impl FnMut() -> Result<()>,
 ) -> Result<()> {
-    // One idle round proves nothing: the device may have found the queue empty, and then a request
-    // when it enabled kicks.
+    // Stop only after two idle rounds. In a single round, the device may find the queue empty and
+    // then notice a new request while re-enabling kicks.
     let mut idle_rounds = 0;
     while idle_rounds < 2 {
         let popped = queue.counters().chains;
-        // The devices here do not need the time.
+        // Pass a time of 0, because the devices served over vhost-user do not use it.
         let notify = device.serve(index, queue, memory, behind, 0)?;
         if notify.is_due() {
             interrupt()?;

@@ -51,7 +51,8 @@ impl Folder {
             reply.put_u64(seconds.cast_unsigned());
             reply.put_u64(nanoseconds.cast_unsigned());
         }
-        // Time of birth, generation and data version: BASIC marks them as absent.
+        // Write zeros for the birth time, generation and data version, which the `BASIC` mask marks
+        // as absent.
         for _ in 0..4 {
             reply.put_u64(0);
         }
@@ -95,7 +96,8 @@ impl Folder {
         let fid = self.fids.get(fields.u32()?)?;
         let stat = fstatvfs(&*fid.path)?;
         reply.put_u32(V9FS_MAGIC);
-        // `f_blocks` and similar fields count fragments.
+        // Report the fragment size as the block size, because `f_blocks` and similar fields count
+        // fragments.
         reply.put_u32(u32::try_from(stat.f_frsize).unwrap_or(u32::MAX));
         for value in [
             stat.f_blocks,
@@ -113,7 +115,8 @@ impl Folder {
 }
 
 fn resize(export: &Export, fid: &Fid, size: u64) -> Result<(), Errno> {
-    // A file that was opened for writing may have lost the write permission since.
+    // Truncate through the open descriptor if there is one, because the file may have lost its
+    // write permission since it was opened.
     if let Open::File(file) = &fid.open
         && file.set_len(size).is_ok()
     {
@@ -128,7 +131,7 @@ fn time(changes: bool, is_given: bool, seconds: u64, nanoseconds: u64) -> Timesp
     let tv_nsec = match (changes, is_given) {
         (false, _) => UTIME_OMIT,
         (true, false) => UTIME_NOW,
-        // The host rejects values outside a second.
+        // Pass an out-of-range nanosecond value on as -1, which the host rejects.
         (true, true) => nanoseconds.try_into().unwrap_or(-1),
     };
     Timespec {
@@ -145,7 +148,7 @@ pub(super) fn qid_kind(kind: FileType) -> u8 {
     }
 }
 
-/// Changes when the file changes, with a resolution of seconds.
+/// Returns the qid version: the file's mtime in whole seconds.
 pub(super) fn version(metadata: &Metadata) -> u32 {
     u32::try_from(metadata.mtime() & 0xffff_ffff).unwrap_or(0)
 }

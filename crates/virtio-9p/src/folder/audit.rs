@@ -1,5 +1,5 @@
-//! Detects wrong results that Linux's client cannot avoid. The audit affects no reply, so that
-//! deterministic runs stay the same.
+//! Detects data errors that Linux's 9P client can cause and that the server cannot prevent. The
+//! audit never changes a reply, so deterministic runs are unaffected.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{File, Metadata};
@@ -27,7 +27,7 @@ pub(super) struct Audit {
     pub(super) appenders: HashMap<u32, Appender>,
     /// The size in the latest GETATTR of each file, by device and inode.
     reported: HashMap<(u64, u64), u64>,
-    /// A file that was appended to at another offset than the guest's.
+    /// A file to which the host appended data at a different offset than the guest requested.
     misplaced: Option<PathBuf>,
     pub(super) has_changed: bool,
     /// The fids of open directories that were neither listed nor synced.
@@ -35,15 +35,16 @@ pub(super) struct Audit {
     has_closed_unlisted: bool,
 }
 
-/// A fid with `O_APPEND`. Linux does not send `F_SETFL`, but it gives each append the file's size
-/// as its offset. An offset below every size that the guest can know therefore means that the flag
-/// was cleared.
+/// The state of a fid opened with `O_APPEND`. Linux does not tell the server when `F_SETFL` clears
+/// the flag. However, it sends each append with the file's size as the offset, so an offset below
+/// any size that the guest could have seen reveals that the flag was cleared.
 #[derive(Debug)]
 pub(super) struct Appender {
     file: (u64, u64),
     size_min: u64,
     has_written: bool,
-    /// The size from a GETATTR between writes. The guest may process that reply after a later one.
+    /// The file size reported by a GETATTR between two writes. The guest may process that reply
+    /// after a newer one, and so use the older size.
     concurrent_size: Option<u64>,
 }
 
@@ -151,8 +152,9 @@ impl Folder {
         self
     }
 
-    /// Whether an uncached guest has opened a directory as a program does to lock it: without
-    /// listing or syncing it. Linux does not send such a lock.
+    /// Returns whether an uncached guest may have locked a directory, which Linux does not report
+    /// to the server. The heuristic is that the guest opened a directory without listing or syncing
+    /// it.
     #[must_use]
     pub fn may_have_locked_directory(&self) -> bool {
         self.locks.is_some() && (self.audit.has_closed_unlisted || !self.audit.unlisted.is_empty())

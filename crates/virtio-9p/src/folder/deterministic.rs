@@ -69,7 +69,8 @@ pub(super) fn list(
     Ok(())
 }
 
-/// FNV-1a, without the top bits, which overlayfs uses.
+/// Derives an inode number from the FNV-1a hash of `path`. The top bits stay clear, because
+/// overlayfs uses them.
 fn number(path: &Path) -> u64 {
     let bytes = path.as_os_str().as_bytes().iter();
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, &byte| {

@@ -90,7 +90,7 @@ impl Folder {
                 .note_append_open(number, &fid.path.metadata().map_err(errno)?);
         }
         if self.write_back.must_bypass_cache(number) {
-            // Linux does not cache reads and writes on a fid without a version.
+            // Report version 0, which makes Linux bypass its cache for this fid.
             qid.version = 0;
         }
         reply.put_qid(qid);
@@ -116,8 +116,9 @@ impl Folder {
         reply.put_u32(0);
         let read = match &fid.open {
             Open::File(file) => {
-                // Clients always request as much as fits into a message, even for small files.
-                // Files that report no size are read anyway.
+                // Limit the read to the file's size, because clients always request a full message,
+                // even for small files. Still attempt a read if the reported size is zero, since
+                // such files can have content.
                 let size = file.metadata().map_err(errno)?.len();
                 let there = size.saturating_sub(offset).max(READ_MIN);
                 let count = usize::try_from(there).unwrap_or(usize::MAX).min(count);
@@ -180,7 +181,7 @@ impl Folder {
         let metadata = self.fids.get(number)?.path.metadata().map_err(errno)?;
         let (device, inode) = (metadata.dev(), metadata.ino());
         let bits = self.device_bits(device);
-        // The parent of the root is the root.
+        // In the shared root, report the root's own inode for `..`.
         let above = (device == self.device && inode == self.inode).then_some(inode);
         let file = self.fids.get(number)?.file()?;
         let listing = self.export.listing(file)?;

@@ -1,8 +1,9 @@
 //! Locks of a guest without a cache, which exclude the host and other guests.
 //!
-//! Linux decides among its own processes, and then reports `flock` and `fcntl` locks as the same
-//! message, without their owner. An unlock therefore does not show what is still held. So the host
-//! locks the whole file in both ways, until the guest has closed each fid that it has locked.
+//! Linux arbitrates locks among its own processes, and then sends `flock` and `fcntl` locks as the
+//! same message, without an owner. The server therefore cannot tell what is still locked after an
+//! unlock. It takes both kinds of lock on the whole host file, and holds them until the guest has
+//! closed every fid that it locked.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,8 +92,9 @@ impl Folder {
         let (kind, _flags, range) = (fields.u8()?, fields.u32()?, (fields.u64()?, fields.u64()?));
         let taken = match kind {
             TYPE_UNLOCK => Ok(()),
-            // Databases upgrade their read locks, which would deadlock if two guests held the whole
-            // file.
+            // Take a shared lock only for a whole-file read lock or on a read-only share. Databases
+            // upgrade their byte-range read locks, which would deadlock if two guests each held a
+            // shared lock on the whole file.
             TYPE_READ if range == (0, 0) || self.is_read_only() => {
                 self.take_lock(number, LockKind::Shared)
             }
@@ -149,7 +151,8 @@ impl Folder {
         reply: &mut Vec<u8>,
     ) -> Result<(), Errno> {
         let file = self.fids.get(fields.u32()?)?.file()?;
-        // Linux does not send the type that the program has asked about.
+        // Test for an exclusive lock, because Linux does not send the lock type that the program
+        // asked about.
         let (_kind, start, length) = (fields.u8()?, fields.u64()?, fields.u64()?);
         let mut wanted = Lock::new(LockClass::Record, LockKind::Exclusive, 0);
         (wanted.start, wanted.end) = (

@@ -130,7 +130,7 @@ impl Folder {
     ///
     /// # Errors
     ///
-    /// As that method.
+    /// Returns the errors of `Export::protect`.
     pub fn with_protected(mut self, path: &Path) -> io::Result<Self> {
         self.export.protect(path)?;
         Ok(self)
@@ -196,8 +196,8 @@ impl Folder {
             TUNLINKAT => self.unlinkat(fields),
             TXATTRWALK => self.xattrwalk(fields, reply),
             TXATTRCREATE => self.xattrcreate(fields),
-            // This includes `Tauth`, which means that no authentication is needed, and `Trename`,
-            // for which Linux then sends `Trenameat`.
+            // Reject all other requests. For `Tauth`, the error means that no authentication is
+            // needed. For `Trename`, it makes Linux fall back to `Trenameat`.
             _ => Err(Errno::OPNOTSUPP),
         }
     }
@@ -306,9 +306,9 @@ impl Folder {
         })
     }
 
-    /// Returns the bits that distinguish a file system in qids. Inode numbers are unique only
-    /// within a file system. Those of other file systems get a number in their top bits, which
-    /// hardly any inode uses.
+    /// Returns the bits that identify a host file system in qids. Inode numbers are unique only
+    /// within one file system, so each nested file system gets a number in the top bits, which
+    /// inode numbers rarely use.
     fn device_bits(&mut self, device: u64) -> u64 {
         if device == self.device {
             return 0;

@@ -36,7 +36,7 @@ impl fmt::Display for Owner {
 }
 
 impl Folder {
-    /// Shows the user and group `host`, which should be this process's, as `guest`, and gives the
+    /// Maps the `host` user and group, which should be this process's, to `guest`, and gives the
     /// guest root's rights on that user's files, as [`host_directory`] describes.
     #[must_use]
     pub fn with_mapped_owners(mut self, host: Owner, guest: Owner) -> Self {

@@ -165,7 +165,8 @@ impl Folder {
         let path = self.export.path_of(&fid.path).ok()?;
         let names = path.iter();
         let names: Vec<_> = names.map(|name| name.to_owned().into_vec()).collect();
-        // The host marks the paths of removed files, but another file may have such a name.
+        // Verify that the path still leads to the same file. The host appends a marker to the path
+        // of a removed file, but another file could have exactly that name.
         let found = self.walk_from_root(&names, fid.user).ok()?;
         let identity = |file: &File| file.metadata().map(|file| (file.dev(), file.ino())).ok();
         (identity(&found.path)? == identity(&fid.path)?).then_some(names)

@@ -21,8 +21,9 @@ use super::Folder;
 use super::files::{ACCESS, APPEND, DIRECT, DSYNC, LARGEFILE, RDONLY, RDWR, TRUNC};
 
 const PAGE: u64 = 4096;
-/// How many writes and lookups are remembered. A stale page follows its write immediately, as an
-/// open follows its lookup.
+/// The number of recent writes and lookups that are remembered. A few suffice, because the
+/// write-back of a stale page immediately follows the write, and an open immediately follows its
+/// lookup.
 const RECENT_MAX: usize = 64;
 
 /// Device and inode.
@@ -68,22 +69,22 @@ struct OpenFile {
 
 #[derive(Debug)]
 enum Role {
-    /// Needs no special treatment.
+    /// Writes through this fid are applied unchanged.
     Plain,
-    /// Linux 6.1: the fid carries `write` calls. The guest's cached pages may lack the `recent`
-    /// ones.
+    /// On Linux 6.1, a fid that carries `write` calls. `recent` lists the written ranges that the
+    /// guest's cached pages may still lack.
     Uncached {
         recent: VecDeque<Range<u64>>,
-        /// The fid was created before the guest's caching behaviour was known, and may be like
-        /// `Cached`.
+        /// Whether the guest may cache writes to this fid, as it does for `Cached`. This is set if
+        /// the fid was opened before the server knew the guest's caching behaviour.
         may_cache: bool,
     },
-    /// Linux 6.1: the fid carries only write-back.
+    /// On Linux 6.1, a fid that is used only to write back cached pages.
     Dedicated,
-    /// Linux 6.12: the fid carries write-back at any offset.
+    /// On Linux 6.12, a fid that may write back cached pages at any offset.
     Cached,
-    /// Linux 6.12: the fid carries appends, and the write-back of pages below `mapped_end` if it is
-    /// mapped.
+    /// On Linux 6.12, a fid that carries appends. If the file is mapped, the fid also writes back
+    /// the pages below `mapped_end`.
     Appending { mapped_end: u64 },
 }
 
@@ -126,7 +127,8 @@ impl WriteBack {
         flags: u32,
         how: Opened,
     ) -> io::Result<()> {
-        // One `O_LARGEFILE` settles the question: on 6.1, only 32-bit programs omit the flag.
+        // Detect the guest's caching behaviour from `O_LARGEFILE`. Linux 6.12 never sends the flag,
+        // and 6.1 omits it only for 32-bit programs, so seeing it once is conclusive.
         if how == Opened::ByOpen && flags != RDWR && self.caches_writes != Some(false) {
             self.caches_writes = Some(flags & LARGEFILE == 0);
         }
@@ -157,7 +159,8 @@ impl WriteBack {
         Ok(())
     }
 
-    /// Registers a fid of a saved state, which has neither the 9P flags nor the pages read.
+    /// Registers a fid restored from a saved state, which records neither the 9P open flags nor the
+    /// pages that the guest has read.
     pub(super) fn restore(&mut self, fid: u32, file: &File) -> io::Result<()> {
         let (metadata, flags) = (file.metadata()?, fcntl_getfl(file)?);
         let open = self.files.entry(id(&metadata)).or_default();
@@ -205,13 +208,15 @@ impl WriteBack {
         if !is_stat {
             return true;
         }
-        // The guest has a separate inode for each hard link.
+        // Never assume that the guest knows the size of a hard-linked file, because it has a
+        // separate inode for each link.
         let is_known = open.is_size_certain && open.size == size && metadata.nlink() <= 1;
         (open.size, open.is_size_certain) = (size, true);
         !(is_known && open.has(Role::may_cache))
     }
 
-    /// Notes that the guest has set a file's size. It fills the new pages without reading them.
+    /// Records that the guest has set a file's size. The guest may then cache the new pages without
+    /// reading them.
     pub(super) fn note_resize(&mut self, metadata: &Metadata) {
         let Some(open) = self.files.get_mut(&id(metadata)) else {
             return;
@@ -263,7 +268,8 @@ impl WriteBack {
             {
                 write_in_place(file, data, offset)?
             }
-            // Earlier data is still in the guest's cache.
+            // An offset beyond the end of the file means that earlier data is still in the guest's
+            // cache, so write at that offset instead of appending.
             Some(Role::Appending { .. })
                 if open.has(Role::may_cache) && offset > file.metadata()?.len() =>
             {
@@ -286,10 +292,12 @@ impl OpenFile {
         let may_cache = is_read_write && caches_writes != Some(false);
         let has_uncached = self.has(|role| matches!(role, Role::Uncached { .. }));
         if may_cache && flags & APPEND != 0 {
-            // An uncached append takes only a shared lock, and invalidates the page at the old
-            // file position. Linux never caches synchronous writes.
+            // Let the guest cache appends where possible, because an uncached append takes only a
+            // shared lock and invalidates the page at the old file position. Linux never caches
+            // synchronous writes.
             let is_cached = is_mount_cached && caches_writes == Some(true) && flags & DSYNC == 0;
-            // As the newest fid, this one also gets the write-back of the older ones.
+            // Linux writes cached pages back through the newest fid, so this fid is `Cached` if any
+            // older fid may cache.
             match is_cached || self.has(Role::may_cache) {
                 true => Role::Cached,
                 false => Role::Appending {
@@ -301,11 +309,12 @@ impl OpenFile {
         } else if flags == RDWR || is_read_write && caches_writes == Some(true) {
             Role::Cached
         } else if flags & ACCESS == RDONLY || flags & DIRECT != 0 {
-            // With `O_DIRECT`, Linux writes dirty pages back before the write.
+            // Read-only and `O_DIRECT` fids need no tracking: Linux writes dirty pages back before
+            // a direct write.
             Role::Plain
         } else if may_cache && flags & DSYNC != 0 {
-            // Linux 6.12 sends synchronous writes through their own fid, so they would look
-            // like 6.1's.
+            // Treat a synchronous fid as `Cached`. Linux 6.12 sends synchronous writes through the
+            // opening fid, where they would be mistaken for the uncached writes of 6.1.
             Role::Cached
         } else {
             Role::Uncached {
@@ -326,7 +335,7 @@ impl OpenFile {
             && let Some(Role::Uncached { recent, .. }) = self.fids.get_mut(&fid)
         {
             match recent.front_mut() {
-                // A long write comes as several messages.
+                // Merge adjacent ranges, because a long write arrives as several messages.
                 Some(last) if last.end == written.start => last.end = written.end,
                 _ => recent.push_front(written),
             }

@@ -22,8 +22,9 @@ impl Folder {
         let value = match name {
             b"" => self.export.xattr_names(&fid.path)?,
             _ => match self.export.xattr(&fid.path, name) {
-                // Linux asks for each program's capabilities, and stored counts depend on the
-                // answer.
+                // Report a missing non-user attribute as unsupported. Linux queries the
+                // capabilities of each program that it executes, and stored instruction counts
+                // depend on this reply.
                 Err(Errno::NODATA) if !name.starts_with(b"user.") => Err(Errno::OPNOTSUPP),
                 value => value,
             }?,

@@ -17,7 +17,7 @@ pub(super) struct Talk {
     is_ready: bool,
     is_console_told: bool,
     is_name_told: bool,
-    /// The state of the host's end as known to the driver.
+    /// The connection state of the host side that was last reported to the driver.
     is_connected_told: bool,
     /// Whether a program of the guest has the port open.
     pub(super) is_open: bool,

@@ -28,7 +28,7 @@ struct PortState {
 /// Why a saved state was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidSerialState {
-    /// The device does not offer the features, or they require others.
+    /// The saved features are not offered by the device, or depend on features that are missing.
     #[error("features {features:#x} are not valid for this device")]
     Features {
         /// The rejected feature bits from the saved state.
@@ -66,7 +66,7 @@ impl VirtioSerial {
     ///
     /// # Errors
     ///
-    /// Returns the first rule that is violated; the device is then unchanged.
+    /// Fails if the saved state is invalid. The device is then unchanged.
     pub fn restore(&mut self, state: SerialState) -> Result<(), InvalidSerialState> {
         let Some(features) = self.features.restored(state.features) else {
             let features = state.features.0;
@@ -83,7 +83,7 @@ impl VirtioSerial {
         self.features = features;
         self.is_ready = state.is_ready;
         self.waits_for_buffers = state.waits_for_buffers;
-        // An unnecessary check is harmless.
+        // Always poll the control queue after a restore, which is harmless if it is empty.
         self.control_pending = true;
         self.chains = [None, None];
         for (end, port) in self.ends.iter_mut().zip(state.ports) {

@@ -71,7 +71,7 @@ impl Directory {
         Ok(String::new())
     }
 
-    /// Returns the agent's work: a line for each alias to open, and for each lock waiter to check
+    /// Returns the agent's pending tasks, one per line: aliases to open, and lock waiters to check
     /// for signals.
     fn work(&mut self) -> String {
         if self.now.abs_diff(self.agent.compared_at) > REFRESH_INTERVAL_NS {

@@ -49,15 +49,16 @@ impl Directory {
         let seconds = self.attribute_seconds(id, &status, may_cache);
         if host::kind(&status).is_dir() {
             self.note_activity(request.pid, Activity::Searching(id));
-            // Each request reads the extended attributes of a changing directory again, which is
-            // slow with `O_PATH`. If this fails, that descriptor stays.
+            // Open a recently changed directory for reading, because each request rereads its
+            // xattrs, which is slow through `O_PATH`. On failure, keep using the `O_PATH`
+            // descriptor.
             if host::is_racy(&status) && host::mode(&status) & 0o400 != 0 {
                 let _ = self.nodes.readable(id, FileType::Directory);
             }
         } else if let Some(handle) = read_handle(request).filter(|_| seconds == 0) {
             self.note_activity(request.pid, Activity::Reading(handle));
-            // Linux drops its pages if and only if the mtime has changed. No program sees the mtime
-            // in this reply.
+            // Adjust the reported mtime to control the guest's cache: Linux drops its pages exactly
+            // when the mtime changes. No program sees the mtime in this reply.
             let is_valid = self.revalidate(id, &status)?;
             let mtime = &mut status.stx_mtime;
             match self.nodes.get(id)?.reported {
@@ -100,7 +101,8 @@ impl Directory {
             true => WRITE_BLOCK_SIZE,
             false => status.stx_blksize,
         };
-        // Dirty pages may fill the holes, and `tar --sparse` does not read a file without blocks.
+        // Report a file that may have dirty mapped pages as fully allocated. Those pages may fill
+        // its holes, and `tar --sparse` skips a file that has no blocks.
         let blocks = match node.read_write_opens > 0 && node.pages.has_pages {
             true if node.pages.is_mapped || status.stx_blocks == 0 => {
                 status.stx_blocks.max(status.stx_size.div_ceil(512))
@@ -129,7 +131,7 @@ impl Directory {
             self.devices.push(device);
             self.devices.len() - 1
         });
-        // overlayfs uses the top bits.
+        // Leave the top four bits clear, because overlayfs uses them.
         (number as u64).reverse_bits() >> 4
     }
 
@@ -162,7 +164,8 @@ impl Directory {
                 node.pages.note_zeros(&node.open, size, u64::MAX);
             }
             let result = match has(HANDLE) {
-                // The file may have lost its write permission since it was opened.
+                // Truncate through the open handle, because the file may have lost its write
+                // permission since it was opened.
                 true => ftruncate(&self.descriptor(handle)?.file, size),
                 false => self
                     .nodes

@@ -10,12 +10,14 @@ use crate::Request;
 
 /// `_IO('v', 0xf0)`, with the operation of `flock` as its argument.
 const IOCTL_FLOCK: u32 = 0x76f0;
-/// A flag in the ioctl's argument: the program already believes that it has the lock.
+/// A flag in the ioctl's argument, which means that the guest kernel has already reported the lock
+/// as granted.
 const LATE: u64 = 1 << 8;
 const LOCK_SH: u64 = 1;
 const LOCK_EX: u64 = 2;
 const LOCK_UN: u64 = 8;
-/// `O_APPEND | O_DSYNC | O_NOATIME`: each process of the agent keeps a root open like this.
+/// The open flags that identify an agent process (`O_APPEND | O_DSYNC | O_NOATIME`). Each agent
+/// process keeps a root directory open with them.
 const AGENT_FLAGS: u32 = 0o1_012_000;
 const KILLED: &str = "share-agent was killed in the guest, so flock of a shared directory no longer \
     excludes the host: do not kill it, or lock a file instead";
@@ -36,7 +38,8 @@ impl Directory {
         };
         let mut lock = Lock::new(LockClass::Flock, kind, handle);
         lock.handle = handle;
-        // Linux has granted the lock, so a conflicting holder in the guest is about to release it.
+        // Release conflicting locks of this guest. Linux has already granted the new lock, so their
+        // holders are about to unlock.
         while let Some(old) = self
             .locks
             .files

@@ -80,12 +80,13 @@ impl Directory {
             purpose,
             is_stream,
         } = self.handles.get(number)?;
-        // A mapping does not see a write that bypasses the cache, and its write-back would undo it.
+        // Check whether this write bypasses the cache of a mapped file. The mapping would not see
+        // the write, and a later write-back would undo it.
         let pages = &self.nodes.get(id)?.pages;
         let bypasses_cache = is_stream || purpose == Purpose::Append;
         let may_be_mapped = match is_stream {
-            // Linux has written and dropped these pages, but another thread may have read them
-            // again, and mapping them then causes no request.
+            // Linux flushes and drops the affected pages before a direct write. However, another
+            // thread may have read them again since, and could map them without a request.
             true => offset < pages.read_end,
             false => pages.is_mapped || pages.is_mappable_from(offset),
         };
@@ -103,7 +104,8 @@ impl Directory {
             if bypasses_mapping {
                 self.await_agent(request.unique, Barrier::Release, Scope::File(id))?;
             }
-            // The guest's offset would overwrite the host's recent appends.
+            // Append on the host if the file has `O_APPEND`, because writing at the guest's offset
+            // could overwrite the host's recent appends.
             let file = self.prepare_write(number, open_flags.contains(OFlags::APPEND))?;
             if flags & WRITE_KILL_SUIDGID != 0 {
                 self.nodes.export.clear_set_id_bits(&file)?;
@@ -111,7 +113,8 @@ impl Directory {
             if is_stream {
                 self.remove_capabilities(&file)?;
             } else if bypasses_cache {
-                // The cached last page lacks this append, and may be mapped without a request.
+                // Mark the guest's pages as outdated if the last cached page lacks this append,
+                // because that page can be mapped without a request.
                 let pages = &mut self.nodes.get(id)?.pages;
                 pages.expected = pages.expected.filter(|_| offset >= pages.read_end);
             }
@@ -123,7 +126,8 @@ impl Directory {
             } else {
                 self.write_through(id, &file, offset, data)?
             };
-            // For other handles, Linux sends FSYNC.
+            // Sync `O_SYNC` writes that bypass the cache. For cached writes, Linux sends a separate
+            // FSYNC.
             if bypasses_cache && open_flags.intersects(OFlags::SYNC) {
                 fsync(&file)?;
             }
@@ -135,9 +139,9 @@ impl Directory {
         Ok(())
     }
 
-    /// Appends data that has passed through the guest's cache. Linux sends the part in an
-    /// incomplete first page separately, and does not say whether more follows. Bypassing the cache
-    /// would avoid that, but makes `mmap` fail.
+    /// Appends data that has passed through the guest's page cache. Linux sends the bytes that
+    /// complete a partial first page as a separate write, and does not indicate whether more
+    /// follow. Direct I/O would avoid the split, but would make `mmap` fail.
     fn append_through(
         &mut self,
         pid: u32,
@@ -182,7 +186,8 @@ impl Directory {
         let node = self.nodes.get(id)?;
         node.pages.has_pages = true;
         if node.read_write_opens > 0 {
-            // `file` may be open only for writing.
+            // Try each open descriptor, because updating the page hashes needs read access and
+            // `file` may be write-only.
             let mut files = node.open.iter();
             if !files.any(|file| node.pages.note_write(file, offset, data).is_ok()) {
                 node.pages.forget(offset, data.len() as u64);
@@ -251,7 +256,8 @@ impl Directory {
         let source = &self.descriptor(source)?.file;
         let copy = || copy_file_range(source, Some(&mut from), &target, Some(&mut to), length);
         let copied = retry_on_intr(copy)? as u64;
-        // Programs ask for more than the source has, and the guest keeps the pages after the copy.
+        // Forget only the pages that were actually copied. Programs often request more than the
+        // source contains, and the guest keeps its pages beyond the copied range.
         self.nodes.get(id)?.pages.forget(start, copied);
         put(reply, &[], &[copied, 0]);
         Ok(())
@@ -311,7 +317,7 @@ pub(super) fn read_at(file: &File, offset: u64, length: usize, buffer: &mut Vec<
     Ok(())
 }
 
-/// Writes as much as possible, and fails only if that is nothing.
+/// Writes as much of the data as possible. Returns an error only if no byte was written.
 fn write_at(file: &File, offset: u64, data: &[u8]) -> Result<usize> {
     let mut done = 0;
     while done < data.len() {

@@ -15,12 +15,13 @@ use super::{Activity, Directory, POSTPONE};
 /// The term of a lease. In the guest, a timeout of 1 ns lasts up to two ticks, of at most 10 ms
 /// each.
 const TERM_NS: u64 = 30_000_000;
-/// The term of an unconfirmed lease. The guest's timeout begins when the thread handles the reply,
-/// which only its next request proves.
+/// The term of an unconfirmed lease. The guest's timeout starts only when the thread handles the
+/// reply, and the server cannot know that this has happened until the thread's next request.
 const UNCONFIRMED_NS: u64 = 1_000_000_000;
-/// The most that the lease clock advances between two requests. The guest's jiffies stand still
-/// while the host stops the vCPU that counts them, and another one takes over only after five ticks
-/// of its own. So a pause between requests counts as about a tick.
+/// The maximum advance of the lease clock between two requests, about one guest tick. The guest's
+/// jiffies stand still while the host deschedules the timekeeping vCPU, and another vCPU takes over
+/// only after five of its own ticks. A long pause on the host therefore does not prove that a lease
+/// has expired.
 const STEP_MAX_NS: u64 = 5_000_000;
 /// The number of lookups after which a name is leased. Each lease costs a `statx` in its parent's
 /// GETATTR, so a walk that visits each directory once gets none.
@@ -139,7 +140,9 @@ pub(super) type LeaseState = (u64, Box<[u8]>, u64);
 impl Directory {
     /// Whether the guest may cache `name`, by which the thread `pid` has found the node `id`.
     pub(super) fn lease(&mut self, pid: u32, name: Name<'_>, id: u64) -> bool {
-        // An agent implies Linux's driver. A static root's attributes are cached.
+        // Grant leases only if the guest will check the parent with GETATTR. That requires Linux's
+        // driver, which the agent's presence implies, and rules out a static root, whose attributes
+        // are cached.
         let is_checked =
             self.agent.exists && (name.0 != ROOT || self.static_part == Static::Nothing);
         let is_granted = is_checked

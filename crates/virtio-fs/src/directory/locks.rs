@@ -25,9 +25,10 @@ const DEADLOCK_LENGTH_MAX: usize = 10;
 /// The number of retries of a blocked request, about 3 s, after which the user is told what it
 /// waits for.
 const POLLS_BEFORE_WARNING: u32 = 600;
-/// The suffixes of the files through which `SQLite` and LMDB share memory. Their locks let several
-/// processes use the mapping at once, which works only within one kernel, so a guest reserves the
-/// whole file. The name must decide, because the locks are taken before the first page fault.
+/// The name suffixes of the shared-memory files of `SQLite` and LMDB. Their locking lets several
+/// processes use one mapping at once, which works only within one kernel, so a guest reserves the
+/// whole file. The files are recognized by name, because they are locked before the first page
+/// fault reveals the mapping.
 const SHARED_MEMORY_SUFFIXES: [&[u8]; 3] = [b"-shm", b"lock.mdb", b".mdb-lock"];
 /// The bytes that `SQLite` locks. See its "Database File Format", section "The Lock-Byte Page".
 const SQLITE_LOCK_BYTES: Range<u64> = 0x4000_0000..0x4000_0200;
@@ -89,8 +90,8 @@ pub struct LockWaiter {
 
 /// A shared handle to the threads that wait for locks in a [`Directory`].
 ///
-/// Linux's driver sends no INTERRUPT, so a signal does not end such a wait. It only changes the
-/// thread's state from `S` to `D`, which an agent in the guest can report.
+/// Linux's driver sends no INTERRUPT, so a signal does not end a wait for a lock. The signal only
+/// changes the thread's state from `S` to `D`, which an agent in the guest can detect and report.
 #[derive(Clone, Debug, Default)]
 pub struct LockWaiters(Arc<Mutex<BTreeMap<LockWaiter, bool>>>);
 
@@ -229,7 +230,8 @@ impl Directory {
         self.await_agent(unique, Barrier::Acquire, scope_of(lock))
     }
 
-    /// Waits for the guest's stores if an exclusive lock is about to pass to the host.
+    /// Waits until the guest has written back its mapped pages, before an exclusive lock is
+    /// released to the host.
     fn before_release(
         &mut self,
         unique: u64,
@@ -246,7 +248,8 @@ impl Directory {
         let widest = released
             .map(scope_of)
             .max_by_key(|scope| *scope == Scope::CachedFiles);
-        // A postponed request keeps its first scope.
+        // When a postponed request is retried, keep waiting: `await_agent` reuses the scope of the
+        // first attempt.
         let is_postponed = self.agent.waits.contains_key(&unique);
         match widest.or_else(|| is_postponed.then_some(Scope::Transaction)) {
             Some(scope) => self.await_agent(unique, Barrier::Release, scope),

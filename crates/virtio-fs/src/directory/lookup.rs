@@ -21,7 +21,8 @@ use crate::Request;
 
 pub(super) const STATIC_SECONDS: u64 = 5;
 const UNLIMITED_SECONDS: u64 = 1 << 30;
-/// Guests mount their own files on these names, which must not expire: see [`Caching::MountPoint`].
+/// File names that guests use as mount points, and whose entries must therefore never expire: see
+/// [`Caching::MountPoint`].
 const COVERED_FILES: [&[u8]; 2] = [b"hosts", b"resolv.conf"];
 /// The minimum size of a file that counts as a program. Smaller executable files are mostly
 /// scripts.
@@ -33,7 +34,7 @@ pub(super) enum Static {
     Nothing,
     /// These entries of the root, and everything below them.
     Trees(Vec<Box<[u8]>>),
-    /// The whole directory. Files are then even opened without a request.
+    /// The whole shared directory is static. The guest then opens files without sending a request.
     Everything,
 }
 
@@ -65,7 +66,8 @@ impl Directory {
         let may_cache = self.watch(name);
         match self.look_up_name(request.pid, name, may_cache, reply) {
             Err(Errno::NOENT) if may_cache => {
-                // Node 0 also says that the name is missing, and unlike the error it is cached.
+                // Reply with node ID 0 instead of `ENOENT`, so that the guest caches the negative
+                // lookup.
                 put(reply, &[0, 0, STATIC_SECONDS], &[]);
                 reply.resize(ENTRY_SIZE, 0);
                 Ok(())
@@ -110,7 +112,8 @@ impl Directory {
     fn is_elf(&self, file: &File, status: &Statx) -> bool {
         let open = |flags| self.nodes.export.reopen(file, flags | OFlags::NONBLOCK);
         let mut magic = [0; 4];
-        // A lookup should change neither the mode, to get access, nor the atime.
+        // Read the file without adding permissions or updating its atime, because a lookup must
+        // have no side effects.
         host::mode(status) & 0o400 != 0
             && open(OFlags::RDONLY | OFlags::NOATIME)
                 .or_else(|_| open(OFlags::RDONLY))
@@ -142,11 +145,13 @@ impl Directory {
     /// How long the guest may cache the attributes of a node.
     pub(super) fn attribute_seconds(&self, id: u64, status: &Statx, may_cache: bool) -> u64 {
         match self.nodes.peek(id).filter(|_| may_cache) {
-            // A listing is cached until the directory's mtime changes.
+            // Cache a static file's attributes indefinitely. Directories are excluded, because the
+            // guest refreshes a listing only when it sees a new mtime.
             Some(node) if self.static_part == Static::Everything && !node.kind.is_dir() => {
                 UNLIMITED_SECONDS
             }
-            // inotify reports a write only in the directory of the name that the writer has used.
+            // Do not cache the attributes of a hard-linked file, because inotify reports a write
+            // only in the directory of the link that the writer used.
             Some(node) if !node.kind.is_dir() && status.stx_nlink > 1 => 0,
             Some(_) => STATIC_SECONDS,
             None => 0,
@@ -167,12 +172,14 @@ impl Directory {
                 .names
                 .iter()
                 .any(|name| COVERED_FILES.contains(&&*name.1));
-        // A directory's own watch is added by its first GETATTR.
+        // Do not let the guest cache a watched directory's attributes yet, because its inotify
+        // watch is added by its first GETATTR.
         let has_attributes = may_cache && !(is_watched && node.kind.is_dir());
         let (seconds, nanoseconds) = match node.caching {
             Caching::Static if is_watched && !is_mount_point => match may_cache {
                 true => (STATIC_SECONDS, 0),
-                // A file keeps its pages, and is found by name whenever it is used.
+                // Give a file a 1 ns timeout, so that the guest keeps its cached pages but looks
+                // the name up again on each use.
                 false => (0, node.kind.is_file().into()),
             },
             Caching::Never => (0, may_cache.into()),
@@ -197,7 +204,8 @@ impl Directory {
     pub(super) fn open_directory(&mut self, id: u64, reply: &mut Vec<u8>) -> Result<()> {
         self.nodes.readable(id, FileType::Directory)?;
         if self.static_part == Static::Everything {
-            // Linux then opens directories without a request, and caches their entries.
+            // Return ENOSYS, which makes Linux open directories without a request and cache their
+            // entries.
             return Err(Errno::NOSYS);
         }
         self.warn_if_agent_is_killed();

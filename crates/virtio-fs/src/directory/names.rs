@@ -129,7 +129,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Keeps a file that has lost a name: the guest may have mounted it, or opened it with
+    /// Keeps an unlinked file open, because the guest may still use it as a mount or through
     /// `O_PATH`.
     fn record_unlink(&mut self, (file, before): (File, Statx), name: Name<'_>) -> Result<()> {
         let Some(id) = self.nodes.of_file(&before) else {

@@ -205,7 +205,8 @@ impl Nodes {
         let Ok(node) = self.get(id) else {
             return false;
         };
-        // Linux caches a link's target for the life of its node.
+        // Treat a changed symbolic link as a new file, because Linux caches a link's target for the
+        // lifetime of its node.
         let is_other_link = node.kind.is_symlink() && node.reported != Some(version(status));
         node.kind == host::kind(status)
             && !is_other_link
@@ -228,7 +229,8 @@ impl Nodes {
         Ok(self.latest)
     }
 
-    /// Adds restored nodes. Each becomes the file that is now at its name, or else stale.
+    /// Adds restored nodes. Each node is bound to the file that now has its name, and becomes stale
+    /// if there is none.
     pub(super) fn restore(&mut self, nodes: Vec<(u64, Node)>) {
         let ids: Vec<_> = nodes.iter().map(|node| node.0).collect();
         self.known.extend(nodes);
@@ -250,7 +252,8 @@ impl Nodes {
         if node.lookups > 0 || node.opens > 0 {
             return;
         }
-        // A newer node may have the same inode number.
+        // Remove the identity mapping only if it points to this node, because a newer node may have
+        // reused the inode number.
         let identity = node.identity.unwrap_or_default();
         if self.by_identity.get(&identity) == Some(&id) {
             self.by_identity.remove(&identity);
@@ -295,7 +298,8 @@ impl Nodes {
         self.open_in(&directory, id, index)
     }
 
-    /// Opens one of the node's names, which is in `directory`, if it still is this node.
+    /// Opens one of the node's names in `directory`, and checks that the name still refers to this
+    /// node's file.
     fn open_in(&mut self, directory: &File, id: u64, index: usize) -> Result<(Arc<File>, Statx)> {
         let node = self.known.get_mut(&id).ok_or(Errno::STALE)?;
         let file = match self.export.look_up(directory, &node.names[index].1) {
@@ -339,7 +343,7 @@ impl Nodes {
     /// Fails with `ESTALE` if the host has removed the directory. Its descriptor would show it as
     /// empty, while the guest's path may lead to a new one; Linux resolves the path again.
     pub(super) fn check_not_removed(&mut self, id: u64) -> Result<()> {
-        // The guest knows of its own removals, which leave a node without names.
+        // Skip a node without names: the guest itself has removed it, and expects it to be empty.
         let is_named = !self.get(id)?.names.is_empty() || id == ROOT && self.counts_links;
         if is_named && rustix::fs::fstat(self.directory(id)?)?.st_nlink == 0 {
             self.open_by_name(id)?;
@@ -385,7 +389,8 @@ impl Nodes {
     }
 
     fn insert_held(&mut self, id: u64, file: Arc<File>, is_readable: bool) {
-        // Most descriptors are left to open files, and to other shared directories.
+        // Hold only a small share of the descriptor limit, and leave the rest for open files and
+        // other shared directories.
         if self.held.len() as u64 >= (self.descriptors_max / 12).clamp(8, HELD_MAX) {
             self.close_half();
         }
@@ -401,8 +406,9 @@ impl Nodes {
         );
     }
 
-    /// Closes half of the held descriptors. Nodes without a name cannot be found again, so they go
-    /// last. Of these the newest go first: for most, the guest's FORGET is already in the queue.
+    /// Closes half of the held descriptors. Unlinked nodes are closed last, because they cannot be
+    /// reopened. Among unlinked nodes, the newest are closed first, because the guest has usually
+    /// queued their FORGET already.
     fn close_half(&mut self) {
         let order = |(&id, held): (&u64, &Held)| match &self.known[&id] {
             node if !node.names.is_empty() => Some((held.last_use, id)),

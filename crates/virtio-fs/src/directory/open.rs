@@ -57,8 +57,8 @@ pub(super) enum Purpose {
     Read,
     Write,
     ReadWrite,
-    /// Writes bypass the page cache, which would split them at a page boundary, where the host's
-    /// appends could get in between.
+    /// The file is open for appending. Writes bypass the page cache, because it would split them at
+    /// page boundaries, and the host's appends could be interleaved with the parts.
     Append,
     /// The agent has opened an alias.
     Refresh,
@@ -139,14 +139,15 @@ impl Directory {
         self.finish_open(id, purpose, file, reply)
     }
 
-    /// Finds a node's file. If a static one has changed, `ESTALE` makes Linux look its path up
-    /// again and retry, but only once.
+    /// Returns the node's current host file. If a static file has changed, this fails with
+    /// `ESTALE`, which makes Linux repeat the path lookup and retry once.
     fn find_current(&mut self, id: u64) -> Result<Arc<File>> {
         let node = self.nodes.get(id)?;
         let Some(reported) = node.reported.filter(|_| node.caching == Caching::Static) else {
             return self.nodes.descriptor(id);
         };
-        // A file that keeps changing must not fail the second attempt too.
+        // Accept a changed file on the retry, so that opening a constantly changing file does not
+        // fail.
         let is_retry = self.stale_open.take_if(|node| *node == id).is_some();
         match self.nodes.open_by_name(id) {
             Ok((file, status)) if is_retry || version(&status) == reported => Ok(file),
@@ -178,8 +179,8 @@ impl Directory {
             mode,
             creator(request, umask),
         ) {
-            // The host created the file first. Linux looks the name up again, and checks the
-            // permissions.
+            // The host created the file first. Return `ESTALE`, so that Linux repeats the lookup
+            // and checks the permissions.
             Err(Errno::EXIST) if !flags.contains(OFlags::EXCL) => Err(Errno::STALE),
             file => file,
         }?;
@@ -205,12 +206,14 @@ impl Directory {
             return false;
         };
         let name = node.names.first().map_or(&[][..], |name| &name.1);
-        // Linux reads a module into its own memory, which some drivers cannot do without the cache.
+        // Never stream a kernel module: Linux reads it into kernel memory, which some drivers
+        // support only through the page cache.
         let is_module = || name.split(|&byte| byte == b'.').any(|part| part == b"ko");
         self.has_streams
             && match purpose {
                 Purpose::Read if is_module() => false,
-                // Each write of a stream would wait for the agent to drop this reader's pages.
+                // Stream a reader of a file that has write-only handles. Otherwise each streamed
+                // write would wait for the agent to drop the reader's cached pages.
                 Purpose::Read if node.write_only_opens > 0 => true,
                 _ if node.opens > 0 => false,
                 Purpose::Read => size >= STREAM_SIZE_MIN,
@@ -238,7 +241,7 @@ impl Directory {
         let is_valid = self.revalidate(id, &status)?;
         let node = self.nodes.get(handle.node)?;
         if is_stream && node.opens == 0 {
-            // Linux drops the pages of earlier opens.
+            // Reset the cached range, because Linux drops the pages of earlier opens.
             node.pages.read_end = 0;
         }
         let flags = match handle.purpose {
@@ -250,10 +253,12 @@ impl Directory {
             }
             Purpose::Append => FOPEN_DIRECT_IO,
             _ if is_stream => FOPEN_DIRECT_IO,
-            // The pages that the guest may modify must be read again, to get their hashes.
+            // Make the guest drop its cache on the first read-write open, so that the server can
+            // hash each page when it is read again.
             Purpose::ReadWrite if node.read_write_opens == 0 => 0,
             _ if !is_valid => 0,
-            // Record locks then last until the last descriptor of this open is closed.
+            // Skip FLUSH for static files. Their record locks then last until the open file's last
+            // descriptor is closed.
             _ if node.caching == Caching::Static => FOPEN_KEEP_CACHE | FOPEN_NOFLUSH,
             _ => FOPEN_KEEP_CACHE,
         };
@@ -297,7 +302,8 @@ impl Directory {
     }
 
     fn add_descriptor(&mut self, number: u64, file: File) -> Result<()> {
-        // The host assigns the lowest free number, so this also counts other shared directories.
+        // Close idle descriptors when half of the limit is in use. The host assigns the lowest free
+        // number, so the new descriptor's number also accounts for other shared directories.
         if u64::from(file.as_raw_fd().cast_unsigned()) > self.nodes.descriptors_max / 2 {
             self.close_idle_descriptors();
         }
@@ -318,7 +324,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Closes the less recently used half, as far as these files can be opened again.
+    /// Closes the least recently used half of the descriptors, skipping files that could not be
+    /// reopened.
     fn close_idle_descriptors(&mut self) {
         let descriptors = self.handles.descriptors.iter();
         let mut idle: Vec<_> = descriptors
@@ -354,7 +361,8 @@ impl Directory {
             self.update_open_file(id, OpenFile::finish_refresh);
         }
         self.release_locks(unique, id, |lock| lock.handle == number)?;
-        // An overlay keeps the name of a replaced file for as long as it is open.
+        // Request another remount when a replaced file is closed, because overlayfs keeps its old
+        // entry cached while it is open.
         if is_last
             && self.static_part != Static::Nothing
             && self.nodes.get(id)?.caching != Caching::Static

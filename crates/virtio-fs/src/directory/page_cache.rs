@@ -55,8 +55,9 @@ pub(super) struct PageCache {
 }
 
 impl PageCache {
-    /// Whether the guest may keep its pages; if not, the caller must make it drop them. Timestamps
-    /// miss most stores to the host's mappings, so a new count of `grants` outdates the pages too.
+    /// Returns whether the guest may keep its cached pages; if not, the caller must make it drop
+    /// them. A change of the lock count `grants` also invalidates the pages, because timestamps
+    /// miss most writes through the host's mappings.
     pub(super) fn revalidate(&mut self, status: &Statx, grants: u64) -> bool {
         let current = Some((stamp(status), grants));
         let is_valid = self.validated == current;
@@ -125,8 +126,9 @@ impl PageCache {
     /// Writes dirty pages. Returns false if the host has changed one of them since the guest read
     /// it.
     ///
-    /// The host has no atomic compare-and-write. So only the bytes that the guest has changed are
-    /// written, and another side's write after the check stays, as with a local mapping.
+    /// The host has no atomic compare-and-write, so only the bytes that the guest has changed are
+    /// written. A concurrent write to other bytes is then preserved, as it would be with a local
+    /// mapping.
     pub(super) fn write_back(&mut self, file: &File, offset: u64, data: &[u8]) -> io::Result<bool> {
         let Some(changes) = self.changes(file, offset, data)? else {
             return Ok(false);
@@ -151,7 +153,8 @@ impl PageCache {
                 continue;
             };
             let content = read_page(file, page)?;
-            // What the host has appended to the last page is not overwritten.
+            // Also accept a match of only the written prefix, because data that the host has
+            // appended to the last page is not overwritten.
             if hash(&content) != known && hash(&content[..piece.len()]) != known {
                 return Ok(None);
             }

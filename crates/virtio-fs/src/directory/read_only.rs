@@ -25,7 +25,7 @@ impl ReadOnlyFolder {
     ///
     /// # Errors
     ///
-    /// As [`Directory::open`].
+    /// See [`Directory::open`].
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let mut directory = Directory::open(path, true)?;
         directory.static_part = Static::Everything;
@@ -53,7 +53,7 @@ impl ReadOnlyFolder {
         self
     }
 
-    /// As [`Directory::with_view`].
+    /// See [`Directory::with_view`].
     #[must_use]
     pub fn with_view(mut self, view: View) -> Self {
         self.directory = self.directory.with_view(view);
@@ -66,14 +66,14 @@ impl ReadOnlyFolder {
         self.directory.static_part == Static::Everything
     }
 
-    /// As [`Directory::with_guest`].
+    /// See [`Directory::with_guest`].
     #[must_use]
     pub fn with_guest(mut self, guest: &Guest) -> Self {
         self.directory = self.directory.with_guest(guest);
         self
     }
 
-    /// As [`Directory::take_write_back_error`].
+    /// See [`Directory::take_write_back_error`].
     pub fn take_error(&mut self) -> Option<io::Error> {
         self.directory.take_write_back_error()
     }
@@ -88,7 +88,7 @@ impl ReadOnlyFolder {
     ///
     /// # Errors
     ///
-    /// As [`Directory::state`].
+    /// See [`Directory::state`].
     pub fn state(&mut self) -> io::Result<DirectoryState> {
         self.directory.state()
     }
@@ -97,12 +97,12 @@ impl ReadOnlyFolder {
     ///
     /// # Errors
     ///
-    /// As [`Directory::restore`].
+    /// See [`Directory::restore`].
     pub fn restore(&mut self, state: &DirectoryState) -> io::Result<()> {
         self.directory.restore(state)
     }
 
-    /// As [`Directory::is_mounted`].
+    /// See [`Directory::is_mounted`].
     #[must_use]
     pub fn is_mounted(&self) -> bool {
         self.directory.is_mounted()

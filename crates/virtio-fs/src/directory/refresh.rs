@@ -19,7 +19,8 @@ use super::{Directory, Guest, POSTPONE};
 /// The prefix of an alias: a hidden name in the root directory for an outdated file. A node ID and
 /// a count follow it.
 const ALIAS_PREFIX: &str = ".virtio-fs-outdated-";
-/// The number of retries of a postponed request, about 30 s, after which the agent counts as dead.
+/// The number of retries of a postponed request (about 30 s) after which the agent is considered
+/// dead.
 const POLLS_MAX: u32 = 6000;
 const WAITS_MAX: usize = 2048;
 const NO_AGENT: &str = "this guest has no agent, so its locks do not cover its mapped files: \
@@ -70,7 +71,8 @@ impl OpenFile {
         let is_needed = match barrier {
             _ if may_be_mapped && self.is_writable => true,
             Barrier::Release => false,
-            // The guest knows the size after its own write.
+            // No refresh is needed for a file without cached pages, because the guest knows the
+            // size after its own write.
             Barrier::Acquire if matches!(scope, Scope::File(_)) && !self.has_pages => false,
             Barrier::Acquire => may_be_mapped && !self.is_program || self.is_outdated(),
         };
@@ -108,9 +110,9 @@ pub(super) struct Wait {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Barrier {
-    /// The host must have the guest's stores.
+    /// The guest's writes to mapped pages must reach the host.
     Release,
-    /// The guest must see the host's content.
+    /// The guest's cached pages must reflect the host's current content.
     Acquire,
 }
 
@@ -120,15 +122,16 @@ pub(super) enum Scope {
     File(u64),
     /// All files with cached pages, because mapping those causes no request.
     CachedFiles,
-    /// Like `CachedFiles`, except for `SQLite`'s files that are neither known to be mapped nor
+    /// Like `CachedFiles`, but a `SQLite` file is included only if it is known to be mapped or
     /// outdated.
     Transaction,
 }
 
 impl Directory {
-    /// Extends the guarantees of locks to mapped files. In return, an agent in the guest must open
-    /// the [`awaited_files`](Self::awaited_files) promptly, or at least the
-    /// [`outdated_files`](Self::outdated_files) periodically. An agent that polls announces itself.
+    /// Extends the coherence guarantees of locks to mapped files. This requires an agent in the
+    /// guest that opens the [`awaited_files`](Self::awaited_files) promptly, or at least opens the
+    /// [`outdated_files`](Self::outdated_files) periodically. A polling agent is detected without
+    /// this call.
     #[must_use]
     pub fn with_refresh_agent(mut self) -> Self {
         self.agent.exists = true;
@@ -141,8 +144,8 @@ impl Directory {
         self.agent.exists
     }
 
-    /// Unlisted names in the root directory for the guest's open files that the host has changed.
-    /// Opening such a name drops the file's cached and mapped pages.
+    /// Returns hidden aliases in the root directory for the guest's open files that the host has
+    /// changed. Opening an alias drops the file's cached and mapped pages.
     #[must_use]
     pub fn outdated_files(&self) -> Vec<String> {
         self.aliases(|file| file.is_awaited() || file.is_outdated())
@@ -182,7 +185,7 @@ impl Directory {
             return;
         };
         let files = &mut self.guest.state().files;
-        // `mmap` needs read access.
+        // Do not track a file that is open only for writing, because `mmap` needs read access.
         if node.opens == node.write_only_opens {
             files.remove(&(self.id, id));
             return;
@@ -275,7 +278,8 @@ impl Directory {
                 polls: 0,
             }
         });
-        // A file that was closed and opened again has new counts.
+        // Keep only the unfinished refreshes. Cap each target at `wanted`, because reopening a file
+        // resets its counters.
         wait.targets.retain(|(key, target)| {
             state
                 .files
@@ -302,7 +306,8 @@ impl Directory {
         change: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
         let node = self.writable(id)?.nodes.peek(id);
-        // Without a reader there is no mapping, and the next open compares the file itself.
+        // Track the change only if the file has a reader. Otherwise it cannot be mapped, and the
+        // next open revalidates it anyway.
         let current = node
             .filter(|node| node.opens > node.write_only_opens)
             .and_then(|node| node.open.first().filter(|_| !is_outdated(node)))
@@ -321,8 +326,8 @@ fn is_outdated(node: &Node) -> bool {
     file.is_some_and(|file| has_changed(file, node.pages.expected, node.pages.has_pages))
 }
 
-/// Whether the host has changed the file. Even without pages the guest caches the size, at which
-/// `splice` and page faults stop.
+/// Returns whether the host has changed the file. This matters even without cached pages, because
+/// the guest's cached size limits `splice` and page faults.
 fn has_changed(file: &File, expected: Option<Stamp>, has_pages: bool) -> bool {
     match (current_stamp(file), expected) {
         (current, _) if has_pages => current != expected,

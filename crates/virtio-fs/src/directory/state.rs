@@ -58,7 +58,8 @@ struct NodeState {
     is_reserved: bool,
 }
 
-/// Recognizes a file by its inode, or a copy on another host by its version.
+/// Identifies a file after a restore: by its inode on the same host, or by its size and mtime if it
+/// was copied to another host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 struct Fingerprint {
@@ -69,7 +70,8 @@ struct Fingerprint {
 
 impl Fingerprint {
     fn matches(self, other: Self) -> bool {
-        // Archives drop the fractions of a second.
+        // Also accept an mtime truncated to whole seconds, because archive formats drop the
+        // fraction.
         let (size, (seconds, _)) = self.version;
         self.inode == other.inode || [self.version, (size, (seconds, 0))].contains(&other.version)
     }
@@ -116,7 +118,8 @@ impl Directory {
 
     fn node_state(&mut self, id: u64, room: &mut u64) -> io::Result<NodeState> {
         let mut names = self.nodes.get(id)?.names.clone();
-        // After a restore, a name that the host has reused would lead to the wrong file.
+        // Save only the names that still refer to this node. A name that the host has reused would
+        // lead to the wrong file after a restore.
         let mut indexes = 0..;
         names.retain(|_| {
             indexes

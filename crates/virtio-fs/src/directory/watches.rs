@@ -61,8 +61,8 @@ pub(super) struct Watches {
     /// The number of times that the host has changed a static tree.
     pub(super) static_changes: u64,
     pub(super) has_overlay: bool,
-    /// The number of times that the overlay has become outdated, and that count at its last
-    /// remount.
+    /// A counter that is incremented whenever the guest's overlay becomes outdated. `remounted`
+    /// holds its value at the last remount.
     generation: u64,
     remounted: u64,
     remount_deadline: Option<u64>,
@@ -99,7 +99,8 @@ impl Watches {
         };
         let mut flags =
             WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::ATTRIB;
-        // Stores to a mapping cause no event until it is removed.
+        // Watch `CLOSE_WRITE` too, because writes through a mapping cause no event until the file
+        // is unmapped.
         flags.set(WatchFlags::MODIFY | WatchFlags::CLOSE_WRITE, is_static);
         let path = format!("{}/{}", host::DESCRIPTORS, directory.as_raw_fd());
         let descriptor = inotify::add_watch(inotify, path, flags | WatchFlags::MASK_ADD)?;
@@ -145,7 +146,8 @@ impl Watches {
                 self.static_changes += 1;
             }
             None => {
-                // Otherwise a directory that keeps changing would stall the guest forever.
+                // Clear a full name set, which matches every name. Otherwise a constantly changing
+                // directory would stall the guest forever.
                 if watch.names.len() == NAMES_MAX {
                     watch.names.clear();
                 }
@@ -201,11 +203,12 @@ impl Directory {
             return held.map(|held| *reply = held);
         }
         let result = self.dispatch(request, reply);
-        // Only a check after the request covers all changes that it may have seen.
+        // Check the guest's caches after handling the request, so that the check covers every host
+        // change that the reply may reflect.
         if result == Err(POSTPONE) || self.guest.is_current(self.now) {
             return result;
         }
-        // The reply may also be older than the change, and so must not enter a cache.
+        // Keep the guest from caching this reply, because it may predate the host's change.
         if request.opcode == wire::LOOKUP {
             self.nodes.forget(Fields(reply).u64().unwrap_or(0), 1);
         } else {
@@ -257,7 +260,8 @@ impl Directory {
                 .and_then(|file| watches.add(key, is_static, &file)),
         };
         let Ok(descriptor) = descriptor else {
-            // Directories above the overlay, such as /home, need not be readable.
+            // Record the failure, unless the directory is unreadable or gone: ancestors of the
+            // overlay, such as /home, need not be readable.
             watches.is_incomplete |=
                 !is_static && !matches!(descriptor, Err(Errno::ACCESS | Errno::STALE));
             return false;

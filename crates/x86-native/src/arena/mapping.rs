@@ -32,8 +32,7 @@ impl Mapping {
         let base = found.wrapping_byte_add(before);
         let next = base.wrapping_byte_add(len + 2 * PAGE);
         for (at, surplus) in [(found, before), (next, HUGE_PAGE - before)] {
-            // SAFETY: the piece is part of the range that was just reserved, and of no use to
-            // anyone.
+            // SAFETY: this is an unused part of the range that was just reserved.
             unsafe { libc::munmap(at, surplus) };
         }
         Ok(Self {
@@ -47,7 +46,7 @@ impl Mapping {
     pub fn collapse(&self, from: usize) {
         assert!(from + HUGE_PAGE <= self.len);
         let at = self.inner().wrapping_add(from);
-        // SAFETY: the bytes are inside the range of this value, and keep what they hold.
+        // SAFETY: the range lies inside this mapping, and the advice does not change its contents.
         unsafe { libc::madvise(at.cast(), HUGE_PAGE, libc::MADV_COLLAPSE) };
     }
 

@@ -1,4 +1,4 @@
-//! Whether a result fits a significand if the exponent is unbounded.
+//! Determines whether a floating-point result would be exact if the exponent range were unbounded.
 
 /// The value `significand * 2^exponent`; the significand is odd or zero.
 #[derive(Clone, Copy)]
@@ -47,7 +47,8 @@ pub(super) fn is_exact_fma(operands: [f64; 3], precision: u32) -> bool {
     } else {
         high.exponent - low.exponent
     };
-    // `low` is odd and has at most 106 bits, so it cannot cancel a longer term.
+    // A sum wider than 120 bits is inexact, because `low` is odd and has at most 106 bits, too few
+    // to cancel the larger term.
     i64::from(width(high.significand)) + shift <= 120
         && width((high.significand << shift) + low.significand) <= precision
 }

@@ -1,7 +1,9 @@
-//! The flags of an unmasked exception, where a masked run cannot show them.
+//! Computes the flags of an unmasked SIMD exception in the cases where running the instruction
+//! masked gives different flags.
 //!
-//! A masked overflow is always inexact, and a masked underflow rounds to a denormal. Unmasked, both
-//! are inexact only if the result would be with an unbounded exponent (SDM volume 1, 4.9.1.6).
+//! A masked overflow is always inexact, and a masked underflow rounds to a denormal. An unmasked
+//! overflow or underflow is inexact only if the result would also be inexact with an unbounded
+//! exponent (SDM volume 1, 4.9.1.6).
 
 use iced_x86::{MandatoryPrefix as Prefix, Mnemonic, OpCodeTableKind as Table};
 
@@ -65,7 +67,8 @@ impl Operands {
         }
     }
 
-    /// An element of the operand that is `from_last` places before the last.
+    /// Returns the bits of element `lane` of an operand. `from_last` selects the operand, counting
+    /// backwards from the last one.
     pub(super) fn bits(&self, from_last: usize, lane: usize) -> u64 {
         let size = if self.is_double { 8 } else { 4 };
         let mut bytes = [0; 8];
@@ -138,7 +141,8 @@ impl Operands {
 const HALF_PRECISION: u32 = 11;
 const HALF_MIN_NORMAL: f64 = 1.0 / 16384.0;
 
-/// Corrects the `flags` of a masked run for the masks of `state`, the state before it.
+/// Adjusts the exception `flags` of a masked run to the exception masks in `state`, which is the
+/// state before the instruction.
 pub(super) fn correct_flags(
     op: &NativeOp,
     call: Call,
@@ -147,7 +151,8 @@ pub(super) fn correct_flags(
     mut flags: u32,
 ) -> u32 {
     let unmasked = !(state.mxcsr() >> MASK_SHIFT) & MXCSR_FLAGS;
-    // VCVTPS2PH ignores flush-to-zero, which reveals the exact tiny results of all others.
+    // Check VCVTPS2PH for exact tiny results explicitly. Flush-to-zero reveals them for all other
+    // instructions, but VCVTPS2PH ignores it.
     let hides_underflow = unmasked & UNDERFLOW != 0 && op.code.0.mnemonic() == Mnemonic::Vcvtps2ph;
     if flags & unmasked == 0 && !hides_underflow {
         return flags;

@@ -198,7 +198,7 @@ fn fewer_xmm_registers_are_saved_outside_64_bit_code() {
 }
 
 #[test]
-fn operations_from_before_a_flush_are_stale() {
+fn operations_prepared_before_a_flush_are_stale() {
     let mut m = Machine::new();
     m.unit = NativeUnit::with_budget(4096).unwrap();
     let first = m.prepare(|a| a.pshufd(xmm1, xmm2, 0));

@@ -63,7 +63,7 @@ fn reused_stub_rebinds_registers() {
 }
 
 #[test]
-fn implicit_xmm0_is_a_mask_and_a_destination() {
+fn implicit_xmm0_works_as_mask_and_as_destination() {
     let mut m = Machine::new();
     m.fx.set_xmm(0, 0x80);
     m.fx.set_xmm(4, 0x1111);
@@ -78,7 +78,7 @@ fn implicit_xmm0_is_a_mask_and_a_destination() {
 
 /// FIPS 197, appendix B: round 1 of the cipher example, in memory order.
 #[test]
-fn aesenc_does_the_first_round_of_the_standard() {
+fn aesenc_matches_first_round_of_fips_197_example() {
     let mut m = Machine::new();
     let bytes = |text: &str| u128::from_str_radix(text, 16).unwrap().swap_bytes();
     m.fx.set_xmm(1, bytes("193de3bea0f4e22b9ac68d2ae9f84808"));
@@ -167,7 +167,7 @@ fn an_unmasked_exception_leaves_rflags_unchanged() {
 
 /// SDM volume 1, 4.9.1.5: if unmasked, every tiny result underflows, exact or not.
 #[test]
-fn an_exact_tiny_result_underflows_only_unmasked() {
+fn exact_tiny_result_raises_underflow_only_if_unmasked() {
     let mut m = Machine::new();
     let set = |m: &mut Machine, mxcsr| {
         assert!(m.fx.set_mxcsr(mxcsr));

@@ -121,7 +121,7 @@ fn an_unmasked_inexact_store_writes_and_pops() {
 }
 
 #[test]
-fn unmasking_a_set_flag_makes_it_pending() {
+fn unmasking_a_flagged_exception_makes_it_pending() {
     let mut m = Machine::new();
     load(&mut m, 1.0);
     load(&mut m, 0.0);

@@ -89,7 +89,8 @@ fn make(image: &Path, folder: &Path, free: u64) -> Result<()> {
     Ok(())
 }
 
-/// Returns a table size with which no block is more than half full, so that files can be added.
+/// Returns a hash table size that leaves every bucket at most half full, so that files can be added
+/// later.
 fn buckets(files: &[(PathBuf, String)], blocks: u64, seed: [u8; 16]) -> Result<u64> {
     let mut buckets = (files.len() as u64 / 4).max(1);
     loop {
@@ -194,7 +195,7 @@ fn extract(image: &str, folder: &Path) -> Result<()> {
     let files = named(&mut store)?;
     fs::create_dir(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     for (name, file) in &files {
-        // Names may be chosen by an untrusted creator of the volume.
+        // Validate the name, because the volume may come from an untrusted source.
         let path = Path::new(name);
         let below = |part| matches!(part, Component::Normal(_));
         if !path.components().all(below) || name.contains('\0') {
@@ -237,7 +238,7 @@ fn remove(image: &str, name: &str) -> Result<()> {
     }
 }
 
-/// Gets random data from the host through the seeds of its hash tables.
+/// Returns a random seed, derived from the standard library's randomly keyed hasher.
 fn seed() -> [u8; 16] {
     let mut seed = [0; 16];
     for half in seed.as_chunks_mut::<8>().0 {

@@ -28,7 +28,8 @@ pub(super) struct Pit {
     reinjects: bool,
     /// The number of ticks that occurred while an earlier one was still pending.
     backlog: u32,
-    /// When each count was loaded, by `CLOCK_MONOTONIC`. VMMs compute the outputs from that.
+    /// The `CLOCK_MONOTONIC` time at which each channel's count was loaded. VMMs derive the channel
+    /// outputs from it.
     loaded: [i64; 3],
 }
 
@@ -92,7 +93,8 @@ impl Irqchip {
     pub(crate) fn pit_state(&self) -> Result<kvm_pit_state2, c_int> {
         let pit = self.pit.as_ref().ok_or(libc::ENXIO)?;
         let mut own = pit.timer.state();
-        // KVM has no check enables and no BCD mode, and reports counts as they were loaded.
+        // Drop the state that KVM's format cannot represent: the check enable bits of port 0x61,
+        // BCD mode, and the `armed` flag.
         own.port_61 &= 3;
         for channel in &mut own.channels {
             (channel.control, channel.armed) = (channel.control & !1, false);

@@ -68,7 +68,7 @@ impl Irqchip {
 
     fn pic_states(&self) -> Result<[kvm_pic_state; 2], c_int> {
         let mut pair = self.pic.state();
-        // KVM ignores these two modes.
+        // Clear LTIM and SNGL, which KVM's PIC does not implement.
         for chip in [&mut pair.master, &mut pair.slave] {
             (chip.all_level, chip.single) = (false, false);
         }
@@ -113,7 +113,8 @@ impl Irqchip {
         let own = ioapic_from_kvm(&registers, IoApicVersion::V11, 0);
         self.ioapic = IoApic::try_from(own).map_err(|_| libc::EINVAL)?;
         self.ioapic_base = state.base_address;
-        // IRR has the asserted levels, and the edges that were not delivered yet.
+        // Replay the saved IRR, which contains the asserted level-triggered pins and the
+        // undelivered edges.
         for (pin, entry) in (0..).zip(registers.redirection) {
             if state.irr >> pin & 1 != 0 {
                 self.ioapic.set_line(pin, true);
@@ -130,7 +131,8 @@ impl Irqchip {
         self.lapics[id].load(state);
     }
 
-    /// The id register in `kvm_lapic_state`, where x2APIC mode fixes its value.
+    /// Returns the ID register's value in `kvm_lapic_state` if the APIC is in x2APIC mode, where
+    /// that value is fixed.
     fn x2apic_id_register(&self, id: usize) -> Option<u32> {
         let shift = if self.x2apic_api & KVM_X2APIC_API_USE_32BIT_IDS != 0 {
             0

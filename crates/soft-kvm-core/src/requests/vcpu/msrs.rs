@@ -47,7 +47,7 @@ impl VcpuFile {
             .cpu
             .vmm_mut()
             .read_msr(&mut self.platform(&mut vcpu.context), index);
-        // VMMs save all listed MSRs, including those that their model lacks.
+        // Read `TSC_ADJUST` as 0 if the CPU model lacks it, because VMMs save every listed MSR.
         value.or_else(|| (index == TSC_ADJUST).then_some(0))
     }
 

@@ -30,7 +30,7 @@ pub(super) fn set_general(vcpu: &mut Vcpu, new: &kvm_regs) -> IoctlResult {
     let interruptibility = vcpu.cpu.vmm().interruptibility();
     vcpu.cpu.set_registers(&registers(new));
     vcpu.cpu.vmm_mut().set_interruptibility(interruptibility);
-    // The VMM may have loaded another program.
+    // Revalidate translated code, because the VMM may have loaded another program.
     vcpu.cpu.mmu_mut().revalidate_all_code();
     Ok(0)
 }
@@ -98,7 +98,8 @@ impl VcpuFile {
         if let Some((at, word)) = words.find(|(_, word)| *word != 0) {
             vcpu.context.interrupt = u8::try_from(at * 64 + word.trailing_zeros()).ok();
         }
-        // For VMMs that reset the bootstrap vCPU without `KVM_SET_MP_STATE`.
+        // Make the bootstrap vCPU runnable at the reset vector, because some VMMs reset it without
+        // `KVM_SET_MP_STATE`.
         let is_reset =
             (sregs.cs.selector, sregs.cs.base, old.registers.rip) == (0xf000, 0xffff_0000, 0xfff0);
         if is_reset && sregs.cr0 & CR0_PE == 0 && super::mp_state::is_bootstrap(vcpu) {

@@ -99,7 +99,8 @@ impl VcpuFile {
     ) -> Result<Option<IoctlResult>, c_int> {
         self.refresh(vcpu)?;
         if has_seccomp() {
-            // The seccomp filter may forbid the translation store's system calls.
+            // Disable the translation store, because the seccomp filter may forbid its system
+            // calls.
             vcpu.cpu.jit_mut().set_store(None);
         }
         if let Some(result) = self.try_return(vcpu, call) {
@@ -270,7 +271,8 @@ impl VcpuFile {
         let takes_interrupts = takes_events && vcpu.cpu.registers().rflags & RFLAGS_IF != 0;
         let takes_nmis = takes_events && !vcpu.cpu.vmm().interruptibility().nmi_blocked;
         if !takes_nmis {
-            // Blocked NMIs left in the local APIC would keep the thread awake.
+            // Move blocked NMIs out of the local APIC, where they would keep the thread from
+            // sleeping.
             self.collect_nmis(vcpu);
         }
         let sleep_time = |mut irqchip: MutexGuard<'_, Irqchip>| {

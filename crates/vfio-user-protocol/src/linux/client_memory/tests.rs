@@ -45,7 +45,7 @@ fn memory() -> (ClientMemory, Socket) {
 }
 
 #[test]
-fn sealed_files_are_mapped_and_others_are_read() {
+fn sealed_files_are_mapped_and_unsealed_files_use_file_io() {
     let (mut memory, _client) = memory();
     memory.map(region(0x10000, true), Some(file(true))).unwrap();
     memory

@@ -30,7 +30,8 @@ fn cpu_model_is_fixed_after_first_run() {
     let vcpu = vm.create_vcpu(0, RunPage::anonymous().unwrap()).unwrap();
     let model = || vcpu.handle.lock().cpuid.clone();
     let first = model();
-    // The VMM has set no entries before, so an empty list does not count as a change.
+    // Setting an empty CPUID list after the first run succeeds without effect, because no entries
+    // were set before.
     vcpu.handle.lock().has_run = true;
     assert_eq!(vcpu.set_cpuid(&mut vcpu.handle.lock(), Vec::new()), Ok(0));
     assert_eq!(model(), first);
