@@ -8,8 +8,8 @@ fn main() {
     println!("cargo::rerun-if-changed=image.ld");
     let directory = |name| env::var(name).expect("cargo sets it");
     let script = format!("{}/image.ld", directory("CARGO_MANIFEST_DIR"));
-    // These go into a response file for gcc or clang. They come after rustc's `-pie` and
-    // `--eh-frame-hdr`, and so override both.
+    // These linker arguments are written to a response file for gcc or clang. They come after
+    // rustc's `-pie` and `--eh-frame-hdr`, and so override both.
     let arguments = [
         "-nostdlib",
         "-nostartfiles",

@@ -10,7 +10,8 @@ use crate::BlockingStore;
 /// Size of each request of a multipart upload but the last. S3 requires at least 5 MiB.
 const REQUEST_BYTES: usize = 8 << 20;
 
-/// An object that appears at [`Self::finish`]. Dropping it aborts the upload.
+/// An object that is being uploaded. It becomes visible at [`Self::finish`]; dropping it earlier
+/// aborts the upload.
 #[derive(Debug)]
 pub struct Upload {
     store: BlockingStore,
@@ -89,7 +90,8 @@ impl Write for Upload {
 impl Drop for Upload {
     fn drop(&mut self) {
         if let Some(multipart) = &mut self.multipart {
-            // The writer has failed already, and reports that error.
+            // Ignore errors from aborting the upload, because the writer has already failed and
+            // reports its own error.
             let _ = self.store.wait(multipart.abort());
         }
     }

@@ -120,7 +120,7 @@ impl<F, T> EventTime<F, T> {
         let slowest = active.map(split_time).min();
         let fastest = self.splits.values().filter_map(split_time).max();
         match (slowest, step) {
-            // The first record of a split has not arrived yet.
+            // Emit no watermark while a split is still waiting for its first record.
             (Some(None), _) => Ok(()),
             (Some(Some(slowest)), _) => self.emit_watermark(slowest, is_idle, out),
             // All splits are idle, so use the largest of their timestamps.

@@ -40,7 +40,8 @@ impl FileOutput {
                 format!("{}: {error}", self.path.display()),
             )
         };
-        // Writes to an unlinked file would succeed, and be lost when it is closed.
+        // Fail if the file has been deleted. Writes to an unlinked file would succeed, but be lost
+        // when it is closed.
         if metadata.nlink() == 0 {
             return Err(name(io::Error::other(
                 "the file was deleted while the job wrote it",
@@ -92,7 +93,8 @@ impl FileOutput {
 /// directory entry must survive a power failure.
 fn sync_dir_entry(path: &Path) -> io::Result<()> {
     match durable_files::sync_parent(path) {
-        // A user may be allowed to write a file in a directory, but not to open the directory.
+        // Ignore permission errors, because a user may be allowed to write a file but not to open
+        // its directory.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }

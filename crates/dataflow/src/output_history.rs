@@ -237,7 +237,8 @@ impl OutputHistory {
                 continue;
             };
             self.used.remove(key);
-            // Only a location proves that the program opens the same output as before.
+            // Keep an output that has a location, which is the only proof that the program opens
+            // the same output as before.
             if state.location.is_some() || (is_active && is_stored) {
                 states.push(state);
             } else if !is_active {

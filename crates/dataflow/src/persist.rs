@@ -54,9 +54,10 @@ impl Persister {
         let mut names = Vec::new();
         let result = self.write_files(storage, capture, &mut names);
         if result.is_err() {
-            // The coordinator never learns of these files, and even a failed `put` may leave one.
+            // Delete the files of the failed capture, because the coordinator never learns of them.
+            // Even a failed `put` may have left a file.
             for name in names {
-                // The next recovery removes the files that cannot be deleted now.
+                // Ignore errors, because the next recovery removes leftover files.
                 _ = storage.delete(&name);
             }
         }

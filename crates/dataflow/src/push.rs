@@ -201,7 +201,7 @@ where
         self.next.idle(out)
     }
 
-    // The side output is a channel, which has no state.
+    // Capture only the main output's chain. The side output is a channel, which has no state.
     fn capture(&mut self, id: SnapshotId, into: &mut CapturedState) -> Result<(), TaskError> {
         self.next.capture(id, into)
     }

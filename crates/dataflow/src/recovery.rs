@@ -85,7 +85,7 @@ pub(crate) fn adapt_snapshot<S: Storage>(
     let mut outputs = OutputHistory::of(job, manifest, &notes)?;
     let names = storage.names().map_err(unreadable)?;
     let ids = BTreeSet::from_iter(names.iter().filter_map(|name| Manifest::id_of(name)));
-    // Skipping a damaged snapshot is a rollback, too.
+    // Resuming from an older snapshot because a newer one is damaged also counts as a rollback.
     outputs.is_rollback |= ids.last() > Some(&own);
     let is_rollback = outputs.is_rollback;
     for id in ids.into_iter().rev().filter(|id| is_rollback && *id != own) {

@@ -108,7 +108,8 @@ impl<T: Record> Edge<T> {
             Partitioning::Rebalance => {
                 let to = self.next_target % channels;
                 self.next_target = self.next_target.wrapping_add(1);
-                // Replicas expect one batch on every channel. Other runtimes drop the empty ones.
+                // Send an empty batch on each other channel, because replicas expect one batch per
+                // channel. Other runtimes drop empty batches.
                 for other in (0..channels).filter(|other| *other != to) {
                     self.put(other, Vec::new(), out);
                 }

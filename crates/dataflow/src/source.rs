@@ -132,7 +132,8 @@ pub(crate) struct SourceBody<S, T> {
     /// Whether windows and timers stay open when the source ends.
     pub(crate) pauses_at_end: bool,
     pub(crate) polled: usize,
-    /// The splits that the operators saw with the last batch. The source's may have changed since.
+    /// The splits that were passed to the operators with the last batch. The source's current
+    /// splits may differ.
     pub(crate) polled_splits: Vec<u32>,
     /// The records read so far of a batch whose size another replica has decided.
     pub(crate) prefetched: Vec<T>,
@@ -168,7 +169,8 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
         if !records.is_empty() {
             out.splits = self.source.splits();
             self.polled_splits.clone_from(&out.splits);
-            // Only replicas keep empty batches.
+            // Compute the digest only in replicas, which are the only tasks that have `keep_empty`
+            // set.
             if out.keep_empty && self.source.cursor_format() == Some(FILE_CURSOR_FORMAT) {
                 out.polled_digest = digest_lines(&records);
             }
@@ -197,7 +199,8 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
             let poll = self.source.read(&mut chunk, missing)?;
             if chunk.is_empty() {
                 return match poll {
-                    // Another replica has read more records from this source.
+                    // The source has ended early, although another replica read more records from
+                    // it.
                     Poll::Ended => Err(TaskError::Snapshot),
                     Poll::Idle | Poll::Emitted => Ok(false),
                 };
@@ -223,7 +226,8 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
         }
         let agreed = out.agreed_splits.take();
         if count == 0 {
-            // The input may have grown since the other replica reached its end.
+            // End the source without reading it, because the input may have grown since the other
+            // replica reached its end.
             self.end(out)?;
             return Ok(Poll::Ended);
         }
@@ -258,7 +262,8 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
                 let cursor = check_labels(stored, &self.source, &self.operator)?;
                 self.source.seek(cursor)?;
             }
-            // One source cannot continue from two positions.
+            // Reject a snapshot with several cursors, because a source can resume from only one
+            // position.
             _ => return Err(TaskError::Snapshot),
         }
         self.head.restore(from)

@@ -294,7 +294,8 @@ impl Task {
         let count = if progressed { self.body.polled() } else { 0 };
         Ok(match self.source {
             SourceState::Ended => Some(0),
-            // An empty batch counts as idle, because size 0 would end the other replicas.
+            // Report an empty batch as idle, because a size of 0 would signal the end of input to
+            // the other replicas.
             _ => (count > 0).then_some(count),
         })
     }

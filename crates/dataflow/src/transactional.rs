@@ -172,8 +172,8 @@ impl Committer {
 
     fn check_own(&mut self, state: OutputState, is_rollback: bool) -> Result<(), TaskError> {
         let has_moved = self.state.location.is_some() && state.location != self.state.location;
-        // If the snapshot has neither a location nor committed bytes, an empty output is no
-        // evidence of a move. It may simply have missed its first commit.
+        // Check whether the output has moved. Skip this if the snapshot has neither a location nor
+        // committed bytes, because an empty output may then simply have missed its first commit.
         if has_moved && (state.location.is_some() || state.committed > 0) {
             if state.is_empty() {
                 return self.begin();
@@ -242,9 +242,11 @@ impl Committer {
         if !state.prepared.is_empty() {
             let is_accepted = match self.length_at(&location)? {
                 Some(length) if length >= state.committed => length >= state.end(),
-                // The output was emptied or rolled back, so no run can complete it.
+                // The output was emptied or rolled back, so no run can complete its commit. Accept
+                // that only in a rollback.
                 Some(_) => is_rollback,
-                // The output is missing, and may have been archived before its last commit.
+                // Reject a missing output, because it may have been archived before its last
+                // commit.
                 None => false,
             };
             if !is_accepted {
@@ -280,7 +282,8 @@ impl Committer {
 
     fn check_retired(&mut self, state: OutputState, is_rollback: bool) -> Result<(), TaskError> {
         let output = (self.open)(state.subtask);
-        // A program with one task may return the same file for every subtask.
+        // Check that the location matches the snapshot, because a single-task program may return
+        // the same file for every subtask.
         if state.location.is_some() && output.output_location() == state.location {
             return self.check(state, Some(output), is_rollback);
         }

@@ -173,7 +173,8 @@ mod tests {
         assert_eq!(advance(1, 7), [25]);
         assert_eq!(advance(0, 30), NOTHING);
         assert_eq!(advance(1, Time::MAX), [30]);
-        // One input is idle and may continue, so this is not the end.
+        // The combined watermark is idle rather than ended, because one input is idle and may still
+        // resume.
         assert_eq!(advance(0, Time::MAX), [IDLE]);
         assert_eq!(advance(2, Time::MAX), [Time::MAX]);
     }

@@ -166,8 +166,8 @@ where
                     None => _ = self.keyed_state.table.remove(&key)?,
                 }
             }
-            // Replicated tasks read one batch per input in a fixed order, so their output is not
-            // split.
+            // Emit a full batch early to bound memory use. Replicated tasks must not split their
+            // output, because receivers read one batch per input in a fixed order.
             if closed.len() >= BATCH && !out.keep_empty {
                 self.next.batch(std::mem::take(&mut closed), out)?;
             }
@@ -211,7 +211,8 @@ where
     fn restore(&mut self, from: &RestoredState<'_>) -> Result<(), TaskError> {
         self.keyed_state.restore(from)?;
         let (windows, due) = (self.windows, &mut self.due);
-        // Earlier releases stored windows in the order of their creation.
+        // Collect the keys whose windows need sorting, because earlier releases stored windows in
+        // creation order.
         let mut unsorted = Vec::new();
         self.keyed_state.table.for_each(|key, open| {
             let starts = || open.iter().map(|(start, _)| *start);

@@ -258,7 +258,7 @@ fn copy(
 }
 
 #[test]
-fn a_rollback_gives_each_line_once_or_is_refused() {
+fn rollback_is_refused_unless_output_stays_exactly_once() {
     let (input, output, directory) = (Broker::new(), Broker::new(), tempfile::tempdir().unwrap());
     let storage = || Directory::open(directory.path()).unwrap();
     for line in ["a", "b"] {
@@ -377,7 +377,7 @@ fn consumer_group_is_optional() {
 }
 
 #[test]
-fn checking_a_former_topic_does_not_fence_its_writer() {
+fn length_at_does_not_fence_the_active_producer() {
     let broker = Broker::new();
     let mut old = KafkaOutput::new(&broker.config, TOPIC, 0);
     let new = KafkaOutput::new(&broker.config, "new", 0);

@@ -265,14 +265,14 @@ fn three_numbers() -> FnSource {
 }
 
 #[test]
-fn follower_accepts_end_with_records() {
+fn follower_replica_handles_end_of_input_with_last_records() {
     let (job, output) = copy_job(1, |_, _| three_numbers());
     assert_eq!(Replicated::new().run(&job, &[]).unwrap().lost, 0);
     assert_eq!(output.bytes(), b"0\n1\n2\n");
 }
 
 #[test]
-fn idle_follower_keeps_its_records_and_can_be_stopped() {
+fn idle_follower_replica_loses_no_records_and_can_be_stopped() {
     for stops in [false, true] {
         let stoppers = [Stopper::default(), Stopper::default()];
         let stopper = stoppers[1].clone();
@@ -283,7 +283,8 @@ fn idle_follower_keeps_its_records_and_can_be_stopped() {
             }
             let (stopper, mut is_idle) = (stopper.clone(), false);
             let read: Read = Box::new(move |records, max| {
-                // Only a leader asks for a full batch.
+                // Stay idle when asked for a full batch, which only the leading replica requests.
+                // This forces the replica to follow.
                 if max == 4 {
                     return Poll::Idle;
                 }
@@ -367,11 +368,11 @@ fn failed_snapshot_leaves_no_files() {
 }
 
 #[test]
-fn losing_all_replicas_to_split_orders_is_an_error() {
+fn job_fails_if_all_replicas_read_splits_in_different_orders() {
     let both_follow = Arc::new(Barrier::new(2));
     let (job, _) = copy_job(2, move |replica, task| {
         let (mut source, both_follow) = (three_numbers(), both_follow.clone());
-        // Each replica leads one task, and follows in the other.
+        // Make each replica the leader of one source task, and a follower of the other.
         let read: Read = Box::new(move |records, max| {
             if replica != task {
                 if max == 4 {
@@ -399,7 +400,7 @@ fn refused_fresh_start_keeps_outputs() {
     let path = directory.path().join("output");
     fs::write(&path, "old\n").unwrap();
     let (program, shared) = (Program::new(KeyGroups::new(16).unwrap()), path.clone());
-    // The second task refuses the file that the first has claimed.
+    // Both tasks open the same file, so the second task refuses to start.
     program
         .source("numbers", 2, 4, |_| three_numbers())
         .sink(move |_| FileOutput::new(&shared), line);
@@ -414,7 +415,7 @@ fn refused_fresh_start_keeps_outputs() {
 }
 
 #[test]
-fn replica_that_reads_another_last_line_is_lost() {
+fn replica_fails_if_its_last_line_differs() {
     for (later, lost) in [("a\nb\n", 0), ("a\nbc\n", 1)] {
         // Each replica sees the file at another stage of its growth.
         let directory = tempfile::tempdir().unwrap();

@@ -249,7 +249,7 @@ fn sink_resumes_after_broker_retention() {
     assert_eq!(lines(), ["one", "two"]);
 }
 
-/// Each batch begins with a new connection.
+/// Each micro-batch opens a new connection to the broker.
 #[cfg(feature = "micro-batch")]
 #[test]
 fn micro_batches_read_topic() {
@@ -296,7 +296,7 @@ fn expired_offsets_are_an_error() {
 }
 
 #[test]
-fn bounded_source_ends_after_an_unbounded_one() {
+fn bounded_source_ends_when_resumed_from_available_now_cursor() {
     let broker = Broker::new();
     send(&broker.config, 0..9);
     let mut earlier = KafkaTopic::available_now(&broker.config, "numbers", number);

@@ -135,7 +135,8 @@ fn lines_despite_losses(job: impl Fn(&Outputs) -> Job, protocol: Protocol) -> Ve
         };
         !ended.iter().all(finished)
     };
-    // On a busy machine the job may end before the last process is lost.
+    // Require only one lost process, because on a busy machine the job may finish before the last
+    // process is crashed.
     assert!(
         (0..PROCESSES).filter(is_lost).count() > 0,
         "nobody was lost"

@@ -301,7 +301,7 @@ fn rollback_empties_the_outputs_of_added_tasks() {
 }
 
 #[test]
-fn roll_forward_needs_the_same_records_or_a_new_output() {
+fn restoring_later_savepoint_needs_identical_records_or_new_output() {
     let deployment = Deployment::new(Runtime::Continuous);
     for (name, end) in [("a", 10), ("b", 20), ("c", 30)] {
         deployment.deploy(release(end, 1)).unwrap();
@@ -389,7 +389,7 @@ fn changed_parameters_are_refused() {
 }
 
 #[test]
-fn changed_hash_is_refused_until_one_task_has_all_keys() {
+fn changed_key_hash_is_refused_unless_one_task_owns_all_keys() {
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
     enum Key {
         User(u64),
@@ -680,7 +680,7 @@ fn move_does_not_empty_an_output_that_cannot_be_read() {
 }
 
 #[test]
-fn rollback_over_moves_is_refused_while_their_outputs_have_records() {
+fn rollback_is_refused_while_later_output_locations_hold_records() {
     for runtime in [Runtime::Continuous, Runtime::MicroBatch, Runtime::Processes] {
         let deployment = Deployment::new(runtime);
         deployment.deploy(release(10, 1)).unwrap();
@@ -705,7 +705,7 @@ fn rollback_over_moves_is_refused_while_their_outputs_have_records() {
 }
 
 #[test]
-fn roll_forward_over_a_move_is_refused_if_the_old_output_has_grown() {
+fn restoring_savepoint_after_move_is_refused_if_old_output_has_grown() {
     let deployment = Deployment::new(Runtime::Continuous);
     deployment.deploy(release(10, 1)).unwrap();
     deployment.save("before");

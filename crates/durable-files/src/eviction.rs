@@ -7,11 +7,11 @@ use std::path::Path;
 /// How [`evict`] treats one entry of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// It stays, and does not count toward the limit.
+    /// The entry is kept, and does not count toward the limit.
     Keep,
-    /// It counts this much toward the limit, for example its length.
+    /// The entry counts toward the limit with this weight, for example its length.
     Weight(u64),
-    /// It is deleted in any case.
+    /// The entry is always deleted.
     Remove,
 }
 

@@ -94,14 +94,15 @@ impl FileLock {
 #[cfg(unix)]
 impl Drop for FileLock {
     fn drop(&mut self) {
-        // Closing does not release the lock while a forked child has a copy of the descriptor.
+        // Unlock explicitly, because closing the file does not release the lock while a forked
+        // child has a copy of the descriptor.
         if let Some(file) = &self.file {
             let _closed_anyway = flock(file, FlockOperation::Unlock);
         }
     }
 }
 
-/// NFS grants an exclusive lock only on a file that is open for writing.
+/// Returns options that open the lock file for writing, which NFS requires for an exclusive lock.
 fn for_writing() -> OpenOptions {
     let mut options = File::options();
     options.write(true).create(true).truncate(false);
@@ -130,7 +131,8 @@ fn is_read_only(error: &io::Error) -> bool {
 /// it also locks the directory itself, which is the only lock that release 0.1.1 takes.
 #[derive(Debug)]
 pub struct DirLock {
-    // Released first, so that the next holder of the directory finds the file unlocked.
+    // The lock on the file. It is released first, so that the next holder of the directory lock
+    // finds the file unlocked.
     _file: Option<FileLock>,
     #[cfg(unix)]
     directory: FileLock,
@@ -147,7 +149,8 @@ impl DirLock {
         let directory = FileLock::new(File::open(dir)?, FlockOperation::NonBlockingLockExclusive)?;
         let path = dir.join(name);
         let file = match FileLock::try_acquire(&path) {
-            // This process cannot create other files there either.
+            // Skip the file lock if the directory is read-only, because this process cannot create
+            // other files there either.
             Err(error) if is_read_only(&error) && !path.exists() => None,
             locked => Some(locked?),
         };

@@ -26,7 +26,8 @@ struct Temporary(Option<PathBuf>);
 impl Drop for Temporary {
     fn drop(&mut self) {
         if let Some(path) = &self.0 {
-            // The caller already has the error that made it give up.
+            // Ignore errors, because the caller already has the error that made it abandon the
+            // file.
             let _ = fs::remove_file(path);
         }
     }
@@ -50,7 +51,8 @@ impl NewFile {
             });
         }
         let mut options = File::options();
-        // A sandbox may deny `chmod`, so the umask still applies.
+        // Pass the old file's mode to `open`, where the umask still applies, because a sandbox may
+        // deny `chmod`.
         #[cfg(unix)]
         options.mode(old.map_or(0o666, |old| old.permissions().mode() & 0o666));
         let prefix = path.file_name().unwrap_or_default();
@@ -89,11 +91,12 @@ impl NewFile {
         prefix: &OsStr,
         options: &mut fs::OpenOptions,
     ) -> io::Result<Self> {
-        // The current directory may change before the rename.
+        // Make the path absolute, because the current directory may change before the rename.
         let path = path::absolute(path)?;
         let options = options.read(true).write(true).create_new(true);
         loop {
-            // The suffix is short, because the target's name may be near the limit.
+            // Keep the random suffix short, because the target's name may be close to the length
+            // limit.
             let (mut name, random) = (prefix.to_owned(), RandomState::new().hash_one(()) >> 40);
             name.push(format!(".new-{random:06x}"));
             let temporary = parent_dir(&path).join(name);
@@ -137,7 +140,8 @@ impl NewFile {
 #[must_use]
 pub fn link_target(path: &Path) -> PathBuf {
     let mut path = path.to_owned();
-    // A loop of links has another error.
+    // Follow dangling symbolic links. A cycle of links ends the loop too, because its error is not
+    // `NotFound`.
     while fs::metadata(&path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
         && let Ok(link) = fs::read_link(&path)
     {

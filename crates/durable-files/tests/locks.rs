@@ -21,9 +21,10 @@ fn file_has_one_holder_and_keeps_its_contents() {
     assert_eq!(fs::read(&path).unwrap(), b"another program's");
 }
 
-/// A host on NFS sees only the other hosts' locks on the file.
+/// Simulates another NFS client, which sees only the lock on the file and not the lock on the
+/// directory.
 #[test]
-fn lock_on_the_file_alone_excludes_and_is_excluded() {
+fn dir_lock_conflicts_with_file_lock() {
     let dir = tempfile::tempdir().unwrap();
     let other_host = || FileLock::try_acquire(&dir.path().join("lock"));
     let held = other_host().unwrap();
@@ -49,7 +50,7 @@ mod unix {
     }
 
     #[test]
-    fn released_process_excludes_and_is_excluded() {
+    fn dir_lock_conflicts_with_lock_of_previous_release() {
         let dir = tempfile::tempdir().unwrap();
         let old = lock_as_released(dir.path()).unwrap();
         assert!(is_busy(DirLock::try_acquire(dir.path(), "lock")));

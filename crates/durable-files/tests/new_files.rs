@@ -46,7 +46,7 @@ fn failed_rename_leaves_no_temporary_file() {
 }
 
 #[test]
-fn remains_of_a_crash_are_overwritten() {
+fn leftover_temporary_file_is_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let (temporary, path) = (dir.path().join("new"), dir.path().join("a"));
     fs::write(&temporary, "a longer, unfinished text").unwrap();

@@ -31,8 +31,8 @@ pub fn init() {
 
 /// Logs with the program's logger if that is enabled, or else with this one, without installing it.
 ///
-/// This suits a library that is either linked, and must leave the choice of logger to the program,
-/// or preloaded, and cannot reach the program's logger.
+/// This is intended for a library that may be linked or preloaded. When linked, it must leave the
+/// choice of logger to the program; when preloaded, it cannot reach the program's logger.
 pub fn log(level: Level, target: &str, message: Arguments<'_>) {
     let record = Record::builder()
         .level(level)

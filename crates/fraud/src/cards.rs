@@ -14,8 +14,8 @@ pub(crate) struct Payment {
     pub(crate) stolen: bool,
 }
 
-/// The payment with this number; there is one per millisecond. In one of a thousand bursts, a thief
-/// makes eight payments within seconds.
+/// Generates the payment with the given sequence number; there is one payment per millisecond. In
+/// one of every thousand bursts, a thief makes eight payments within seconds.
 pub(crate) fn payment(number: u64) -> Payment {
     let burst = number / BURST;
     let thief = mix(burst).is_multiple_of(1_000) && number.is_multiple_of(4);

@@ -13,7 +13,7 @@ pub(crate) struct Recent(Vec<Payment>);
 pub(crate) enum Reason {
     /// This is at least the sixth payment within a minute.
     Often,
-    /// More than 1,500 were paid within a minute.
+    /// The payments within one minute total more than 1,500.
     Much,
     /// The payment was made in another country than the previous payment.
     Country,

@@ -76,7 +76,7 @@ fn future_dated_post_does_not_drop_others() {
     let question = ["trending", "--minutes", "1"];
     let mut follow = Follow::new(&question, &posts(0..3));
     follow.wait_for("12:28:00  #rust 1\n");
-    // A timestamp one year in the future and, from another phone, one hour.
+    // Write one post that is dated a year ahead, and one that is dated an hour ahead.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let now = now.as_secs();
     let ahead = [now + 31_536_000, now + 3_600].map(|time| format!("{time} #snow"));

@@ -79,7 +79,7 @@ fn cars_with_further_columns_are_reported() {
 }
 
 #[test]
-fn spellings_of_an_address_are_one_visitor() {
+fn equivalent_ip_addresses_count_as_one_visitor() {
     let clients = [
         "192.0.2.1:50001",
         "192.0.2.1:50002",
@@ -98,7 +98,7 @@ fn spellings_of_an_address_are_one_visitor() {
 }
 
 #[test]
-fn topics_in_any_script_are_counted_whole() {
+fn unicode_topics_are_normalized_and_not_truncated() {
     let posts = [
         "#caf\u{e9} #İzmir #rust #हिन्दी #น้ำ #東京",
         "#CAFE\u{301} #izmir #ＲＵＳＴ \u{200f}#हिन्दी। #น้ำ 今日は＃東京。",
@@ -132,7 +132,8 @@ fn sender_two_hours_ahead_does_not_suppress_answers() {
         let printed = ask(TRENDING, log("#a"));
         assert_eq!(printed.matches("#a 6\n").count(), 60, "{printed}");
         assert_has(&printed, "live: 1 times a line was dated");
-        // The only silence is between the end of the log and the lines that are ahead.
+        // The only silence reported must be the gap between the end of the log and the future-dated
+        // lines.
         let printed = ask(&["monitor"], log("web cpu 5"));
         assert_eq!(
             printed.matches("is back").count(),
@@ -142,7 +143,7 @@ fn sender_two_hours_ahead_does_not_suppress_answers() {
 }
 
 #[test]
-fn machine_that_stops_within_a_file_is_silent() {
+fn machine_that_stops_reporting_is_reported_as_silent() {
     let log = "1608544800 db cpu 5\n1608544860 web cpu 5\n";
     assert_eq!(
         ask(&["monitor"], log),
@@ -182,7 +183,7 @@ fn rotated_log_and_restored_savepoint_match_a_clean_file() {
     cli::succeed(LIVE, &["savepoint", "create", &keep, "v1"]);
     assert_has(&run(&["--complete"]), "#a 1\n");
     cli::succeed(LIVE, &["savepoint", "restore", &keep, "v1"]);
-    // Two rotations, a hole, and a new log that is still empty.
+    // Simulate two rotations, a hole of zeros, and a new log that is still empty.
     fs::rename(&log, path(&directory, "log-20201220")).unwrap();
     fs::write(path(&directory, "log-20201221"), "\0".repeat(14) + second).unwrap();
     fs::write(&log, "").unwrap();

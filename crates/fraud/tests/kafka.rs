@@ -80,7 +80,7 @@ fn messages_count_exactly_once_across_kills() {
     kill_after(2, follow(&topic, &keep), &keep);
     send(&config, &posts(4..8));
     kill_after(5, follow(&topic, &keep), &keep);
-    // A message in each partition, one day later: all earlier minutes end.
+    // Send a message dated one day later to each partition, which closes all earlier windows.
     let later = format!("{} nothing", 1_599_999_960 + 86_400);
     let later: Vec<_> = (0..PARTITIONS)
         .map(|partition| (partition, later.clone()))

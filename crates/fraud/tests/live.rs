@@ -87,7 +87,7 @@ fn timestamp_formats_are_parsed() {
     let log = file(&folder, &times.map(|time| format!("{time}  -10 #tea")));
     let answers = live(&["trending", "--minutes", "1", &log]);
     assert_eq!(answers, "2020-12-21 10:01:00  #tea 15\n");
-    // The value follows the time zone.
+    // The fields after the time zone offset must still be parsed.
     let report = "2020-12-21 11:00:00 +0100 web-1 cpu 95".to_owned();
     let answers = live(&["monitor", &file(&folder, &[report])]);
     let answer = "2020-12-21 10:01:00  web-1 cpu is 95.0, more than 90\n";
@@ -168,7 +168,7 @@ fn numbers_may_have_a_decimal_comma() {
     let values = ["95,5", "96.5", "95,5%", "96.5 %"];
     let line = |(second, value)| format!("2026-12-21 10:00:{second:02} web-1 cpu {value}");
     let mut lines: Vec<_> = (10..).zip(values).map(line).collect();
-    // This could be a thousand or one.
+    // "1,234" is ambiguous, because the comma could separate thousands or decimals.
     lines.push("2026-12-21 10:00:40 web-1 cpu 1,234".to_owned());
     let log = file(&folder, &lines);
     let answers = live(&["monitor", "--above", "cpu=95,9", &log]);
@@ -204,7 +204,7 @@ fn pipes_and_compressed_files_match_plain_files() {
     ] {
         assert_eq!(shell(command), expected, "{command}");
     }
-    // A reader that closes the pipe after the first answer gets it.
+    // A reader that closes the pipe after one line must still receive the first answer.
     let first = shell("LIVE trending --minutes 2 LOG | head -1");
     assert_eq!(Some(&first[..]), expected.split_inclusive('\n').next());
 }
@@ -233,7 +233,7 @@ fn far_future_line_is_skipped() {
     let (alerts, answers) = monitor(&lines);
     assert_eq!(alerts, 30, "{answers}");
     assert!(answers.contains("1 lines are dated more than"), "{answers}");
-    // Events of a simulation may have any time.
+    // A file that is dated entirely in the future, as from a simulation, is accepted.
     let later = lines.iter().map(|line| line.replace("2020-", "2096-"));
     let (alerts, answers) = monitor(&later.collect::<Vec<_>>());
     assert_eq!((alerts, answers.lines().count()), (30, 30), "{answers}");

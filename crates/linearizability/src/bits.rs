@@ -4,9 +4,9 @@
 #[derive(Clone, Debug)]
 pub(crate) struct PrefixSet {
     words: Vec<u64>,
-    /// Words before this one are full.
+    /// All words below this index have all their bits set.
     low: usize,
-    /// Words from this one on are empty.
+    /// All words at or above this index are zero.
     high: usize,
 }
 

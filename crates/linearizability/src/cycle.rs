@@ -263,5 +263,6 @@ fn written<V>(operation: &RegisterOp<V>) -> Option<&V> {
     }
 }
 
-/// Bounds the cubic closure. Larger counterexamples would be unreadable anyway.
+/// The maximum number of operations in which to look for a cycle. It bounds the cubic cost of the
+/// transitive closure; larger counterexamples would be unreadable anyway.
 const OPERATIONS_MAX: usize = 256;

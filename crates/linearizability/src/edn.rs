@@ -83,7 +83,8 @@ impl<'t> Edn<'t> {
 /// Reads all values of `text`.
 pub(crate) fn read(text: &str) -> Result<Vec<Edn<'_>>, ReadError> {
     let mut reader = Reader::new(text, 1, 1);
-    // In JSON the first key or value of a history is a string; in EDN it is a keyword.
+    // Detect JSON by the first key or value of the history, which is a string in JSON and a keyword
+    // in EDN.
     reader.json = text
         .trim_start_matches(|c: char| c.is_whitespace() || "[{".contains(c))
         .starts_with('"');
@@ -164,7 +165,7 @@ impl<'t> Reader<'t> {
                 while self.bump().is_some_and(|next| next != '>') {}
                 Ok(Value::Word)
             }
-            // `##Inf` and `#'a-var`.
+            // Accept symbolic values such as `##Inf`, and var quotes such as `#'a-var`.
             Some('#' | '\'') => {
                 self.word();
                 Ok(Value::Word)

@@ -95,7 +95,8 @@ fn of_read(value: &Edn<'_>) -> Form {
     }
 }
 
-/// In a versioned history, the version in an invocation is always `nil`.
+/// Infers the data model from the value of a write invocation. In a versioned history, the version
+/// in an invocation is always `nil`.
 fn of_write(value: &Edn<'_>) -> Option<Form> {
     let Some((first, second)) = pair(value) else {
         return Some(Form::Register);

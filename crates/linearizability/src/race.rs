@@ -16,7 +16,8 @@ pub(crate) struct Race<'a, M: Model> {
     space: StateSpace<'a, M>,
     wgl: Option<Wgl>,
     jit: Option<Jit>,
-    /// The breadth-first engine starts only if the other does not finish in its first slice.
+    /// Whether the breadth-first engine has yet to start. It starts only if the depth-first engine
+    /// does not finish in its first slice.
     jit_waits: bool,
 }
 

@@ -57,8 +57,8 @@ impl<M: Model> Shrinker<'_, M> {
     fn shortest_prefix<'e>(&mut self, part: &[Entry<'e, M>]) -> Vec<Entry<'e, M>> {
         let mut returns: Vec<u64> = part.iter().filter_map(|e| e.returned).collect();
         returns.sort_unstable();
-        // Invariant: the prefix up to `returns[high]` is not linearizable. Undecided counts as
-        // linearizable.
+        // Invariant: the prefix up to `returns[high]` is not linearizable. An undecided prefix is
+        // treated as linearizable.
         let (mut low, mut high) = (0, returns.len() - 1);
         while low < high {
             let middle = low.midpoint(high);

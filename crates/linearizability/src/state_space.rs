@@ -198,7 +198,7 @@ pub(crate) enum SearchResult {
     /// Not linearizable. If known, holds the entry at whose return the search failed, given the
     /// outputs of the operations open at that point.
     No(Option<usize>),
-    /// Too many configurations.
+    /// The search has exceeded its limit on the number of configurations.
     Full,
 }
 

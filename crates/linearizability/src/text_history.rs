@@ -327,7 +327,8 @@ impl<V, F: FnMut(&Edn<'_>) -> Result<V, ReadError>> Reader for Registers<F> {
     }
 
     fn refusal(&self, request: &RegisterInput<V>, event: &Edn<'_>) -> Option<RegisterOutput<V>> {
-        // Without its value pair, the event reports an error rather than a failed comparison.
+        // Treat `:fail` as a failed comparison only if the event has its value pair. Otherwise the
+        // event reports an error.
         let is_pair =
             |value: &Edn<'_>| matches!(&value.value, Value::Vector(items) if items.len() == 2);
         let is_answer = matches!(request, RegisterInput::CompareAndSet { .. })
@@ -789,7 +790,7 @@ mod tests {
             kept.operations()[1].input,
             RegisterInput::Write("\"a\"".to_owned())
         );
-        // Clojure prints a set in any order.
+        // Sets are rejected as values, because Clojure prints their elements in arbitrary order.
         assert!(register_history(&text("#{1 2}", "3")).is_err());
         assert_eq!(
             register_history(&text("-9223372036854775808", "3"))

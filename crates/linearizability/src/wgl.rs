@@ -73,7 +73,7 @@ impl Wgl {
             ranks,
             answered: PrefixSet::new(left),
             pending: PrefixSet::new(pending),
-            // Most searches backtrack little.
+            // Reserve one configuration per entry, because most searches backtrack little.
             seen: FxHashSet::with_capacity_and_hasher(space.entries.len(), FxBuildHasher),
             key: Vec::new(),
             settled: false,

@@ -247,7 +247,7 @@ fn engines_match_brute_force_on_nondeterministic_model() {
 #[test]
 fn exhausted_budget_gives_unknown() {
     use linearizability::Reason;
-    // A duplicate value disables the shortcut.
+    // Write one value twice, which disables the shortcut for unique values.
     let values = (0..12u8).chain([0]);
     let writes = values.map(|value| (Input::Write(value), Output::Written));
     let reads = (0..12u8).map(|value| (Input::Read, Output::Value(Some(100 + value))));

@@ -121,7 +121,7 @@ fn memory_is_bounded_by_open_operations() {
         online.respond(1, Output::Value(Some(value))).unwrap();
         assert!(online.kept() <= 3);
     }
-    // The abandoned write finally takes effect, which it can do only once.
+    // A read may observe the abandoned write late, but that write can take effect only once.
     for (seen, is_explained) in [(9, true), (5, false)] {
         online.invoke(0, Input::Read).unwrap();
         let result = online.respond(0, Output::Value(Some(seen)));

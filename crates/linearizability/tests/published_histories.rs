@@ -62,7 +62,7 @@ fn jit_matches_key_value_verdicts() {
 }
 
 #[test]
-fn keys_checked_together_give_the_same_verdicts() {
+fn unpartitioned_check_gives_the_same_verdicts() {
     for (name, linearizable) in &KEY_VALUE[..3] {
         let history = key_value_history(&read(&format!("kv-histories/{name}.txt"))).unwrap();
         let decided = decide(

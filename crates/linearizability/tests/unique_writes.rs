@@ -137,7 +137,8 @@ proptest! {
         let decided = compare(&Register { initial }, &history)?;
         let operations = history.operations();
         let refused = operations.iter().any(|one| one.output() == Some(&Output::Swapped(false)));
-        // The initial value may be written again.
+        // The shortcut may be undecided if there is a failed compare-and-set, or an initial value,
+        // which may be written again.
         prop_assert!(decided || refused || initial.is_some());
     }
 }
@@ -146,7 +147,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: crate::cases(), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn strings_of_single_letters_are_always_decided(
+    fn shortcut_always_decides_unique_single_letter_writes(
         history in strings(|index| LETTERS[index].into()),
     ) {
         prop_assert!(compare(&KeyValue, &history)?);
@@ -175,7 +176,7 @@ proptest! {
 }
 
 #[test]
-fn a_string_that_was_put_again_may_be_read_again() {
+fn repeated_put_allows_repeated_read_of_the_same_string() {
     use KeyValueOutput::{Done, Value};
     use KeyValueRequest::{Append, Get, Put};
     let (a, b) = (|| "a".to_owned(), || "b".to_owned());
@@ -196,7 +197,7 @@ fn a_string_that_was_put_again_may_be_read_again() {
         (Get, Value(a())),
     ]);
     assert!(matches!(again, Outcome::Linearizable(_)), "{again:?}");
-    // Only the appended piece is written again, so the string is not.
+    // Appending "b" a second time gives "abb", so reading "ab" again is a violation.
     let stale = one_after_another(vec![
         (Put(a()), Done),
         (Append(b()), Done),

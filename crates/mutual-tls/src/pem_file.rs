@@ -8,15 +8,15 @@ use std::path::{self, Path, PathBuf};
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// A bundle of all public CAs has about 0.2 MiB.
+/// Maximum size of a PEM file. For comparison, a bundle of all public CAs is about 0.2 MiB.
 const BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct PemFile {
-    /// Absolute, but with its symbolic links: a renewal may replace those.
+    /// The absolute path. Symbolic links are not resolved, because a renewal may replace them.
     pub(crate) path: PathBuf,
     pub(crate) bytes: Vec<u8>,
-    /// A pipe can be read only once.
+    /// Whether this is a regular file. Other files, such as pipes, can be read only once.
     is_regular: bool,
 }
 

@@ -91,9 +91,11 @@ impl Tls {
 }
 
 impl State {
-    /// Compares contents, because a renewal need not change a file's length or time.
+    /// Reloads the files that have changed. Their contents are compared, because a renewal need not
+    /// change a file's length or modification time.
     fn renew(&mut self) -> io::Result<()> {
-        // The CAs change independently, so that a bad pair cannot prolong the trust in an old CA.
+        // Renew the CAs independently of the certificate and key, so that an invalid key pair
+        // cannot keep an old CA trusted.
         let before = self.configs.uses.clone();
         let (authority, pair) = (self.renew_authority(), self.renew_pair());
         // A host may really have moved, and a CA may really be withdrawn, so this is no refusal.
@@ -147,7 +149,8 @@ fn checked(files: [PemFile; 3], check_key: KeyCheck) -> io::Result<Configs> {
     Configs::new(files)
 }
 
-/// The old certificate will expire, so the warning must also reach programs that have no logger.
+/// Logs a warning, or prints it if the program has no logger. It must not be lost, because the old
+/// certificate will expire.
 fn warn(text: &str) {
     if log::max_level() == log::LevelFilter::Off {
         let _nowhere_to_report = writeln!(io::stderr(), "warning: {text}");

@@ -97,7 +97,8 @@ fn handshake(client: &Tls, server: &Tls) -> Result<[CertificateDer<'static>; 2],
     let name = server_name("localhost:1").unwrap();
     let mut from = Connection::from(ClientConnection::new(client.client_config(), name)?);
     let mut to = Connection::from(ServerConnection::new(server.server_config())?);
-    // The fourth flight has the tickets with which a later handshake may resume this session.
+    // Run four flights. The fourth carries the tickets with which a later handshake may resume this
+    // session.
     for _ in 0..4 {
         let mut bytes = Vec::new();
         while from.wants_write() {
@@ -145,7 +146,8 @@ fn authority_is_replaced_without_a_failed_handshake() {
         endpoint.write("ca", &new_pem);
         assert_eq!(handshake(&client.tls, &server.tls).unwrap(), renewed);
     }
-    // These must not resume their earlier sessions either.
+    // An endpoint of the retired CA must be rejected, even if it tries to resume an earlier
+    // session.
     handshake(&retired.tls, &server.tls).unwrap_err();
     handshake(&client.tls, &retired.tls).unwrap_err();
 }
@@ -186,7 +188,7 @@ fn damaged_or_missing_files_keep_the_old_contents() {
 }
 
 #[test]
-fn pair_of_another_authority_waits_for_that_authority() {
+fn certificate_from_new_ca_is_used_only_once_that_ca_is_trusted() {
     let (_, [client, server]) = cluster();
     let new = Authority::new("new CA").unwrap();
     let renewed = server.renew(&new);
@@ -252,7 +254,7 @@ fn renewed_key_must_pass_the_check() {
     load().unwrap_err();
 }
 
-/// As in `--tls-key <(decrypt key)`.
+/// The key file may be a pipe, as in `--tls-key <(decrypt key)`.
 #[cfg(target_os = "linux")]
 #[test]
 fn pipe_is_read_only_once() {

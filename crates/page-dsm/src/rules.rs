@@ -1,8 +1,8 @@
-//! The rules on which the coherence of pages depends, each under its name.
+//! The rules that keep pages coherent, with one method per rule.
 
 use crate::{NodeId, NodeSet};
 
-/// The rules as they are stated here.
+/// The correct protocol, which uses the default implementation of every rule.
 pub(crate) struct Standard;
 
 impl Rules for Standard {}

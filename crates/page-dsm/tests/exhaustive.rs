@@ -12,7 +12,8 @@ fn search(start: World) -> Result<usize, String> {
     search_up_to(start, usize::MAX)
 }
 
-/// Like `search`, but stops after 2,000 states when the tests run at their small size.
+/// Searches the states breadth first like `search`, but stops after 2,000 states when the tests run
+/// in their small configuration.
 fn sized_search(start: World) -> Result<usize, String> {
     search_up_to(start, test_support::sized(2_000, usize::MAX))
 }

@@ -279,7 +279,7 @@ fn region_resumes_from_snapshot() {
 /// A node may leave once it has saved its part of a snapshot, even if other nodes have not called
 /// `snapshot` yet.
 #[test]
-fn a_node_leaves_right_after_its_snapshot() {
+fn node_can_leave_immediately_after_its_snapshot() {
     for _ in 0..20 {
         let directory = tempfile::tempdir().unwrap();
         let options = |options: &mut Options| options.snapshots = Some(directory.path().into());

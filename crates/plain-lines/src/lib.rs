@@ -75,8 +75,8 @@ pub enum TextError {
 ///
 /// # Errors
 ///
-/// Whatever [`line()`] could not read, as far as the beginning tells: another encoding, a
-/// compressed file, line ends of Mac OS 9.
+/// If the first bytes show that [`line()`] could not read the file, because it has another
+/// encoding, is compressed, or has CR line endings.
 pub fn opening(head: &[u8]) -> Result<usize, TextError> {
     refuse_binary(head)?;
     if let Some((encoding, _)) = utf16_or_32(head) {
@@ -96,7 +96,8 @@ pub fn opening(head: &[u8]) -> Result<usize, TextError> {
 ///
 /// # Errors
 ///
-/// [`TextError::NotUtf8`] with the place, for a line that begins at `offset`.
+/// [`TextError::NotUtf8`] with the position of the invalid byte, given that the line begins at
+/// `offset`.
 pub fn line(bytes: &[u8], offset: u64) -> Result<&str, TextError> {
     let bytes = bytes
         .strip_suffix(b"\n")
@@ -137,7 +138,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
 ///
 /// # Errors
 ///
-/// What is not text at all, or Unicode in a form that [`decode`] does not read.
+/// If the input is not text, or is in a Unicode encoding that [`decode`] does not support.
 pub fn decode_lossy(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     match decode(bytes) {
         Err(TextError::NotUtf8 { .. }) => {

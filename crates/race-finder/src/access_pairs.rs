@@ -149,7 +149,7 @@ impl Access {
 
 /// Maximum number of vCPUs of a machine.
 pub(crate) const VCPUS_MAX: usize = 8;
-/// Accesses are compared if they begin in the same word.
+/// The word size in bytes. Two accesses are checked for a conflict if they start in the same word.
 pub(crate) const WORD_SIZE: u64 = 8;
 /// Number of accesses kept per word.
 const ACCESSES_PER_WORD: usize = 8;

@@ -218,8 +218,8 @@ impl Detectors {
         let around = self.state.bounds.watchpoints();
         let race_region = self.race_region.iter().map(RaceRegion::watchpoint);
         let all: Vec<_> = freed.chain(around).chain(race_region).collect();
-        // The allocator's accesses normally do not stop a vCPU. They must during a data race test,
-        // because the allocator may be one side of the race.
+        // Exempt the allocator's code from watchpoints, except during a data race test, in which
+        // the allocator may be one side of the race.
         let exempt = match self.race_region {
             Some(_) => &[][..],
             None => &self.kernel.allocator_code,
@@ -369,7 +369,8 @@ pub(crate) fn run(
     handle_stop: &mut dyn FnMut(&mut DbtEngine, StopReason) -> Option<Finding>,
 ) -> RunOutcome {
     let end = machine.engine().ticks().saturating_add(instructions);
-    // A VM stopped in the middle of a time slice can be rolled back, but not saved.
+    // Track whether the VM is in the middle of a time slice, where it can be rolled back but not
+    // saved.
     let mut is_inside = false;
     loop {
         let left = end.saturating_sub(machine.engine().ticks());

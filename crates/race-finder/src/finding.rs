@@ -112,7 +112,7 @@ impl Finding {
             Fault::DataRace { .. } => "data race",
             Fault::DoubleFree { .. } => "double free",
             Fault::Lockup { .. } => "lockup",
-            // Addresses differ between runs.
+            // Strip the address from the description, because addresses differ between runs.
             Fault::Kernel { what } | Fault::Program { what } => {
                 what.split(" at 0x").next().unwrap_or(what)
             }

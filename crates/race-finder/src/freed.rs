@@ -266,7 +266,8 @@ pub(crate) fn read_u64(cpu: &Cpu, address: u64) -> Option<u64> {
 
 /// Maximum number of watched objects. Each watched object slows down all accesses to its page.
 const OBJECTS_MAX: usize = 64;
-/// Number of freed objects that stay watched after the next checkpoint.
+/// The number of most recently freed objects that are still watched after a new checkpoint is
+/// taken.
 const OBJECTS_PER_CHECKPOINT: usize = 8;
 /// Maximum size of a slab object. Larger allocations come from the page allocator.
 const OBJECT_SIZE_MAX: u64 = 8 << 10;

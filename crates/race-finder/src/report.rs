@@ -65,7 +65,7 @@ pub enum PatchProblem {
 #[derive(Clone, Debug)]
 pub struct Report {
     fault: Fault,
-    /// The position of the fault.
+    /// The source location at which the fault occurred.
     victim: Option<Landmark>,
     landmarks: Vec<Landmark>,
     patch: Option<String>,

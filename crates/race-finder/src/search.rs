@@ -150,7 +150,8 @@ impl Search {
         program: &mut dyn Program,
     ) -> Result<ScheduleOutcome, MachineStateError> {
         self.undo_injection();
-        // A fault that predates the checkpoint shows up in every schedule.
+        // Restart the search after many consecutive findings, because a fault that predates the
+        // checkpoint shows up in every schedule.
         if self.consecutive_findings >= CONSECUTIVE_FINDINGS_MAX {
             self.restart();
         }
@@ -199,7 +200,7 @@ impl Search {
     /// Takes a new checkpoint, and plans its schedules.
     fn take_checkpoint(&mut self, machine: &mut Machine) -> Result<(), MachineStateError> {
         let before = std::mem::replace(&mut self.checkpoint, machine.checkpoint()?);
-        // The initial checkpoint is needed for restarts.
+        // Free the previous checkpoint, unless it is the initial one, which restarts need.
         if before != self.first {
             machine.forget(&before);
         }

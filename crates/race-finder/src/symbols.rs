@@ -56,7 +56,7 @@ impl Symbols {
                     symbols.modules.len() - 1
                 })
             });
-            // A kernel that hides its addresses reports 0 for all.
+            // Skip symbols with address 0, which a kernel reports when it hides its addresses.
             if address == 0 {
                 continue;
             }
@@ -160,7 +160,8 @@ impl Symbols {
             .functions
             .iter()
             .filter(move |function| number.is_some() && function.module == number);
-        // Excludes parts that compilers have moved elsewhere, and padding before functions.
+        // Skip `.cold` parts that the compiler has split off, and the `__pfx_` padding before
+        // functions.
         let primary = functions.filter(|function| {
             !function.name.ends_with(".cold") && !function.name.starts_with("__pfx_")
         });

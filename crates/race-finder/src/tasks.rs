@@ -32,8 +32,8 @@ impl TaskLayout {
                 Some(symbols.address("pcpu_hot")? + types.offset("pcpu_hot", "current_task")?)
             })?,
             state: field("__state").or_else(|| field("state"))?,
-            // Only preemptible kernels have this field. They are also the only kernels that count
-            // the spin locks held.
+            // This field exists only in preemptible kernels, which are also the only kernels that
+            // count held spin locks.
             rcu_depth: field("rcu_read_lock_nesting")?,
             msleep: symbols.address("msleep")?,
             interrupt_return: symbols.address("restore_regs_and_return_to_kernel")?,

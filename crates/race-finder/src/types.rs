@@ -85,7 +85,8 @@ impl Types {
                     new.fields.push(Field {
                         name: read_string(names, read_u32(field, 0)?)?,
                         kind: usize::try_from(read_u32(field, 4)?).ok()?,
-                        // If the structure has bit fields, the upper byte is a width.
+                        // If the structure has bit fields, mask out the upper byte, which holds the
+                        // field's width.
                         bit_offset: if info >> 31 == 1 {
                             bit_offset & 0xff_ffff
                         } else {

@@ -72,7 +72,7 @@ fn use_after_free_is_detected_until_reallocation() {
     assert!(matches!(beside, RunOutcome::Ended(_)), "{beside:?}");
 }
 
-/// A page contains many objects, and its next owner clears all of it at once.
+/// A page holds many objects, and its next owner clears the whole page with a single `memset`.
 #[test]
 fn bulk_clear_marks_objects_reallocated() {
     const REALLOCATE: u64 = KSIZE + 64;

@@ -38,7 +38,8 @@ fn search() -> (Machine, Search, Arc<race_finder::Kernel>) {
         a.call(KFREE).unwrap();
         a.call(ALLOCATOR).unwrap();
         a.mov(byte_ptr(USED), 1).unwrap();
-        // Replay must also work across a REP instruction, which takes several clock ticks.
+        // Include a REP instruction, which takes several clock ticks, to check that replay works
+        // across it.
         a.mov(rdi, 0x9_0000_u64).unwrap();
         a.mov(ecx, 10_000).unwrap();
         a.rep().stosb().unwrap();
@@ -129,7 +130,7 @@ fn shrunk_failure_is_reproducible_and_minimal() {
     let instructions = machine.engine().ticks() - start_ticks;
     assert_eq!(instructions, shrunk.found.instructions);
     search.resume(&mut machine);
-    // The last two preemption points of each vCPU only end the run.
+    // Ignore the last two preemption points of each vCPU, which serve only to end the run.
     let preemption_points = &preemption_points[..preemption_points.len() - 4];
     for (needed, _) in &shrunk.switches {
         let mut others = preemption_points.to_vec();

@@ -45,7 +45,8 @@ fn search(work: impl Fn(&mut CodeAssembler)) -> (Machine, Search, Arc<Kernel>) {
     // mov di, 0x7000; mov bx, di; jmp 0:0x3000
     let start = [0xbf, 0, 0x70, 0x89, 0xfb, 0xea, 0, 0x30, 0, 0];
     ram.write_slice(&start, GuestAddress(AP_ENTRY)).unwrap();
-    // The same in 16-bit and 64-bit mode: nop; mov byte [bx], 0; a loop of 256 rounds; jmp back
+    // This code decodes identically in 16-bit and 64-bit mode: nop; mov byte [bx], 0; a loop of 256
+    // rounds; jmp back
     let other = [0x90, 0xc6, 7, 0, 0xfe, 0xc8, 0x75, 0xfc, 0xeb, 0xf6];
     ram.write_slice(&other, GuestAddress(AP_CODE)).unwrap();
     let mut machine = Machine::loaded(ram, StartState::linux_64(CODE))

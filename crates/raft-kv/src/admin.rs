@@ -206,7 +206,8 @@ fn wait_for_learner(to: &ClientArgs, id: u64) -> Result<()> {
         if let Some(leader) = leaders.max_by_key(|status| status.term)
             && let Some(&(_, matched)) = leader.matched.iter().find(|(node, _)| *node == id)
         {
-            // In a short log, a learner that has never responded would otherwise seem caught up.
+            // Require `matched > 0`. With a short log, a learner that has never responded would
+            // otherwise appear to have caught up.
             if matched > 0 && matched + 100 >= leader.commit && !is_installing {
                 return Ok(());
             }

@@ -178,7 +178,8 @@ impl<'a> LoadGenerator<'a> {
         let taken = input.len() - rest.len();
         input.drain(..taken);
         self.streams[index].input = input;
-        // Checked last, because the server's final reply may give a better error.
+        // Check for a closed connection last, because the server's final reply may contain a more
+        // useful error.
         ensure!(is_open, "the server closed a connection");
         Ok(())
     }

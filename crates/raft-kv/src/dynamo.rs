@@ -133,14 +133,16 @@ type Version = (u64, usize, Option<u64>);
 enum Event {
     /// A client sends a request to its server.
     Invoke(usize),
-    /// A replica receives a version to store, or with `None` a query for its own.
+    /// A replica receives a version to store. If `version` is `None`, it is asked for its current
+    /// version instead.
     ReplicaRequest {
         at: usize,
         from: usize,
         version: Option<Version>,
         request: usize,
     },
-    /// A replica's reply reaches the coordinator; `is_store` if it acknowledges a store.
+    /// A replica's reply reaches the coordinator. `is_store` is set if the reply acknowledges a
+    /// stored version.
     ReplicaReply {
         version: Version,
         is_store: bool,

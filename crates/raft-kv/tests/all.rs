@@ -94,7 +94,7 @@ impl Cluster {
         self.run(id, command);
     }
 
-    /// Like `spawn_among`, but with `--join`.
+    /// Starts a server with `--join`, and with only `ids` as its peers.
     fn spawn_among_joining(&mut self, id: u64, ids: impl IntoIterator<Item = u64>) {
         let mut command = self.command_among(id, &self.peers(ids));
         command.arg("--join");

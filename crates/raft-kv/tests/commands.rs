@@ -159,7 +159,7 @@ fn admin_reports_invalid_and_redundant_changes() {
     assert_eq!(output.stdout, b"1\n");
 }
 
-/// Scripts rely on the exit codes.
+/// Also checks the exit codes for invalid arguments, because scripts rely on them.
 #[test]
 fn invalid_arguments_create_no_data_directory() {
     let directory = tempfile::tempdir().unwrap();

@@ -48,7 +48,8 @@ fn cluster_with_backup(copy_to: &Path) -> (Cluster, [u64; 3]) {
     cluster.kill(copied);
     copy(&cluster.data(copied), copy_to);
     cluster.spawn(copied, &[]);
-    // With the other follower down, each commit needs the restarted one, so it has registered.
+    // Stop the other follower, so that each commit needs the restarted follower. This ensures that
+    // its new incarnation is registered.
     cluster.kill(other);
     for value in [b"2", b"3"] {
         cluster.client().write(put("a", value)).unwrap();

@@ -85,7 +85,7 @@ fn retried_write_is_applied_once() {
     let leader = cluster.leader();
     client.write_as(2, append(b"b")).unwrap();
     cluster.kill(leader);
-    // As if the answer had been lost with the leader.
+    // Retry the write, as a client would if the reply had been lost when the leader died.
     assert_eq!(client.write_as(2, append(b"b")).unwrap(), Effect::Done);
     assert_eq!(
         client.write_as(1, append(b"a")).unwrap(),

@@ -54,7 +54,7 @@ impl Cluster {
     }
 
     /// Writes a state of `megabytes`, and waits for its snapshot. Some keys are written twice, so
-    /// that the retained log cannot stand in for the snapshot.
+    /// that the log outgrows the state and a new member needs the snapshot.
     fn fill(&self, ids: &[u64], megabytes: usize) {
         let mut client = self.patient_client(ids);
         for number in (0..megabytes).chain(0..=megabytes / 20) {
@@ -83,7 +83,8 @@ impl Cluster {
         }
     }
 
-    /// The limit is 256 MiB beyond the state, of which only the database's cache is in memory.
+    /// Checks the peak memory use of server `id`. The limit is 256 MiB beyond the in-memory part of
+    /// the state, which is only the database's cache.
     fn assert_memory(&self, id: u64) {
         let status =
             fs::read_to_string(format!("/proc/{}/status", self.running[&id].id())).unwrap();

@@ -174,7 +174,8 @@ fn removal_that_loses_quorum_is_refused() {
     assert_eq!(value(&cluster, &[leader], "a").unwrap(), b"1");
 }
 
-/// The removal is in its own log, so it never campaigns and cannot learn of it from a peer.
+/// A removed leader has its removal in its own log. It therefore never campaigns, and no peer tells
+/// it that it was removed.
 #[test]
 fn removed_leader_reports_removal_after_restart() {
     let mut cluster = Cluster::start();

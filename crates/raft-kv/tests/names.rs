@@ -32,7 +32,7 @@ fn write_with_unresolvable_peer() {
     for count in 0..20_u8 {
         client.write(put("k", &[count])).unwrap();
     }
-    // A client that knows the third too does not wait for it either.
+    // A client that also lists the unresolvable third server must not wait for it either.
     cluster.client_of([3, 1, 2]).write(put("k", b"v")).unwrap();
     // The writes completed before the DNS lookup timed out.
     for id in [1, 2] {

@@ -96,7 +96,7 @@ fn only_clients_certified_by_ca_are_served() {
     assert!(plain.contains("speaks TLS: give --tls-ca"), "{plain}");
     let unknown = pair.refusal(Some(&stranger));
     assert!(unknown.contains("invalid peer certificate"), "{unknown}");
-    // This client trusts the servers' CA, but its own certificate is from another.
+    // This client trusts the servers' CA, but its own certificate was issued by a different CA.
     let intruder = Papers {
         authority: client.authority.clone(),
         ..stranger

@@ -148,6 +148,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 #[test]
-fn lock_survives_a_move() {
+fn lock_survives_replica_move() {
     main().unwrap();
 }

@@ -129,8 +129,9 @@ pub fn import(
 /// Writes a backup from the disk of a stopped node, after a group has lost its quorum for good.
 ///
 /// This applies the replica's whole log, committed or not, and returns the term and index of its
-/// last entry. Of several survivors, use the highest pair: the others may lack acknowledged
-/// writes. `open` must return the replica's state machine. Do not start this node again.
+/// last entry. If several nodes survive, use the backup with the highest term and index, because
+/// the others may lack acknowledged writes. `open` must return the replica's state machine. Do not
+/// start this node again.
 ///
 /// # Errors
 ///

@@ -18,22 +18,23 @@ pub struct Config {
     pub cluster: String,
     /// The address at which the others reach this node. It may change at each start.
     pub address: String,
-    /// Addresses to try besides the stored ones. Only needed if all nodes have moved at once.
+    /// Peer addresses to try in addition to the stored addresses. They are needed only if all nodes
+    /// have changed their addresses at once.
     pub peers: BTreeMap<NodeId, String>,
     /// The time without messages after which a peer counts as down, and the groups that it leads
     /// elect new leaders. Default: 1 s. Five heartbeats are sent in this time.
     pub election_timeout: Duration,
     /// The time without progress after which a request fails. Default: 10 s.
     pub request_timeout: Duration,
-    /// The interval at which a group that has changed compares its replicas. Default: 10 s. It
-    /// grows if digests would take more than a twentieth of the time.
+    /// The interval at which the replicas of a modified group compare their state digests. Default:
+    /// 10 s. It grows if digests would take more than a twentieth of the time.
     pub digest_interval: Duration,
     /// A group takes a snapshot once its log is larger than both this size and its last snapshot.
     /// Default: 16 MiB.
     pub snapshot_bytes: u64,
-    /// The size limit for the logs of all groups together, which are also kept in memory. Above it,
-    /// the longest logs are compacted early; at twice the size, their writes wait. Default: 256
-    /// MiB.
+    /// The size limit for the logs of all groups together, which are also kept in memory. Above the
+    /// limit, the longest logs are compacted early. At twice the limit, writes to these logs are
+    /// blocked. Default: 256 MiB.
     pub log_bytes: u64,
     /// The size of one segment file of the write-ahead log. Default: 4 MiB.
     pub segment_bytes: u64,

@@ -76,7 +76,7 @@ impl Disk for DataDir {
     }
 
     fn free_bytes(&self) -> u64 {
-        // Some file systems report no size at all.
+        // Treat the free space as unlimited if the file system reports a total size of 0.
         let known = fstatvfs(&self.log).ok().filter(|disk| disk.f_blocks > 0);
         known.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
     }

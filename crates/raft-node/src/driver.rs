@@ -41,11 +41,12 @@ pub struct Driver<P, R> {
     raft: Raft,
     election_timeout: Time,
     follower_reads: FollowerReads,
-    /// The pending proposals, in log order. All were made in the term that `role` holds.
+    /// The pending proposals, in log order. All of them were proposed in the term that is stored in
+    /// `role`.
     proposals: VecDeque<(Position, P)>,
     reads: Reads<R>,
-    /// The snapshot and entries that wait for the state machine. `scheduled` is the applied index
-    /// that it will then have reached.
+    /// The snapshot that the state machine must restore before it applies `entries`. After both
+    /// steps, the applied index will be `scheduled`.
     snapshot: Option<Snapshot>,
     entries: Entries,
     scheduled: Index,
@@ -67,9 +68,10 @@ pub enum Event<P, R> {
     SendHealth(NodeId, HealthMessage),
     /// Make this durable, then call [`Raft::stored`].
     Write(Write),
-    /// The leader has stepped down. The proposal may still commit.
+    /// The leader stepped down before this proposal was committed. The proposal may still commit
+    /// later.
     ProposalAbandoned(P),
-    /// This replica cannot serve the read now. The leader may.
+    /// This replica cannot serve the read now. The read can be retried on the leader.
     ReadFailed(R),
     /// The role or the term has changed. Holds the old and the new role.
     RoleChanged(StateRole, StateRole),
@@ -98,7 +100,7 @@ pub struct Work<P, R> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeError {
-    /// No voter would remain.
+    /// The change would remove the last voter.
     #[error("the last server cannot be removed: stop it instead")]
     LastVoter,
     /// A new voter has not caught up with the log yet. Try again.
@@ -347,7 +349,8 @@ impl<P, R> Driver<P, R> {
     /// Schedules the snapshot and the entries after it again, to rebuild a failed state machine.
     pub fn replay(&mut self) {
         let (log, snapshot) = (self.raft.log(), self.raft.log().snapshot());
-        // Otherwise Raft has received a snapshot, and schedules it once it is durable.
+        // Skip the replay if the snapshot is ahead of the scheduled index. Raft has then just
+        // received the snapshot, and will schedule it once it is durable.
         if snapshot.last().index <= self.scheduled {
             self.entries = log.slice(snapshot.last().index + 1, self.scheduled, u64::MAX);
             self.snapshot = Some(snapshot.clone());
@@ -377,8 +380,8 @@ impl<P, R> Driver<P, R> {
             catch_up_bytes = rest.unwrap_or(0);
             rest.is_some()
         };
-        // Without entry 1, a new member gets the snapshot's results, and does not run the commands
-        // of earlier releases again.
+        // Never keep entry 1. A new member then has to install the snapshot, instead of replaying
+        // commands that were written by earlier releases.
         let keep = (2..=last.index)
             .rev()
             .take(CATCH_UP_ENTRIES)

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{GroupId, NodeId};
 
-/// Why a request has failed. A command was not applied, except after [`Unknown`](Self::Unknown)
-/// and [`Failed`](Self::Failed).
+/// Why a request has failed. A failed command has not been applied, unless the error is
+/// [`Unknown`](Self::Unknown) or [`Failed`](Self::Failed).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -39,12 +39,13 @@ impl Error {
         )
     }
 
-    /// Whether the attempt that got this error has certainly had no effect.
+    /// Whether it is certain that the failed attempt had no effect.
     pub(crate) fn is_definite(&self) -> bool {
         !matches!(self, Self::Unknown(_) | Self::Failed(_))
     }
 
-    /// Converts this error for the case that an earlier attempt may have had an effect.
+    /// Converts a definite error to `Unknown`. Use this if an earlier attempt of the request may
+    /// have had an effect.
     pub(crate) fn into_unknown(self) -> Self {
         match self.is_definite() {
             true => Self::Unknown(self.to_string()),
@@ -63,19 +64,21 @@ pub enum NodeError {
     /// The settings contradict each other or the data directory.
     #[error("{0}")]
     Config(String),
-    /// Both copies of a vote or of a log's length are lost, so peers cannot repair the log.
+    /// Both copies of a stored vote or of a log's length are corrupt or missing, so the log cannot
+    /// be repaired from peers.
     #[error(
         "the log is damaged beyond repair, and votes may be lost: {REPLACE}; without other nodes, \
          restore a backup"
     )]
     LogDamaged,
-    /// This peer knows a different or newer data directory of this node.
+    /// The given peer has seen a different or newer data directory for this node, so the local
+    /// directory was wiped, cloned or restored.
     #[error(
         "node {0} knows another or a newer data directory of this node, so this one was wiped, \
          cloned or restored from a copy: {REPLACE}"
     )]
     Superseded(NodeId),
-    /// A later release has written the log.
+    /// The log was written in the format of a later release.
     #[error("the log is not in format RAFTMUX 1: upgrade this program")]
     Format,
     /// The log's disk has failed. All acknowledged writes are durable.

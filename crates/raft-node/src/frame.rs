@@ -50,7 +50,7 @@ pub fn push<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), FrameError
 ///
 /// # Errors
 ///
-/// [`FrameError`], as soon as the bytes cannot begin a frame.
+/// Returns a [`FrameError`] as soon as `bytes` cannot be the start of a valid frame.
 pub fn first(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, FrameError> {
     let Some((length, rest)) = bytes.split_first_chunk::<4>() else {
         return Ok(None);

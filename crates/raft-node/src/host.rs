@@ -107,7 +107,8 @@ impl Shared {
         self.free_bytes < self.config.reserve_bytes
     }
 
-    /// Whether the rest of the disk is needed for snapshots that free space, and for votes.
+    /// Whether less than half of the disk reserve is free. The remaining space is kept for votes,
+    /// and for snapshots that free space.
     fn is_disk_full(&self) -> bool {
         self.free_bytes < self.config.reserve_bytes / 2
     }
@@ -255,8 +256,8 @@ impl Host {
         self.submit_from(token, id, request, false);
     }
 
-    /// Submits a request. One from a remote client waits for only one election, because the client
-    /// can try another node.
+    /// Submits a request. A request from a remote client waits for only one election, because the
+    /// client can try another node.
     pub(crate) fn submit_from(
         &mut self,
         token: u64,

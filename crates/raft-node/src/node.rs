@@ -85,7 +85,8 @@ impl<M: StateMachine> Node<M> {
             }
         };
         let thread = thread::Builder::new().name("raft".to_owned()).spawn(run)?;
-        // Joining the thread on a shared runtime could block the very task that it waits for.
+        // Keep the join handle only if the node has its own runtime. On a shared runtime, joining
+        // could block the task that the thread is waiting for.
         let thread = has_own_runtime.then_some(thread);
         let node = Self {
             handle,
@@ -99,7 +100,7 @@ impl<M: StateMachine> Node<M> {
     /// Creates a group with these voters and their addresses, this node among them. The others
     /// join by themselves, and requests wait for the first election.
     ///
-    /// Any of the members may repeat the call, also at each start, with the same IDs.
+    /// Any member may repeat this call with the same node IDs, for example at every startup.
     ///
     /// # Errors
     ///
@@ -119,8 +120,8 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     ///
-    /// Also [`Error::Failed`] if the file is no intact backup. If the state machine cannot load
-    /// it, the group's requests say so.
+    /// Also returns [`Error::Failed`] if the file is not an intact backup. If the state machine
+    /// cannot load the backup, requests to the group fail with that error.
     pub async fn restore_group(
         &self,
         id: GroupId,

@@ -23,7 +23,7 @@ pub enum Support {
     Agreed,
     /// No member is known to lack support, but the log does not record the release yet.
     Pending,
-    /// This member must be upgraded first.
+    /// The given member must be upgraded before the command can be proposed.
     LackingAt(NodeId),
 }
 
@@ -49,8 +49,8 @@ impl Release {
         }
     }
 
-    /// Checks the requirement `self` against the log's record and the releases that members have
-    /// announced.
+    /// Checks whether all members support the release `self` that a command requires, using the
+    /// release recorded in the log and the releases that members have announced.
     pub fn support(
         self,
         agreed: Option<Self>,
@@ -66,8 +66,9 @@ impl Release {
         }
     }
 
-    /// The record that a leader of this release should propose, if all members support more than
-    /// `agreed`. A follower's release is `None` while it is unknown.
+    /// Returns the release that a leader running `self` should record in the log, or `None` unless
+    /// all members support more than `agreed`. An item of `followers` is `None` if that follower's
+    /// release is unknown.
     pub fn next_record(
         self,
         agreed: Option<Self>,
@@ -83,7 +84,7 @@ impl Release {
 
 /// The number of variants of `T`, or 0 if it is not an enum.
 pub fn count_variants<'de, T: Deserialize<'de>>() -> u16 {
-    // serde's list of names includes aliases, so each index is tried.
+    // Probe each variant index, because serde's list of variant names also includes aliases.
     let is_missing = |index: &u16| {
         let mut exists = false;
         let _no_value = T::deserialize(VariantProbe {
@@ -127,7 +128,8 @@ impl<'de> Deserializer<'de> for VariantProbe<'_> {
         variants: &[&str],
         visitor: V,
     ) -> Result<V::Value, value::Error> {
-        // With `#[serde(other)]`, every index is accepted.
+        // Reject indexes beyond the list of names, because an enum with `#[serde(other)]` accepts
+        // every index.
         match usize::from(self.index) < variants.len() {
             true => visitor.visit_enum(self),
             false => self.deserialize_any(visitor),

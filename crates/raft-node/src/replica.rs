@@ -44,7 +44,7 @@ pub(crate) struct Batch {
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) entries: Entries,
     pub(crate) proposals: Vec<(Index, Keys)>,
-    /// Whether to check that an idle state still has its digest.
+    /// Whether to hash an idle state again, to check that it still matches its last digest.
     pub(crate) recheck: bool,
     /// The key and query of each read. A read without a query only waits for its index.
     pub(crate) reads: Vec<(u64, Option<Vec<u8>>)>,
@@ -53,7 +53,8 @@ pub(crate) struct Batch {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Save {
-    /// The last entry of the batch. An engine that has resumed beyond it cannot save yet.
+    /// The index of the batch's last entry. A storage engine that has resumed from a later
+    /// checkpoint cannot be saved yet.
     pub(crate) index: Index,
     pub(crate) file_id: u64,
     /// Whether a snapshot file must be written, because a checkpoint in the engine is not enough.
@@ -92,7 +93,7 @@ pub(crate) enum Failure {
     Machine(#[from] io::Error),
 }
 
-/// The replicated state besides the application's and the sessions.
+/// The replicated state that belongs to neither the application nor the client sessions.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Replicated {
     pub(crate) applied: Position,
@@ -158,7 +159,8 @@ impl<M: StateMachine> Replica<M> {
         }
         let mut proposals = batch.proposals.into_iter().peekable();
         for entry in &batch.entries {
-            // An engine that has resumed from its checkpoint is ahead of the snapshot.
+            // Skip entries that are already applied. A storage engine that has resumed from its
+            // checkpoint can be ahead of the snapshot.
             if entry.at.index > self.state.applied.index && !self.state.is_deleted {
                 let waiting = proposals.next_if(|(index, _)| *index == entry.at.index);
                 self.apply(&mut machine, entry, &waiting.unwrap_or_default().1, results)?;

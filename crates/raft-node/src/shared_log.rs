@@ -27,8 +27,8 @@ pub(crate) use recovery::read;
 /// The name of a marker file among the snapshots. It is created with the log, so that a lost log is
 /// not mistaken for a new one.
 const MARKER: &str = "has-log";
-/// The minimum space that a commit counts for in a segment. With small commits, the segment's file
-/// of redundant headers fills up first.
+/// The minimum size that each commit is assumed to take in a segment. Small commits fill the
+/// segment's file of redundant headers before they fill the segment itself.
 const COMMIT_BYTES_MIN: u64 = 1280;
 
 pub(crate) enum Change {
@@ -47,7 +47,8 @@ type LogPosition = (u64, u64);
 pub(crate) struct Contents {
     pub(crate) node: NodeMeta,
     pub(crate) groups: FxHashMap<GroupId, GroupLog>,
-    /// The number of commits with votes or entries, by which peers recognize a stale copy.
+    /// The number of commits that contained votes or entries. Peers use it to detect a stale copy
+    /// of the data directory.
     pub(crate) progress: u64,
     pub(crate) is_damaged: bool,
     /// The position of each group's latest image. The key `None` stands for the node's own record.
@@ -69,7 +70,7 @@ pub(crate) struct SharedLog {
 }
 
 impl SharedLog {
-    /// Opens or creates the log, and counts this start in it.
+    /// Opens or creates the log, and increments the startup counter stored in it.
     pub(crate) fn open(
         disk: &dyn Disk,
         config: &Config,
@@ -120,8 +121,8 @@ impl SharedLog {
             has_votes: true,
         };
         if log.contents.is_damaged {
-            // Rewrite each group's image. This stores the floors, and gives each record two copies
-            // again.
+            // Repair the log by rewriting each group's image. This persists the acknowledged end of
+            // each group's log, and gives each record two copies again.
             for group in log.contents.groups.keys().copied().collect::<Vec<_>>() {
                 log.add_image(Some(group));
             }
@@ -135,8 +136,9 @@ impl SharedLog {
         Ok(log)
     }
 
-    /// Makes these and all earlier changes durable. Returns `false`, and keeps them for the next
-    /// call, if they do not fit: a failed write would end the log.
+    /// Makes `changes` and all earlier changes durable. If they do not fit on the disk, returns
+    /// `false` and keeps them for the next call, because a failed write would make the log
+    /// unusable.
     pub(crate) fn commit(
         &mut self,
         changes: Vec<Change>,
@@ -162,7 +164,8 @@ impl SharedLog {
         Ok(self.records.is_empty())
     }
 
-    /// Whether a commit without changes would sync header copies or free space.
+    /// Whether a commit would be useful even without changes, because it would sync the redundant
+    /// headers or free disk space.
     pub(crate) fn has_idle_work(&self, free_bytes: u64) -> bool {
         !self.wal.are_headers_synced() || self.next_rewrite(free_bytes).is_some()
     }
@@ -178,7 +181,8 @@ impl SharedLog {
         let ((number, offset), owner) = *self.images_by_age.first()?;
         let bytes = || owner.map_or(0, |group| self.contents.groups[&group].bytes());
         let is_sparse = self.contents.next.1 - offset > 2 * (self.live_bytes + self.segment_bytes);
-        // The latest commit alone can be that long, if it mostly has the node's own record.
+        // Never rewrite an image from the latest commit. That commit alone can exceed the size
+        // threshold if it consists mostly of the node's own record.
         let is_old = number + 1 < self.contents.next.0;
         (is_sparse && is_old && self.fits(bytes(), free_bytes)).then_some(owner)
     }
@@ -293,7 +297,8 @@ impl SharedLog {
             ..Write::default()
         })?;
         self.wal.sync()?;
-        // No peer has a copy of a vote, so damage to it must not be mistaken for a torn write.
+        // Sync the redundant headers after writing a vote, so that a corrupt vote is not mistaken
+        // for a torn write. No peer has a copy of the vote.
         if std::mem::take(&mut self.has_votes) {
             self.wal.sync_headers()?;
         }

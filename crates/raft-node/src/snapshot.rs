@@ -76,8 +76,8 @@ impl<'a> SnapshotWriter<'a> {
     ///
     /// # Errors
     ///
-    /// If a file cannot be read, or [`digest`](crate::StateMachine::digest) is not implemented:
-    /// equal states can have different files.
+    /// If a file cannot be read, or if [`digest`](crate::StateMachine::digest) is not implemented.
+    /// The digest is required because equal states can be stored in different files.
     pub fn write_directory(&mut self, directory: &Path) -> io::Result<()> {
         if self.output.is_none() {
             return Err(io::Error::other(

@@ -61,8 +61,9 @@ pub trait StateMachine: Send + 'static {
         self.persist(&[]).map(drop)
     }
 
-    /// The first [`VERSION`](Self::VERSION) that understands all of this command. It is refused
-    /// until all members run that. Implement this to keep writing during a rolling upgrade.
+    /// Returns the lowest [`VERSION`](Self::VERSION) that can apply this command. The command is
+    /// refused until all members run that version. Implement this to keep accepting writes during a
+    /// rolling upgrade.
     fn required_version(_command: &Self::Command) -> u32 {
         Self::VERSION
     }
@@ -105,8 +106,8 @@ pub trait StateMachine: Send + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Context {
-    /// The command's place in the group's history. It grows with each command, also within one
-    /// entry of the log, so it can be a fencing token.
+    /// The command's position in the group's history. It increases with each command, even within
+    /// one log entry, so it can be used as a fencing token.
     pub index: u64,
     /// The leader's wall clock when it accepted the command, in whole milliseconds. It never
     /// decreases.

@@ -106,7 +106,8 @@ impl Transport for Tcp {
 
 impl Drop for Tcp {
     fn drop(&mut self) {
-        // Release the port now, because the accepting task may end later.
+        // Shut the listener down to release the port now, because the accepting task may not end
+        // until later.
         let _closed_anyway = rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both);
     }
 }

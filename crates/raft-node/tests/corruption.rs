@@ -6,8 +6,8 @@ use raft_node::host::Request;
 use crate::sim::disk::{LOG, SNAPSHOTS};
 use crate::sim::{MS, SECOND, Sim, assert_error, put};
 
-/// Node 3 has missed the last writes. The damaged node must remember that it had them, or the two
-/// would elect a leader that lacks them.
+/// Node 3 misses the last writes, and a file of another node is then damaged. The damaged node must
+/// remember that it had these writes, or it and node 3 would elect a leader that lacks them.
 #[test]
 fn damage_to_any_file_is_repaired_or_refused() {
     let mut refused = 0;
@@ -214,7 +214,7 @@ fn idle_state_is_checked_before_it_is_read() {
 }
 
 #[test]
-fn divergence_outlasts_upgrades_and_transfers_but_not_a_missed_removal() {
+fn divergence_survives_upgrade_and_is_cleared_by_readding_the_member() {
     let mut sim = Sim::with_group(0, 3, |_| {});
     sim.engine(3).extra_fee = 5;
     sim.swap(1, 7);
@@ -242,7 +242,7 @@ fn divergence_outlasts_upgrades_and_transfers_but_not_a_missed_removal() {
 }
 
 #[test]
-fn engine_that_was_damaged_during_an_upgrade_answers_no_query() {
+fn engine_corrupted_during_upgrade_serves_no_local_reads() {
     let mut sim = Sim::with_group(0, 3, |node| node.engine.lock().unwrap().is_durable = true);
     sim.swap(1, 7);
     sim.run_for(SECOND);
@@ -257,7 +257,7 @@ fn engine_that_was_damaged_during_an_upgrade_answers_no_query() {
 }
 
 #[test]
-fn slow_digests_keep_a_wrong_state_out_of_a_backup() {
+fn backup_excludes_diverged_state_when_digests_are_slow() {
     let (mut sim, mut bytes) = (
         Sim::with_group(0, 3, |node| node.config.digest_interval *= 100),
         Vec::new(),

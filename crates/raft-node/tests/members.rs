@@ -49,7 +49,7 @@ fn concurrent_changes_all_take_effect() {
 #[test]
 fn changes_that_would_lose_the_quorum_have_no_effect() {
     let mut sim = Sim::with_group(0, 4, |_| {});
-    // The leader has not noticed yet.
+    // Request the change right after killing node 3, before the leader has detected the failure.
     sim.kill(3);
     assert_error(sim.call(1, 1, Request::remove_member(2)), "no quorum");
     assert!(matches!(

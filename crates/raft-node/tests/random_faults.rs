@@ -12,7 +12,7 @@ use crate::sim::{MS, SECOND, Sim, propose, put};
 
 const NODES: u64 = 5;
 const GROUPS: u64 = 3;
-/// The only nodes that are ever removed, which leaves each group three voters.
+/// The only nodes that the test ever removes, so that each group keeps three voters.
 const REMOVABLE: [NodeId; 2] = [4, 5];
 const CLIENTS_MAX: usize = 12;
 
@@ -115,7 +115,8 @@ impl Run {
                 );
                 disk.capacity = Some(disk.used() + free);
             }
-            // A start syncs everything, so this damage cannot be mistaken for a torn write.
+            // Restart the node before damaging its files. Startup syncs all data, so the damage
+            // cannot be mistaken for a torn write.
             11 | 12 if sim.nodes[&self.victim].host.is_some() => {
                 sim.kill(self.victim);
                 sim.start(self.victim);
@@ -255,7 +256,8 @@ fn simulate(seed: u64) -> (usize, u64) {
     run.serve(800, true);
     run.recover();
     run.assert_converged();
-    // Each open write would double the search, so it gets the reply that a replica has computed.
+    // Complete each write of unknown outcome with the reply that a replica computed for it. Each
+    // write that stays open would double the checker's search space.
     for (token, value) in run.unknown {
         let intact = (1..=NODES).filter(|id| *id != run.victim);
         match intact

@@ -33,7 +33,7 @@ fn deleted_data_is_reclaimed_despite_an_idle_group() {
     sim.run_for(12 * SECOND);
     for id in 1..=3 {
         let disk = sim.nodes[&id].disk.lock().clone();
-        // The log keeps the segment of its last large commit.
+        // The limit allows for the log segment that holds the last large commit.
         assert!(
             disk.bytes(SNAPSHOTS) < 1_000 && disk.used() < 1_000_000,
             "{}",
@@ -79,7 +79,7 @@ fn durable_engine_is_copied_only_for_a_new_member() {
 fn slow_link_sends_nothing_twice_and_causes_no_election() {
     let mut sim = Sim::with_group(0, 4, |_| {});
     sim.network.bytes_per_second = Some(100_000);
-    // Each of these four transfers takes three times the request timeout.
+    // This test makes four 3 MB transfers, each of which takes three times the request timeout.
     sim.call(2, 1, put(0, 3_000_000)).unwrap();
     sim.call(2, 1, Request::add_member(4, "node-4")).unwrap();
     assert!(sim.network.bytes < 13_000_000, "{}", sim.network.bytes);
@@ -123,7 +123,7 @@ fn shutdown_reports_a_state_that_it_cannot_save() {
 }
 
 #[test]
-fn full_log_accepts_the_digest_that_its_compaction_needs() {
+fn writes_do_not_stall_when_the_log_is_full() {
     let mut sim = Sim::with_group(0, 3, |node| node.config.log_bytes = 1 << 20);
     let started = sim.now;
     for _ in 0..4 {

@@ -187,7 +187,7 @@ async fn wrong_tls_or_cluster_name_is_refused_with_the_cause() {
     assert_error(DataDir::open(root.path().join("1")), "another node");
 }
 
-/// A node on another host of an NFS server holds only the lock on the file.
+/// Simulates a node on another NFS client, which holds only the lock on the lock file.
 #[test]
 fn data_dir_lock_works_across_nfs_hosts() {
     let root = tempfile::tempdir().unwrap();
@@ -231,7 +231,7 @@ impl Transport for InProcess {
 }
 
 #[tokio::test]
-async fn engine_files_are_restored_and_moved_over_an_own_transport() {
+async fn engine_files_are_restored_and_moved_over_a_custom_transport() {
     let (root, network, none) = (tempfile::tempdir().unwrap(), Arc::default(), String::new());
     let start = |id, name| start(root.path(), id, name, InProcess(name, Arc::clone(&network)));
     let (first, second) = (start(1, "a").await, start(2, "b").await);

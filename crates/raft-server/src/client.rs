@@ -25,16 +25,17 @@ use transport::Transport;
 
 /// Delay before a retry.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-/// An attempt ends if the server is silent for this long. The time doubles with each such attempt
-/// on the same server, because the request may still be in the buffers of a slow link.
+/// An attempt ends if the server is silent for this long. The timeout doubles each time it expires
+/// for the same server, because the request may still be in the buffers of a slow link.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The ID of the status requests that tell a slow request from a dead server.
+/// The request ID of probes: status requests that check whether a server is still alive while it is
+/// slow to reply.
 const PROBE_ID: u64 = u64::MAX;
 
 #[derive(Debug, thiserror::Error)]
 #[error("no reply")]
 struct Silent;
-/// A century. Longer timeouts could overflow `Instant`.
+/// The upper limit for timeouts, which is a century. Longer timeouts could overflow `Instant`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Why a request failed.
@@ -225,8 +226,9 @@ impl<P: Program> Client<P> {
         }
     }
 
-    /// Starts a membership change, unless the members are no longer those in `seen`. Returns
-    /// `false` then: get the leader's status again, which may already show this change.
+    /// Starts a membership change if the current members still match the status `seen`. Otherwise
+    /// returns `false`; the caller should then fetch the leader's status again, which may show that
+    /// the change has already been made.
     ///
     /// # Errors
     ///
@@ -256,8 +258,8 @@ impl<P: Program> Client<P> {
         self.call_as(self.request_id, request)
     }
 
-    /// Sends a request with the given ID, and retries it. Attempts can share `id`, because one that
-    /// ends without a reply closes its connection.
+    /// Sends a request with the given ID, and retries it. All attempts can use the same `id`,
+    /// because the connection is closed after an attempt that gets no reply.
     fn call_as(
         &mut self,
         id: u64,
@@ -293,7 +295,8 @@ impl<P: Program> Client<P> {
                 }
             };
             if Instant::now() + RETRY_BACKOFF >= deadline {
-                // The deadline may have cut the last attempt short, which would hide the cause.
+                // Report the previous attempt's error too. The deadline may have cut the last
+                // attempt short, so its error may not show the real cause.
                 let mut problems = vec![previous, problem];
                 problems.dedup();
                 problems.retain(|problem| !problem.is_empty());

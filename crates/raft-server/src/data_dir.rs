@@ -97,7 +97,8 @@ pub(crate) fn open_or_create<P: Program>(
         first: *missing.start(),
         last: *missing.end(),
     });
-    // Stop before the database, which may have the results of these entries, is reset.
+    // Refuse to start if the only server has lost log entries. Check this before the database is
+    // reset, because it may still hold the results of those entries.
     if let Some(lost) = lost
         && members.members().into_iter().eq([id])
         && latest_membership(&boot).members().is_subset(&[id].into())
@@ -213,7 +214,8 @@ fn open_log(
              from the cluster, and add a server with a new ID and an empty data directory",
             dir.display()
         ),
-        // A server that is ending may release its database before its log.
+        // Report a locked log as a locked data directory. A server that is shutting down may
+        // release its database before its log.
         Err(WalError::Storage(StorageError::IN_USE)) => bail!(Locked(dir.display().to_string())),
         opened => opened.with_context(|| dir.display().to_string()),
     }

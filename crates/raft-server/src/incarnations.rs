@@ -45,8 +45,8 @@ pub enum DataDirState {
 pub struct IncarnationHistory {
     /// Incarnation IDs, from the last one registered in the local log to the current one.
     pub lives: Vec<IncarnationId>,
-    /// The log index of that registration. Registrations up to this index prove nothing about
-    /// staleness.
+    /// The log index at which the first incarnation in `lives` was registered. Registrations up to
+    /// this index are ignored when checking whether the directory is stale.
     pub since: Index,
     /// Whether the directory is known to be stale or cloned.
     pub standing: DataDirState,

@@ -48,11 +48,12 @@ pub struct Numbered<T> {
     pub body: T,
 }
 
-/// A `Request::Members` whose ID has this prefix applies only if the rest of the ID matches the
-/// current members. Earlier releases, which cannot decode a new kind of request, ignore that.
+/// The request ID prefix of a conditional `Request::Members`. The change applies only if the
+/// remaining bits of the ID match a hash of the current members. The condition is carried in the ID
+/// because earlier releases cannot decode a new kind of request; they ignore the condition.
 const CONDITIONAL_PREFIX: u64 = 0xc0_4d17;
 
-/// The request ID for a change that was computed from these members.
+/// Returns the request ID that makes a membership change conditional on these current members.
 pub(crate) fn conditional_id(voters: &BTreeSet<NodeId>, learners: &BTreeSet<NodeId>) -> u64 {
     let members = postcard::to_allocvec(&(voters, learners)).unwrap_or_default();
     CONDITIONAL_PREFIX << 40 | XxHash3_64::oneshot(&members) >> 24

@@ -103,8 +103,9 @@ impl<P: Program> RecoverySource<P> {
         (first <= floor).then_some(Lost { first, last: floor })
     }
 
-    /// Copies the database to `path`, because opening writes to it. Returns it if it is intact, and
-    /// either the log continues it or it has the results of entries that the log has lost.
+    /// Copies the database to `path` and opens the copy, because opening modifies the file. Returns
+    /// the store if it is intact, and either the log continues from it or it holds the results of
+    /// entries that the log has lost.
     fn copy_database(&self, path: &Path) -> Result<Option<Store<P>>> {
         let Ok(mut source) = File::open(self.dir.join(data_dir::DATABASE)) else {
             return Ok(None);

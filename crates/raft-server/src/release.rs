@@ -3,8 +3,9 @@
 use raft_log::{Body, Message, NodeId};
 use raft_node::release::Release;
 
-/// The pseudo node ID under which the agreed release is logged, in place of an address. Servers
-/// that predate the record can therefore decode it, and keep it in their snapshots.
+/// The reserved node ID under which the agreed release is logged, encoded as that node's address.
+/// Servers that predate release records can therefore decode the record, and keep it in their
+/// snapshots.
 pub(crate) const RECORD_NODE: NodeId = NodeId::MAX;
 
 /// The release that is assumed for a server that announces none.

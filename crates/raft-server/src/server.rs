@@ -293,7 +293,8 @@ impl<P: Program> Server<P> {
         while !stopper.is_stopped() {
             match Self::open(settings.clone(), metrics.clone(), stopper.clone()) {
                 Err(error) if resources::caused_by_exhaustion(&error) => {}
-                // A `RecoverySource` may have locked the directory meanwhile.
+                // Retry for a while if the directory is locked, because a `RecoverySource` may have
+                // opened it in the meantime.
                 Err(error) if data_dir::is_locked(&error) && !lock_wait_left.is_zero() => {
                     lock_wait_left = lock_wait_left.saturating_sub(REOPEN_BACKOFF);
                 }
@@ -321,7 +322,8 @@ impl<P: Program> Server<P> {
             } else {
                 ADMISSION_POLL_INTERVAL
             };
-            // Settling delays the next sync, so require a longer idle period on a slow disk.
+            // Syncing the WAL's redundant headers delays the next sync, so wait for a longer idle
+            // period on a slow disk.
             let settle_delay =
                 SETTLE_AFTER.max(Duration::from_micros(self.log.raft().write_time()));
             let should_settle = !self.log.wal_writer.is_settled() && wait >= settle_delay;
@@ -364,8 +366,9 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Stores the results of all applied entries, so that the next release does not run them again.
-    /// Settles the WAL, so that damage to its last entry cannot be taken for a torn write.
+    /// Commits the results of all applied entries, so that a later release does not replay them.
+    /// Also syncs the WAL's redundant headers, so that damage to its last entry cannot be mistaken
+    /// for a torn write.
     fn shut_down(mut self) -> Result<()> {
         self.log.wal_writer.wait_for_wal()?.sync_headers()?;
         if !self.is_restoring() {

@@ -111,10 +111,11 @@ pub struct Store<P> {
     addresses: Vec<(NodeId, String)>,
     registry: MemberRegistry,
     registry_version: u64,
-    /// What all members supported, as of the applied index.
+    /// The release that all members support, as of the applied index.
     pub(crate) agreed: Option<Release>,
     changes: ChangeTracker,
-    /// The index of the snapshot that a delta may continue. Without one, no keys are stored.
+    /// The index of the snapshot on which the next delta can be based. If `None`, changed keys are
+    /// not stored.
     pub(crate) delta_start: Option<Index>,
     program: PhantomData<fn() -> P>,
 }

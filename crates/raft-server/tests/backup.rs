@@ -36,7 +36,8 @@ fn values(dir: &Path) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
 fn backup_under_writes_is_consistent_and_current() {
     let cluster = Cluster::new("127.0.98.1", 3, 1 << 20);
     let (mut client, acknowledged) = (cluster.client(1), AtomicU64::new(0));
-    // The two counters are in different chunks.
+    // Store a large value between the two counters, so that they end up in different chunks of the
+    // backup.
     let large: Vec<_> = (0..251).cycle().take(VALUE_MAX).collect();
     put(&mut client, b"m", &large);
     let check = |id| {
@@ -103,7 +104,7 @@ fn interrupted_backups_are_dropped_and_not_continued() {
             .unwrap()
             .body
     };
-    // More than can be in progress at once.
+    // Abandon more backups than the server allows to be in progress at once.
     for _ in 0..6 {
         assert!(matches!(request_and_disconnect(0), Reply::Value(Some(_))));
         assert!(matches!(request_and_disconnect(1), Reply::Refused(_)));

@@ -93,7 +93,8 @@ impl<P: Program> Cluster<P> {
         Client::new("", &addresses, TIMEOUT)
     }
 
-    /// A client that leaves server `id` only if it is redirected.
+    /// Returns a client that knows only server `id`, and contacts other servers only if it is
+    /// redirected.
     pub(crate) fn only(&self, id: u64) -> Client<P> {
         Client::new("", std::slice::from_ref(&self.peers[&id]), TIMEOUT)
     }

@@ -96,7 +96,7 @@ fn corruption_while_running_reaches_neither_clients_nor_snapshots() {
     let incarnations = || fs::read(cluster.data(1).join("lives")).unwrap();
     let before = incarnations();
     flip_balances(&database);
-    // redb empties its cache when the file grows.
+    // Grow the database file, which makes redb drop its cache and read the corrupt pages.
     let (mut client, value) = (cluster.client(1), &vec![1; 1 << 20]);
     for key in [b"x", b"y"] {
         client.write(Operation::Put { key, value }).unwrap();
@@ -118,7 +118,7 @@ fn corrupt_snapshot_is_replaced_without_a_quorum() {
     cluster.transfer_to(1);
     cluster.converge();
     cluster.stop(3);
-    // Server 3 needs the snapshot only once the WAL has dropped a segment.
+    // Write enough data for the WAL to drop a segment, so that server 3 needs the snapshot.
     for _ in 0..17 {
         client
             .write(Operation::Put {
@@ -144,7 +144,7 @@ fn corrupt_snapshot_is_replaced_without_a_quorum() {
 }
 
 #[test]
-fn recovery_uses_the_intact_copy() {
+fn recovery_survives_corruption_of_database_snapshot_or_log() {
     for extension in ["redb", "snap", "log"] {
         let mut cluster = populated_server("127.0.93.3");
         cluster.stop(1);
@@ -227,13 +227,13 @@ fn damage_any_file(host: &'static str, seeds: Range<u64>) {
 }
 
 #[test]
-fn damage_is_repaired_or_refused() {
+fn file_damage_is_repaired_or_refused() {
     damage_any_file("127.0.93.4", 0..8);
 }
 
 #[test]
 #[ignore = "long test"]
-fn long_damage_is_repaired_or_refused() {
+fn long_file_damage_is_repaired_or_refused() {
     let hosts = ["127.0.93.5", "127.0.93.6", "127.0.93.7", "127.0.93.8"];
     std::thread::scope(|scope| {
         for (part, host) in (0..).zip(hosts) {

@@ -22,7 +22,7 @@ fn put(cluster: &Cluster, key: &[u8]) {
 }
 
 #[test]
-fn added_members_move_with_their_settings() {
+fn added_members_can_restart_at_new_addresses() {
     let mut cluster = Cluster::new("127.0.96.1", 1, 1 << 20);
     for id in 2..=3 {
         cluster.assign_address(id);
@@ -44,7 +44,7 @@ fn returning_server_follows_a_replaced_member() {
     let mut cluster = Cluster::new("127.0.96.2", 4, 1 << 20);
     put(&cluster, b"a");
     cluster.converge();
-    // A leader registers itself before any later write.
+    // Make server 2 the leader and write, which ensures that it has registered its data directory.
     cluster.transfer_to(2);
     put(&cluster, b"b");
     cluster.converge();
@@ -57,7 +57,7 @@ fn returning_server_follows_a_replaced_member() {
     cluster.set_voters(&[1, 2, 3]);
     cluster.set_voters(&[2]);
     put(&cluster, b"c");
-    // Only the replaced member can lead now.
+    // Stop servers 1 and 3, so that only the replaced member can be the leader.
     [1, 3].into_iter().for_each(|id| cluster.stop(id));
     let status = cluster.status(2);
     cluster
@@ -69,7 +69,7 @@ fn returning_server_follows_a_replaced_member() {
 }
 
 #[test]
-fn change_from_outdated_members_is_declined() {
+fn membership_change_based_on_stale_status_is_declined() {
     let cluster = Cluster::new("127.0.96.3", 1, 1 << 20);
     let (mut client, seen) = (cluster.client(1), cluster.status(1));
     client
@@ -83,8 +83,8 @@ fn change_from_outdated_members_is_declined() {
     assert_eq!(cluster.status(1).learners, [8].into());
 }
 
-/// While a follower installs a snapshot, its keepalives combine a current commit index with the
-/// data directory that the leader has replaced.
+/// While a follower installs a snapshot, its keepalives report a current commit index together with
+/// the leader's old, replaced data directory ID.
 #[test]
 fn keepalive_of_a_lagging_follower_does_not_depose_a_replaced_leader() {
     let cluster = Cluster::new("127.0.96.4", 1, 1 << 20);
@@ -126,7 +126,8 @@ fn keepalive_of_a_lagging_follower_does_not_depose_a_replaced_leader() {
     until(|| reply(&[1, current]));
     assert_eq!(cluster.status(1).role, "leader");
     put(&cluster, b"b");
-    // As the first reply, the same answer means that this server is the replaced one.
+    // If the same answer is the first reply on a connection, the server concludes that it has been
+    // replaced.
     until(|| {
         reply(&[current]);
         cluster.status(1).role == "removed"

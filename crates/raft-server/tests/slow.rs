@@ -64,7 +64,8 @@ fn raft_continues_while_the_application_blocks() {
                 false => client.execute(&()).unwrap(),
             });
             until(|| HAS_STARTED.load(Ordering::SeqCst));
-            // An election needs both servers.
+            // Transfer leadership while the application is blocked. Each election needs both
+            // servers to respond.
             (1..=2).for_each(|id| cluster.transfer_to(id));
         });
     }

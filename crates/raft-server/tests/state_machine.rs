@@ -148,7 +148,8 @@ fn queue_is_linearizable_across_follower_reads_and_restarts() {
             .respond(process, output.unwrap())
             .unwrap();
     };
-    // A server that missed the bootstrap needs both others to join, so none may stop before.
+    // Wait until all servers have joined before stopping any. A server that missed the bootstrap
+    // needs both other servers in order to join.
     record(0, &mut cluster.client(1), Some(Command::Push(1)));
     for id in 1..=3 {
         until(|| cluster.only(id).query(&(), Stale).unwrap() == [1]);
@@ -237,7 +238,7 @@ fn queries_in_progress_are_answered_when_a_server_joins() {
         thread::scope(|scope| {
             for mut reader in [(); 4].map(|()| cluster.only(id)) {
                 let deadline = Instant::now() + TIMEOUT;
-                // Without pauses, so that the state machine is busy at the moment of the join.
+                // Query without pausing, so that the state machine is busy when the server joins.
                 scope.spawn(move || {
                     while reader.query(&(), Stale).unwrap() != [1] {
                         assert!(Instant::now() < deadline, "server {id} never joined");
@@ -268,7 +269,8 @@ fn requests_are_replicated_or_refused() {
         client.admin(&set_address(&"a".repeat(300))),
         "address is too long",
     );
-    // The second change keeps the number of addresses.
+    // Set an address twice. The second change must be replicated too, although the number of
+    // addresses stays the same.
     let unused = [(); 2].map(|()| TcpListener::bind("127.0.92.3:0").unwrap());
     for listener in &unused {
         let row = (9, listener.local_addr().unwrap().to_string());

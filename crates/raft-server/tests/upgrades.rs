@@ -252,7 +252,7 @@ fn serde_alias_is_not_counted_as_a_new_command() {
     cluster.converge();
     cluster.stop(1);
     cluster.start_as::<List<NewCommand, Vec<i64>>>(1).unwrap();
-    // Server 2 refuses with another reason if the request reaches it first.
+    // Retry, because server 2 refuses with a different message if the request reaches it first.
     until(|| {
         cluster.transfer_to(1);
         let mut client = cluster.client_as::<List<NewCommand>>(1);
@@ -261,7 +261,8 @@ fn serde_alias_is_not_counted_as_a_new_command() {
     });
 }
 
-/// A nested variant is not recognized before it is logged.
+/// An unknown variant of a nested enum is not detected before the command is logged, so an older
+/// server receives an entry that it cannot decode.
 #[test]
 fn server_survives_an_undecodable_command() {
     let mut cluster = Cluster::<List<Option<NewCommand>>>::new("127.0.94.6", 3, 1 << 20);

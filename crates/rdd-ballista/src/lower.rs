@@ -126,8 +126,8 @@ impl Stages<'_> {
     }
 }
 
-/// One row per task that contains only the partition number: for no other source does Ballista
-/// limit a task to its own partition.
+/// Builds a source with one row per task, which contains only the partition number. This is the
+/// only kind of source for which Ballista limits each task to its own partition.
 fn source(tasks: usize) -> Result<Arc<dyn ExecutionPlan>> {
     let partition = |reduce: usize| {
         let row = Row {

@@ -127,7 +127,8 @@ impl ExecutionPlan for RddExec {
                     sort_in(&batch?, &mut rows)?;
                 }
             }
-            // Closures may compute for a long time, and accesses to the store block.
+            // Run on a blocking thread, because closures may compute for a long time and accesses
+            // to the store are blocking.
             let made = tokio::task::spawn_blocking(move || work.run(&registry, rows));
             let made = made
                 .await

@@ -185,7 +185,7 @@ impl TaskEnv for Env<'_> {
     }
 
     fn cache(&self, rdd: RddId, partition: usize, _: StorageLevel, values: Output) {
-        // If the block cannot be stored, it is computed again.
+        // Ignore errors, because a block that was not stored is recomputed.
         let _ = self
             .store
             .write(&self.work.kept_name(rdd, partition), &values.bytes());

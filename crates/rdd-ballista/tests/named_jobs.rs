@@ -15,7 +15,8 @@ async fn union_and_coalesce_follow_shuffles() {
         let merged = sums().union(&sums()).coalesce(4);
         rdd::runner::collect_job(&merged.reduce_by_key(4, |a, b| a + b).values())
     }));
-    // Three free ports below the range from which the kernel serves other tests.
+    // Find three consecutive free ports below the ephemeral range, from which other tests get their
+    // ports.
     let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
     let is_free = |port| TcpListener::bind(address(port)).is_ok();
     let port = (20_000..30_000)

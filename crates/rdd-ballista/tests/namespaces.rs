@@ -36,7 +36,8 @@ fn log_mining_survives_a_killed_executor() {
     );
 }
 
-/// Without `has_credentials`, the servers get the command lines of a release without TLS.
+/// Runs `example` while an executor is killed. If `has_credentials` is `false`, the servers are
+/// started with the arguments of a release that predates TLS.
 fn check(test: &str, example: &str, arguments: &[&str], has_credentials: bool) {
     let Some(example) = std::env::var_os("EXAMPLE_IN_NAMESPACE") else {
         require!(program "ip");
@@ -121,7 +122,8 @@ fn shell(script: &str) {
 }
 
 fn start_executor(host: u8, address: &str, home: &Path) -> Server {
-    // Waits for the end of its input, by which time the interface exists.
+    // The script first waits for EOF on its standard input, by which time its network interface
+    // exists.
     let script = format!(
         "echo; cat; ip link set lo up; ip link set eth0 up; \
          ip addr add 192.0.2.{host}/24 dev eth0; exec \"$0\" executor {address} --slots=1"

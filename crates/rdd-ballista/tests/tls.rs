@@ -61,7 +61,7 @@ fn each_port_of_a_default_cluster_refuses_other_clients() {
     require!(program "ss");
     let (cluster, address) = Server::cluster("127.0.0.1:0", "2");
     let gateway = parse_address(&address).unwrap();
-    // The kernel's list, so that a port that Ballista opens by itself is tested too.
+    // Get the ports from the kernel, so that any port that Ballista opens by itself is tested too.
     let pid = cluster.child.id();
     let children = succeed(Command::new("pgrep").arg(format!("--parent={pid}")));
     let owners = Vec::from_iter(

@@ -18,7 +18,8 @@ pub(crate) struct Members<'a, 'de> {
     read: usize,
     /// The number of members; in the tagged form, `usize::MAX` until the end is found.
     count: usize,
-    /// Maps `read` to the position of the member in the node.
+    /// The bit mask that converts the count `read` to the position of the current member in the
+    /// schema node.
     mask: usize,
     /// The field whose name was read last.
     field: Option<&'de Member>,

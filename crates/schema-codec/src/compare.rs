@@ -14,14 +14,15 @@ use crate::value::{Field, Number, Record, Value};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tolerance {
     Exact,
-    /// Fields with `skip_deserializing` may be reset.
+    /// Allows only one difference: fields with `skip_deserializing` may be reset to their defaults.
     SameType,
     /// The schema changes that the crate's documentation lists are accepted too.
     Migration,
 }
 
-/// The paths of a removed and of an added field. Either is harmless, but both together may be a
-/// renamed or moved field, even in different parts of the value.
+/// The paths of a removed field and of an added field. Either change alone is harmless. Both
+/// together may indicate a renamed or moved field, even if they are in different parts of the
+/// value.
 #[derive(Default)]
 struct Changes {
     removed: Option<String>,
@@ -156,7 +157,8 @@ impl<'a> Comparison<'a> {
             Err(error) if old.len() == new.len() && old.len() > 1 => error,
             result => return result,
         };
-        // After sorting, the first candidate matches unless the migration affects the order.
+        // Sort both collections, so that the first candidate matches unless the migration changes
+        // the sort order.
         let (mut old, mut new) = (Vec::from_iter(old), VecDeque::from_iter(new));
         old.sort();
         new.make_contiguous().sort();
@@ -214,11 +216,13 @@ impl<'a> Comparison<'a> {
         };
         for (name, value) in removed {
             let is_ignored = self.reader.ignored_field(name).is_some();
-            // The field was read, and has gained a `skip_serializing_if`.
+            // Accept a missing empty field if the current type read it and then omitted it through
+            // `skip_serializing_if`.
             if !is_ignored && value.is_empty() && skipped().any(|skipped| skipped == name) {
                 continue;
             }
-            // The value of a field that was read through an alias appears under a new name.
+            // Look for the value among the added fields, because a field that was read through an
+            // alias is written under its new name.
             if !is_ignored
                 && let Some((position, found)) = self.find(value, added.iter().map(|new| &new.1))
             {
@@ -227,8 +231,9 @@ impl<'a> Comparison<'a> {
             } else if is_ignored || (!value.is_null() && self.is_tagged_variant(old, new)) {
                 changes.removed.get_or_insert_with(|| name.to_string());
             } else if !value.is_null() {
-                // An untagged enum may have chosen a smaller variant, and `flatten` hides new
-                // fields that are skipped.
+                // Reject a field that disappeared for any other reason. An untagged enum may have
+                // chosen a variant with fewer fields, and `flatten` hides new fields that are
+                // skipped.
                 let reason =
                     "its value would be lost; keep the field, or rename it with #[serde(alias)]";
                 return Err(Error::new(reason).within(name));
@@ -241,12 +246,14 @@ impl<'a> Comparison<'a> {
                 .alternatives(old.node)
                 .flat_map(|node| &node.members)
         };
-        // A field that other stored values have is not new, unless it belongs to another variant.
+        // A field counts as new if no stored value has it. If serde buffered the value, only this
+        // value is checked, because the others may belong to other variants.
         let is_new = |name: &&str| {
             let has_field = old.fields.iter().any(|field| field.0 == *name);
             !has_field && (self.reader.is_buffered || stored().all(|member| member.name != *name))
         };
-        // The value that `skip_serializing_if` left out is unknown, but usually empty or zero.
+        // Reject a non-empty default for a field that `skip_serializing_if` omitted. The omitted
+        // value is unknown, but usually empty or zero.
         let is_invented = |(name, value): &&&Field<'_>| !is_new(&&**name) && !value.is_empty();
         if let Some((name, _)) = added.iter().find(is_invented) {
             let reason = "it was skipped, and its default may be another value; keep its \
@@ -269,7 +276,7 @@ impl<'a> Comparison<'a> {
 
     fn is_tagged_variant(&mut self, old: &Record<'_>, new: &Record<'_>) -> bool {
         let nodes = self.reader.schema.alternatives(old.node);
-        // serde writes the tag first.
+        // Only the first field can be the tag, because serde writes the tag first.
         let mut tags = nodes.filter_map(|node| node.members.first());
         new.node.is_some()
             && tags.any(|tag| {

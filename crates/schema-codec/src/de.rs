@@ -84,7 +84,8 @@ impl<'a, 'de> Stored<'a, 'de> {
             Kind::Sequence | Kind::Tuple => self.sequence(visitor),
             Kind::Map | Kind::Struct => self.map(visitor),
             Kind::Enum => {
-                // serde's buffer for untagged enums expects variants in the form that JSON has.
+                // Present the variant as JSON would, as a string or a one-entry map. serde's buffer
+                // for untagged enums expects that form.
                 let member = self.reader.variant(self.node)?;
                 let variant = Variant::new(self.reader, member)?;
                 if variant.contents.node.kind == Kind::Unit {
@@ -140,7 +141,8 @@ fn note_ignored<'de>(reader: &mut Reader<'de>, node: &'de Node, fields: &[&str])
             });
         }
     }
-    // The default of a skipped field may differ from the value that was skipped.
+    // Flag a possible loss, because the default of a skipped field may differ from the value that
+    // was skipped.
     reader.may_lose = true;
     Ok(())
 }
@@ -186,7 +188,8 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         let Self { reader, node } = self;
         (reader.may_differ, reader.may_lose) = (true, true);
         reader.is_buffered |= reader.skip_depth == 0 && !is_unambiguous::<V::Value>();
-        // A damaged schema can contain a cycle that consumes no bytes.
+        // Limit the nesting depth, because a damaged schema can contain a cycle that consumes no
+        // bytes.
         if reader.any_depth >= ANY_DEPTH_MAX {
             return Err(Error::new("it is nested too deeply"));
         }
@@ -232,7 +235,8 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
             return self.set(visitor);
         }
         self.reader.may_lose |= !keeps_duplicates::<V::Value>();
-        // Handwritten implementations often write bytes and read a `Vec<u8>`.
+        // Accept stored bytes as a sequence, because handwritten implementations often serialize
+        // bytes and deserialize a `Vec<u8>`.
         if self.node.kind == Kind::Bytes {
             self.reader.is_partial = true;
             let bytes = self.reader.bytes()?.iter().copied();
@@ -264,7 +268,8 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         arity: usize,
         visitor: V,
     ) -> Result<V::Value> {
-        // serde does not tell serializers when it skips a field of a tuple struct.
+        // Mark the type as only partly known, because serde does not tell serializers when it skips
+        // a field of a tuple struct.
         self.reader.is_partial = true;
         self.deserialize_tuple(arity, visitor)
     }
@@ -309,7 +314,8 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         let member = self.reader.variant(self.node)?;
         let name = &*member.name;
         let is_declared = variants.get(member.index) == Some(&name) || variants.contains(&name);
-        // A catch-all variant would accept the garbled name, although the stored one is declared.
+        // When probing with a garbled name, reject it if the stored variant is declared. A
+        // catch-all variant would otherwise accept it.
         if is_declared && self.reader.is_garbled(name) {
             return Err(Error::unknown_variant(name, variants));
         }
@@ -325,7 +331,8 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        // Here the stored schema alone determines the depth and the number of values.
+        // Limit the depth and the number of skipped values, because only the stored schema
+        // determines them when a field is ignored.
         let Self { reader, node } = self;
         if reader.skip_depth == 0 {
             reader.skipped_empty = 0;

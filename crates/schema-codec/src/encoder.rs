@@ -73,11 +73,12 @@ pub struct Encoder {
     verifies_all: bool,
     /// Whether some value could be read back only by position, not by name.
     is_asymmetric: bool,
-    /// The schema contains parts of a refused value, so all later values must be verified.
+    /// Whether a value has been refused. The schema may then contain parts of that value, so all
+    /// later values must be verified.
     has_failed: bool,
-    /// The type has one fixed form, which the schema describes.
+    /// Whether all values of the type have the same structure, which the schema already describes.
     is_known: bool,
-    /// Grows whenever the schema may have changed.
+    /// A counter that is incremented whenever the schema may have changed.
     pub(crate) revision: u64,
 }
 
@@ -237,7 +238,7 @@ impl Encoder {
             return Ok(take_positional(&mut &*value)?);
         }
         let mut decoder = Decoder::new(&self.schema, "value");
-        // The value was verified when it was written.
+        // Try reading without checks first, because the value was verified when it was written.
         if !self.is_asymmetric
             && let Ok(value) = decoder.read_unchecked(&mut &*bytes, &mut 0)
         {

@@ -41,8 +41,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Whether a stored scalar may be read as another kind. No two numbers convert in both
-    /// directions, so that swapped elements of a tuple are refused.
+    /// Whether a stored scalar of this kind may be read as `wanted`. No two numeric kinds convert
+    /// in both directions, so swapping the elements of a tuple is refused.
     pub(crate) fn converts_to(self, wanted: Self) -> bool {
         use Kind::{Bytes, Char, F32, F64, I8, I16, I32, I64, I128, U8, U16, U32, U64, U128};
         match wanted {
@@ -69,10 +69,10 @@ pub(crate) struct Node {
     pub(crate) members: Vec<Member>,
     /// The next node for the same type, if its values differ in kind or arity.
     alternative: Option<usize>,
-    /// Lets a recursive type refer to its own node.
+    /// The name of the Rust type, which lets a recursive type refer to its own node.
     #[serde(skip)]
     rust_type: Option<&'static str>,
-    /// The fields that some value has left out.
+    /// The names of the fields that were omitted from at least one value.
     #[serde(skip)]
     pub(crate) skipped: Vec<&'static str>,
 }
@@ -100,7 +100,8 @@ impl Member {
 pub struct Schema {
     /// The first node is the root.
     pub(crate) nodes: Vec<Node>,
-    /// A field was left out for the first time. It may lack a default.
+    /// Set when a field is omitted for the first time. The field may lack a default, in which case
+    /// the value cannot be read back.
     #[serde(skip)]
     pub(crate) has_new_skip: bool,
     /// Set whenever the schema grows.
@@ -142,7 +143,8 @@ impl Schema {
         let element = rust_type
             .strip_prefix("alloc::vec::Vec<")
             .filter(|_| self.nodes.len() > 1);
-        // Only primitive types have names without a module path.
+        // Accept only `String` and primitive types, which are the only types whose names have no
+        // module path.
         !element
             .unwrap_or(rust_type)
             .replace("alloc::string::String", "")

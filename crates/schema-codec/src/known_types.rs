@@ -28,7 +28,8 @@ pub(crate) fn keeps_distinct_keys<T>() -> bool {
         .or_else(|| name.strip_prefix("alloc::collections::btree::map::BTreeMap<"))
         .or_else(|| name.strip_prefix("alloc::collections::btree::set::BTreeSet<"));
     let key = parameters.and_then(|parameters| parameters.split([',', '>']).next());
-    // Only primitive types have names without a path.
+    // Accept only `String` and primitive keys. Primitive types are the only types whose names have
+    // no module path.
     key.is_some_and(|key| key == "alloc::string::String" || key.chars().all(char::is_alphanumeric))
 }
 

@@ -15,7 +15,8 @@ type Result<T = ()> = core::result::Result<T, NeedsSchema>;
 /// treat all values of a branch alike, so a branch is verified once one of its values has been read
 /// back.
 pub(crate) struct Branches {
-    /// The type consists only of types of the standard library, all of which read back.
+    /// Whether the type is built only from standard library types, which always deserialize to the
+    /// same value.
     is_standard: bool,
     is_root_verified: bool,
     /// The hashes of the verified branches, sorted.
@@ -260,7 +261,8 @@ impl<'a> Serializer for Slot<'a> {
 
     #[inline]
     fn serialize_tuple_struct(self, _: &str, arity: usize) -> Result<Container<'a>> {
-        // Only the arity shows that a field without a name was skipped.
+        // Record the arity as a branch, because it is the only sign that a field of a tuple struct
+        // was skipped.
         self.branch(arity).members(arity)
     }
 

@@ -23,7 +23,8 @@ pub(crate) enum Matching {
 #[derive(Debug)]
 pub(crate) struct IgnoredField<'de> {
     pub(crate) name: &'de str,
-    /// The struct declares a name that was not stored.
+    /// Whether the field may have been renamed, because the struct declares a field name that was
+    /// not stored.
     pub(crate) may_be_renamed: bool,
 }
 
@@ -36,23 +37,25 @@ pub(crate) struct Reader<'de> {
     /// Whether the type contains a set, so that each value must be checked for merged elements.
     pub(crate) has_set: bool,
     pub(crate) ignored: Vec<IgnoredField<'de>>,
-    /// The stored string at this address is replaced by one that names no variant.
+    /// The stored string to replace with an invalid variant name, identified by its address. This
+    /// is used to probe whether an enum declares that variant.
     pub(crate) garbled: Option<&'de str>,
     /// The nesting depth of `deserialize_any`.
     pub(crate) any_depth: usize,
     nodes: &'de [Node],
     pub(crate) rest: &'de [u8],
     pub(crate) tagged: bool,
-    /// The type that has read a value may differ from the one that wrote it.
+    /// Whether the type that read the value may differ from the type that wrote it.
     pub(crate) may_differ: bool,
-    /// A type has called `deserialize_any`, and so has chosen its variant by the data.
+    /// Whether a type has called `deserialize_any`, which means that the data determined its
+    /// variant.
     pub(crate) is_buffered: bool,
     /// Whether the last value does not reveal its whole type (as with `None`), or postcard encodes
     /// it differently.
     pub(crate) is_partial: bool,
     /// The nesting depth within a removed field.
     pub(crate) skip_depth: usize,
-    /// The number of values without bytes that were skipped in the current removed field.
+    /// The number of zero-length values that were skipped in the current removed field.
     pub(crate) skipped_empty: usize,
     /// A cache of structs whose stored fields equal those of the program.
     unchanged: [Option<(&'de Node, &'static [&'static str])>; 4],

@@ -17,8 +17,8 @@ use crate::value::Value;
 /// stored schema.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RoundTrip {
-    /// The stored schema plus the additions of the current type. A schema only grows, so equal
-    /// bytes mean the same value in both.
+    /// The stored schema, extended with the nodes that the current type adds. A schema only grows,
+    /// so equal bytes represent the same value in both schemas.
     schema: Option<Schema>,
     bytes: Vec<u8>,
     tagged: bool,
@@ -34,9 +34,9 @@ impl RoundTrip {
         let start = reader.rest;
         self.attempt(reader, Matching::ByName, tolerance)
             .or_else(|error| {
-                // The type may be unchanged, but use other names or kinds for reading than for
-                // writing, as with `rename(deserialize = ..)`. Only an identical result proves
-                // that.
+                // Retry, matching by position. The type may be unchanged but use different names or
+                // kinds for reading and writing, as with `rename(deserialize = ..)`. The retry is
+                // accepted only if the result is identical.
                 (reader.rest, reader.may_differ) = (start, true);
                 self.attempt(reader, Matching::ByPosition, Tolerance::Exact)
                     .map_err(|_| error)
@@ -92,8 +92,9 @@ impl RoundTrip {
         let schema = self.schema.as_ref().unwrap_or(reader.schema);
         let old = Value::parse(&mut Reader::at(reader.schema, stored, reader.tagged), 0)?;
         let new = Value::parse(&mut Reader::at(schema, &self.bytes, self.tagged), 0)?;
-        // serde does not reveal aliases. But if an enum rejects a garbled name, it has no catch-all
-        // variant, and so has recognized the stored name.
+        // Probe whether the enum declares a stored name, because serde does not reveal aliases. An
+        // enum that rejects a garbled name has no catch-all variant, so it must have recognized the
+        // stored name.
         let is_variant = |name: &str| {
             let mut probe = Reader::at(reader.schema, stored, reader.tagged);
             probe.garbled = Some(name);

@@ -227,7 +227,8 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
     #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
         let mut option = self.fields(Kind::Option, 0)?;
-        // In the tagged form, the position of the member gives the same byte.
+        // Write the `Some` flag only in the compact form. In the tagged form, the member's position
+        // is encoded as the same byte.
         if !option.writer.tagged {
             option.writer.out.push(1);
         }

@@ -44,7 +44,7 @@ pub(crate) enum Number {
         is_negative: bool,
         magnitude: u128,
     },
-    /// The bits of an `f64` that is no such integer.
+    /// The bits of an `f64` that cannot be represented as an integer.
     Float(u64),
 }
 
@@ -95,7 +95,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Parses a value of node `id`. A type has read these bytes before, which bounds the depth.
+    /// Parses a value of the schema node `id`. The recursion depth is bounded, because these bytes
+    /// have already been deserialized once.
     pub(crate) fn parse(reader: &mut Reader<'a>, id: usize) -> Result<Self> {
         let node = reader.node(id)?;
         match node.kind {

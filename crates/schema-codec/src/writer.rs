@@ -33,7 +33,8 @@ pub(crate) fn varint(out: &mut Vec<u8>, number: u64) {
     }
 }
 
-/// Appends a fixed number of bytes and truncates them, which checks the capacity only once.
+/// Appends a multi-byte LEB128 number. It appends ten bytes and then truncates the excess, so that
+/// the capacity is checked only once.
 #[inline]
 fn long_varint(out: &mut Vec<u8>, mut number: u64) {
     let mut end = out.len();
@@ -61,7 +62,8 @@ pub(crate) fn slice(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Ends an attempt to write the compact form.
+/// Returns the error that aborts writing the compact form, so that the value is written with tags
+/// instead.
 pub(crate) fn needs_tags() -> Error {
     Error::new("")
 }

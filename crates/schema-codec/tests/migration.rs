@@ -180,14 +180,15 @@ fn numbers_widen_only_without_loss() {
 }
 
 #[test]
-fn recursive_type_has_a_finite_schema_and_is_skipped_to_a_limit() {
+fn recursive_type_has_finite_schema_and_bounded_skip_depth() {
     let nested = |depth| {
         (0..depth).fold(Status::Open, |inner, _| Status::Split {
             parts: vec![inner],
         })
     };
     let [shallow, deep] = [40, 50].map(|depth| to_bytes(&[nested(depth)]).unwrap());
-    // Each level adds a variant and a length, and takes three of the 128 levels of skipping.
+    // Each nesting level adds two bytes, for a variant and a length. It also uses three of the 128
+    // levels that can be skipped.
     assert_eq!(deep.len() - shallow.len(), 2 * 10);
     assert_eq!(from_bytes(&deep), Ok(vec![nested(50)]));
     assert_eq!(from_bytes_unchecked(&shallow), Ok(vec![IgnoredAny]));
@@ -196,7 +197,7 @@ fn recursive_type_has_a_finite_schema_and_is_skipped_to_a_limit() {
 }
 
 #[test]
-fn struct_with_an_alias_may_lose_a_field() {
+fn field_can_be_removed_from_struct_with_alias() {
     types! {
         struct EarlierAlias { #[serde(alias = "sum")] cents: u64 }
         struct NewAlias { #[serde(alias = "cents")] total: u64 }
@@ -250,7 +251,7 @@ fn values_of_a_hash_map_are_migrated() {
 }
 
 #[test]
-fn skipped_value_does_not_become_another_default() {
+fn omitted_field_is_refused_if_its_default_changed() {
     fn guest() -> String {
         "guest".into()
     }
@@ -273,7 +274,7 @@ fn skipped_value_does_not_become_another_default() {
 }
 
 #[test]
-fn field_may_begin_to_skip_empty_values() {
+fn adding_skip_serializing_if_is_compatible() {
     types! {
         struct Dense { tags: Vec<u8> }
         struct Sparse {

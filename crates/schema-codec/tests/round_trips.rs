@@ -56,7 +56,7 @@ fn equal_hash_tables_give_equal_bytes() {
 }
 
 #[test]
-fn later_value_may_need_a_schema() {
+fn round_trip_works_if_only_later_values_need_a_schema() {
     types! {
         struct Sparse { #[serde(skip_serializing_if = "Option::is_none")] a: Option<u8>, b: u8 }
     }
@@ -85,7 +85,7 @@ fn names_may_differ_between_reading_and_writing() {
 }
 
 #[test]
-fn value_that_would_change_is_refused_after_similar_ones() {
+fn lossy_value_is_refused_even_after_lossless_values() {
     types! {
         #[serde(untagged)] enum Number { Small(u8), Large(u64) }
         struct Cached { #[serde(skip_deserializing)] total: u64 }

@@ -30,7 +30,7 @@ struct Type {
 }
 
 fn numbers(value: &dyn Debug) -> Vec<String> {
-    // A precision prints floats exactly.
+    // Specify a precision, so that floats are printed with all their digits.
     let text = format!("{value:.0?}");
     let words = text.split(|c: char| !c.is_ascii_digit() && c != '-');
     let mut numbers = Vec::from_iter(words.filter(|word| !word.is_empty()).map(String::from));
@@ -59,7 +59,8 @@ macro_rules! product {
     (@fields $all:ident ($name:literal $wrap:expr) ($struct:ident $key:ident) [$($field:ident)*]) => {$(
         $all.extend([Type {
             names: [$name, stringify!($struct), stringify!($field)],
-            // A harmless first value must not exempt the second one from the checks.
+            // Write a harmless value first, to check that it does not exempt the second value from
+            // verification.
             write: |n| write(&[1, n].map(|n| $wrap($struct { $key: Some($field(n)) }))),
             read: |bytes| read(bytes, |n| $wrap($struct { $key: Some($field(n)) })),
         }]);

@@ -30,7 +30,8 @@ fn descriptors_arrive_once_with_the_first_byte() {
             .is_empty()
     );
     assert_eq!(rest, *b"bcd");
-    // It is the same socket.
+    // Check that the received descriptor refers to the same socket, even after the original is
+    // closed.
     drop(line);
     far_end.write_all(b"!").unwrap();
     receive_exact(&UnixStream::from(file), &mut byte).unwrap();

@@ -26,7 +26,8 @@ impl Console {
     /// Prints formatted text.
     pub fn print(mut self, text: fmt::Arguments<'_>) {
         match text.as_str() {
-            // Avoids the formatting code in images that only print constant text.
+            // Write constant text directly, so that images that print nothing else do not link the
+            // formatting code.
             Some(text) => self.write(text.as_bytes()),
             // Console writes cannot fail; an error can only come from an argument's `Display`.
             None => self.write_fmt(text).unwrap_or_default(),

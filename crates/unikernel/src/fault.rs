@@ -34,7 +34,8 @@ extern "C" fn report(frame: &Frame) -> ! {
     let name = NAMES.get(vector).copied().unwrap_or("exception");
     if vector == PAGE_FAULT {
         let address = fault_address();
-        // The main stack lies just above the unmapped low 2 MiB, so an overflow faults there.
+        // Guess the cause from the address. The main stack lies just above the unmapped low 2 MiB,
+        // so a stack overflow faults in that range.
         let hint = match address {
             0..0x1000 => ", a null pointer",
             _ if address < UNMAPPED_END && rsp < UNMAPPED_END + 0x1000 => ", the stack is full",

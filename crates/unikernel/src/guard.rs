@@ -38,7 +38,8 @@ impl GuardedPages {
 
 impl Drop for GuardedPages {
     fn drop(&mut self) {
-        // This can fail only if unmapping the guard page failed too.
+        // Map the guard page again. Ignore errors, which can occur only if the page was never
+        // unmapped.
         let _ = set_mapped(self.guard.addr().get(), true);
         // SAFETY: the memory was allocated with this layout, and is mapped again.
         unsafe { dealloc(self.guard.as_ptr(), self.layout) };

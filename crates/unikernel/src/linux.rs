@@ -123,7 +123,7 @@ fn prepare(heap: &'static Pools) -> core::result::Result<(Arc<Task>, Registers),
     let archive = start::initramfs();
     let programs = Entries(archive).filter(|entry| entry.mode & S_IFMT == S_IFREG);
     let end = elf::non_pie_end(programs.map(|entry| entry.data));
-    // This must precede the first allocation, at which the heap takes all free memory.
+    // Reserve the memory before the first allocation, at which the heap takes all free memory.
     start::reserve(end);
 
     let words = cmdline::split(command_line());
@@ -131,7 +131,7 @@ fn prepare(heap: &'static Pools) -> core::result::Result<(Arc<Task>, Registers),
     let Some((options, [_, arguments @ ..])) = separator.map(|at| words.split_at(at)) else {
         return Err("no program: the command line needs `-- PROGRAM ARGUMENTS`".into());
     };
-    // QEMU's `microvm` appends its devices to the command line.
+    // Strip the device options that QEMU's `microvm` appends to the command line.
     let is_device = |word: &&Vec<u8>| word.starts_with(b"virtio_mmio.device=");
     let devices = arguments.iter().rev().take_while(is_device).count();
     let arguments = &arguments[..arguments.len() - devices];

@@ -138,7 +138,8 @@ impl Resident<'_> {
     pub fn take_accessed(&mut self, page: usize) -> bool {
         let entry = &self.space.entries[page];
         let was_used = entry.fetch_and(!ACCESSED, Ordering::Relaxed) & ACCESSED != 0;
-        // The CPU sets the accessed bit again only if the translation is not cached.
+        // Flush the TLB entry, because the CPU sets the accessed bit again only if the translation
+        // is not cached.
         if was_used {
             flush_tlb_page(page);
         }

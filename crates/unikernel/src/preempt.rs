@@ -26,7 +26,8 @@ impl PreemptGuard {
 impl PreemptGuard {
     pub(crate) fn new() -> Self {
         PREEMPT_COUNT.store(PREEMPT_COUNT.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
-        // Without this fence and the one in `drop`, the compiler may move guarded accesses out.
+        // This fence and the fence in `drop` keep the compiler from moving memory accesses out of
+        // the critical section.
         compiler_fence(Ordering::SeqCst);
         Self(())
     }
@@ -50,6 +51,7 @@ impl Drop for PreemptGuard {
     }
 }
 
-// No atomic read-modify-write is needed: interrupt handlers restore the count before returning.
+// The number of live `PreemptGuard`s. Updates need no atomic read-modify-write, because interrupt
+// handlers restore the count before returning.
 #[cfg(feature = "preemptive")]
 static PREEMPT_COUNT: AtomicU32 = AtomicU32::new(0);

@@ -110,7 +110,7 @@ pub(crate) fn exit_thread() -> ! {
         ready.retain(|thread| !Arc::ptr_eq(thread, &ended));
     });
     drop(ended);
-    // The next thread drops this guard, as after any context switch.
+    // Leak a preemption guard. The next thread releases it, as after any context switch.
     core::mem::forget(PreemptGuard::new());
     schedule();
     unreachable!("nobody wakes a thread that has ended");

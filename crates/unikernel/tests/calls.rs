@@ -21,7 +21,8 @@ fn compare(name: &str, memory_mib: u64) {
     let compiled = compiler.arg(sources.join(format!("{name}.c"))).status();
     assert!(compiled.unwrap().success());
     let program = program.to_str().unwrap();
-    // Ignored signals are inherited, such as SIGHUP under nohup.
+    // Reset all signals to their defaults, because ignored signals are inherited, such as SIGHUP
+    // under nohup.
     let mut linux = Command::new("env");
     linux.args(["--default-signal", program]);
     let linux = linux.stdin(Stdio::null()).output().unwrap();

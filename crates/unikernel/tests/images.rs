@@ -90,7 +90,7 @@ fn allocators_use_most_of_memory() {
     assert!(bump.changes < 200_000, "{bump:?}");
 }
 
-/// Without the fault, the thread would overwrite other allocations.
+/// A stack overflow must fault, or the thread would overwrite other allocations.
 #[test]
 fn thread_stack_overflow_faults() {
     let image = Image::build("threads").unwrap();
@@ -225,7 +225,7 @@ fn long_images_link_only_the_modules_that_they_enable() {
 #[test]
 fn application_paging_policy_beats_lru() {
     let walks = graph::walks(64, 16).unwrap();
-    // LRU is the worst policy for sequential scans.
+    // The first walk is a repeated sequential scan, so LRU faults on every page in every pass.
     assert_eq!((walks[0].usual, walks[0].own), (8 * 64, 64 + 7 * (64 - 15)));
     assert!(walks[1].own < walks[1].usual, "{walks:?}");
 }

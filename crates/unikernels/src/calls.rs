@@ -129,7 +129,7 @@ fn function_call() -> Result<f64> {
 fn switches() -> Result<[f64; 2]> {
     let image = Image::build("switches")?;
     let mut machine = Machine::builder(image.kernel()?).memory(8 << 20).build()?;
-    // The count includes the switches of both threads.
+    // The count of 200,000 includes the context switches of both threads.
     Ok([
         time_per_call(&mut machine, 200_000)?,
         time_per_call(&mut machine, 200_000)?,

@@ -63,7 +63,8 @@ impl Program {
     ///
     /// Without apt or network.
     pub fn redis() -> Result<Self> {
-        // A multi-call binary: `argv[0]` selects the server.
+        // `redis-check-rdb` is a multi-call binary, which runs as the server if `argv[0]` is
+        // `redis-server`.
         let file = "usr/bin/redis-check-rdb";
         Self::obtain("redis-server", "redis-tools", file, &REDIS_LIBRARIES)
     }
@@ -280,7 +281,8 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     paths.collect()
 }
 
-/// The guest routes the service's address to a bridge.
+/// The setup script for the guest that hosts the container. It routes the service's address to a
+/// bridge.
 const CONTAINER_HOST: &str = "\
 set -e
 ip address add 10.0.2.14/24 dev eth0
@@ -291,7 +293,8 @@ ip route add 10.0.2.15 via 172.17.0.2
 echo 0 > /proc/sys/net/ipv4/neigh/eth0/proxy_delay
 sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.eth0.proxy_arp=1
 exec unshare --net sh /etc/container";
-/// The container hands one end of its veth pair to that bridge.
+/// The setup script for the container. It creates a veth pair, and attaches one end to the guest's
+/// bridge.
 const CONTAINER: &str = "\
 set -e
 ip link add type veth

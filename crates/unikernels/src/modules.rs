@@ -107,7 +107,7 @@ fn modules() -> Result<Modules> {
     Ok(modules.collect())
 }
 
-// In pixels.
+// The dimensions of the diagram's layout, in pixels.
 const COLUMN: usize = 130;
 const ROW: usize = 70;
 const WIDTH: usize = 100;

@@ -212,7 +212,7 @@ fn time_in_vmm(vmm: &mut Command) -> Result<Time> {
     thread::spawn(move || {
         let mut lines = BufReader::new(output).lines().map_while(Result::ok);
         if lines.any(|line| line.contains(GREETING)) {
-            // The receiver is gone after a timeout.
+            // Ignore send errors, because the receiver is dropped after a timeout.
             let _ = sender.send(began.elapsed());
         }
     });

@@ -68,9 +68,10 @@ fn shfs_lookup_takes_one_read() {
     assert!((cost.reads - 1.0).abs() < f64::EPSILON, "{cost:?}");
 }
 
-/// Equal versions mean that building the images needs no further downloads.
+/// The images must use the same dependency versions as the workspace, so that building them needs
+/// no further downloads.
 #[test]
-fn images_use_the_versions_of_the_workspace() {
+fn image_dependency_versions_match_the_workspace() {
     let read =
         |path: &str| fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let workspace = read("../../Cargo.lock");

@@ -14,7 +14,8 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 
 #[test]
 fn run_forwards_output_and_exit_code() {
-    // The first run also prints a note that the image is being built.
+    // Check only the end of the output, because the first run also prints a note that the image is
+    // being built.
     let printed = cli::succeed(PROGRAM, &["run", "hello"]);
     assert!(printed.ends_with("hello from a unikernel\r\n"), "{printed}");
     let (code, printed) = cli::run(PROGRAM, &["run", "faults", "null"]);

@@ -58,7 +58,8 @@ fn keys_and_values_are_served() {
         client.read_line(&mut answer).unwrap();
         answers.push(answer);
     }
-    // The limit is 2 MiB, and closing connections may still hold some memory.
+    // Check only the first and sixth replies. The limit is 2 MiB, but connections that are closing
+    // may still hold some memory.
     assert_eq!(answers[0], "+OK\r\n");
     assert!(answers[5].starts_with("-OOM "), "{answers:?}");
     assert_eq!(ask(&guest, client.get_mut(), "PING\r\n", 7), "+PONG\r\n");
@@ -276,7 +277,7 @@ fn server_survives_concurrent_large_reads() {
                         assert!(body[..LENGTH].iter().all(|byte| *byte == b'v'));
                         whole += 1;
                     } else if head.starts_with("-ERR max") {
-                        // The server closes the connection after that.
+                        // The server closes the connection after the "max number of clients" error.
                         break;
                     } else {
                         assert!(head.starts_with("-OOM "), "{head:?}");
@@ -301,7 +302,7 @@ fn server_survives_concurrent_large_reads() {
     assert_eq!(length, format!(":{LENGTH}\r\n"), "{}", guest.console());
 }
 
-/// Redis' clients send all of a value before they read an answer.
+/// Redis clients send the whole value before they read the reply.
 #[test]
 fn oversized_value_is_rejected_without_disconnect() {
     let image = Image::build("kv").unwrap();

@@ -115,7 +115,8 @@ fn nginx_sees_host_file_changes() {
     let directory = tempfile::tempdir().unwrap();
     let site = directory.path().join("site");
     fs::create_dir(&site).unwrap();
-    // The packaged nginx does not run its workers as root.
+    // Make the directories world-readable, because the packaged nginx does not run its workers as
+    // root.
     for path in [directory.path(), &site] {
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     }
@@ -133,7 +134,7 @@ fn nginx_sees_host_file_changes() {
         .unwrap();
     let printed = BufReader::new(program.stderr.take().unwrap());
     let mut printed = printed.lines().map(Result::unwrap);
-    // Skips the list of packages.
+    // Skip the list of packages, and find the line that names the forwarded port.
     let line = printed.find(|line| line.starts_with("port 80 ")).unwrap();
     let address: SocketAddr = line.rsplit(' ').next().unwrap().parse().unwrap();
     assert!(address.ip().is_loopback());
@@ -145,7 +146,7 @@ fn nginx_sees_host_file_changes() {
         let _ = asked.and_then(|()| client.read_to_end(&mut answer));
         answer
     };
-    // Connections are closed until nginx listens.
+    // Retry until nginx listens. Before that, connections are closed without a response.
     while !ask("nothing").starts_with(b"HTTP/1.1 404") {}
     let long: Vec<u8> = (0..300_000_u32).map(|at| (at % 251) as u8).collect();
     fs::write(site.join("long"), &long).unwrap();

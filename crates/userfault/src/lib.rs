@@ -116,7 +116,8 @@ impl Userfaultfd {
         const SIZE: usize = size_of::<raw::uffd_msg>();
         let mut messages = [[0_u8; SIZE]; MAX];
         let length = match rustix::io::read(&self.0, messages.as_flattened_mut()) {
-            // Another thread may have provided the page since the descriptor was polled.
+            // There may be no pending fault, because another thread may have provided the page
+            // since the descriptor was polled.
             Err(Errno::AGAIN | Errno::INTR) => 0,
             other => other?,
         };
@@ -229,7 +230,8 @@ impl Userfaultfd {
     }
 }
 
-/// The kernel returns `EAGAIN` while the process's mappings are changing.
+/// Retries `request` while it fails with `EAGAIN`, which the kernel returns while the process's
+/// mappings are changing.
 fn repeat(mut request: impl FnMut() -> Result<()>) -> Result<()> {
     loop {
         match request() {

@@ -75,7 +75,7 @@ impl Arbiter {
         match linked {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                // The file may be this host's own, from an earlier attempt.
+                // Check whether this host created the existing file itself, in an earlier attempt.
                 Ok(fs::read_to_string(&winner_file)? == self.host_id)
             }
             Err(error) => Err(error),

@@ -233,7 +233,8 @@ impl State {
     /// is recorded, and the guest sees success.
     fn hide_host_error(&mut self, result: io::Result<()>) -> io::Result<()> {
         match result {
-            // This error is deterministic, so both replicas of the guest see it.
+            // Pass a rejected write on to the guest. The error is deterministic, so both replicas
+            // see it.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(error),
             result => {
                 self.record_error(result);

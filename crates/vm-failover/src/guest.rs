@@ -82,7 +82,8 @@ impl Guest {
         let (machine, rest) = SavedMachine::open(snapshot)?;
         let (point, blocks): (SyncPoint, Vec<Pages>) = rest.get(1)?;
         if let Some(disk) = &self.disk {
-            // The snapshot contains only blocks that differ from the original disk.
+            // Reset the disk first, because the snapshot contains only the blocks that differ from
+            // the original disk.
             disk.reset_to_start()?;
             memory::write(disk, &blocks)?;
             disk.check()?;

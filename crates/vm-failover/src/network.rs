@@ -62,7 +62,7 @@ impl Cable {
         };
         let socket = UdpSocket::bind(any)?;
         socket.connect(hub)?;
-        // The hub learns of a connection from its first datagram.
+        // Send an empty datagram to register this socket with the hub.
         socket.send(&[])?;
         let cable = Self {
             socket: Arc::new(socket),
@@ -238,7 +238,7 @@ fn partition_of(port: usize, frame: &[u8]) -> Option<usize> {
     // EtherType 0x0800 is IPv4, and IP protocol 6 is TCP. The offsets assume no IP options.
     let is_tcp = frame.get(12..14) == Some(&[8, 0]) && frame.get(23) == Some(&6);
     let ports = frame.get(34..38).filter(|_| is_tcp)?;
-    // The higher port number is the client's.
+    // Assume that the higher of the two port numbers belongs to the client.
     let ports = [[ports[0], ports[1]], [ports[2], ports[3]]].map(u16::from_be_bytes);
     Some(usize::from(ports[0].max(ports[1]) % 2))
 }

@@ -37,7 +37,7 @@ fn connect(hub: &Hub) -> Cable {
 fn hub_forwards_frames() {
     let hub = Hub::new().unwrap();
     let [from, to] = [connect(&hub), connect(&hub)];
-    // The hub may learn of a connection after the first frames.
+    // Resend until a frame arrives, because the hub may not have registered the receiver yet.
     let arrived = loop {
         from.send(b"a frame");
         to.wait(Duration::from_millis(10));

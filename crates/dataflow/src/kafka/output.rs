@@ -138,7 +138,8 @@ impl KafkaOutput {
             );
         }
         let producer: BaseProducer = config.create()?;
-        // From here on, writes of earlier producers are rejected.
+        // Initializing transactions fences earlier producers, so the broker rejects their writes
+        // from now on.
         producer.init_transactions(BROKER_TIMEOUT)?;
         Ok((producer, self.committed_end()?))
     }
@@ -262,7 +263,8 @@ impl Output for KafkaOutput {
             let (topic, partition) = rest.rsplit_once('/')?;
             Some(Self::new(&self.config, topic, partition.parse().ok()?))
         });
-        // Only a consumer is created: a producer would fence a job that still writes there.
+        // Read the length with a consumer only. Creating a producer would fence a job that still
+        // writes to that partition.
         match other.ok_or(io::ErrorKind::Unsupported)?.committed_end() {
             Ok(end) => Ok(end.map(|end| end.length)),
             Err(KafkaError::MetadataFetch(

@@ -146,7 +146,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
         let Some(reader) = &mut self.reader else {
             return Ok(());
         };
-        // Handles events that do not concern a partition.
+        // Poll the consumer itself, to handle events that do not belong to any partition.
         match reader.consumer.poll(Duration::ZERO) {
             Some(Err(error)) if is_temporary(&error) => return Ok(()),
             Some(Err(error)) => return Err(error),

@@ -139,7 +139,7 @@ impl Log {
                 self.reader = Some(self.open()?);
                 self.format = self.detect_format()?;
             } else if self.offset == 0 && self.is_text {
-                // The file may have been too short to tell its format.
+                // Detect the format again, because the file may have been too short the last time.
                 let format = self.detect_format()?;
                 if std::mem::replace(&mut self.format, format) != format {
                     self.line.clear();
@@ -287,7 +287,7 @@ impl Log {
             return Ok(BufReader::with_capacity(BUFFER_BYTES, file));
         }
         let mut found = match CheckedReader::open(&self.path, self.offset, &self.tail) {
-            // The file was renamed, and the new one does not exist yet.
+            // The log has been rotated, and the new log file does not exist yet.
             Err(error) if error.kind() == ErrorKind::NotFound && self.offset > 0 => None,
             opened => opened?,
         };
@@ -311,7 +311,8 @@ impl Log {
                 .find_map(|path| self.try_open(&path));
         }
         if found.is_none() {
-            // The newest compressed file probably has the last lines.
+            // Try the compressed files from newest to oldest, because the newest most likely
+            // contains the last lines read.
             let mut newest = compressed.iter().rev().filter(|old| old.can_decompress());
             found = newest.find_map(|old| self.try_open_compressed(old));
         }
@@ -371,7 +372,8 @@ impl Log {
                 if !is_other || at_path.len() > 0 {
                     return Ok(is_other);
                 }
-                // The new log is still empty, but there may be rotated files before it.
+                // The new log is still empty. Check whether any rotated files lie between it and
+                // the open file.
                 let files = (current.ino(), at_path.ino());
                 if self.adjacent_inodes == Some(files) {
                     return Ok(false);

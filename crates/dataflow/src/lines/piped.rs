@@ -231,7 +231,7 @@ impl Source for PipedLines {
     }
 
     fn cursor(&self) -> Vec<u8> {
-        // Until it is clear where to continue, the old position is still valid.
+        // Keep reporting the previous run's cursor until it is known where to resume.
         to_bytes(self.resume_from.as_ref().unwrap_or(&self.cursor))
     }
 

@@ -182,8 +182,9 @@ pub(super) fn successor(all: Vec<RotatedFile>, current: &Metadata) -> io::Result
             let next = all.next().filter(|old| Some(old.position) == form);
             next.map_or(Successor::Log, |old| Successor::RotatedFile(Box::new(old)))
         }
-        // The file being read has just disappeared, so modification times are still reliable. Files
-        // with a number before the extension may belong to other logs.
+        // The file being read has just disappeared, so choose the next file by modification time,
+        // which is still reliable. Skip files with a number before the extension, which may belong
+        // to other logs.
         None => all
             .find(|old| old.position.is_suffix() && mtime(&old.metadata) > mtime(current))
             .map_or(Successor::Unknown, |old| {

@@ -151,8 +151,8 @@ impl Continuous {
         thread::scope(|scope| {
             let (event_sender, event_channel) = mpsc::channel();
             let pool = ThreadPool::start_threads(scope, self, share, &mut storage, &event_sender);
-            // The driver drains events until all senders are dropped, so this one must not outlive
-            // the threads.
+            // Drop the original sender now, because the driver drains events until all senders are
+            // gone.
             drop(event_sender);
             Driver::new(self, job, coordinator, pool, report).run(&event_channel, stopper)
         })
@@ -202,7 +202,8 @@ impl Continuous {
 
     fn options(&self) -> Options {
         let options = Options {
-            // A cycle may hold more messages than its channels would permit.
+            // Use a large limit, because a cycle may hold more messages than the channel capacity
+            // allows.
             queue_max: 1 << 20,
             ..Options::new(self.protocol)
         };

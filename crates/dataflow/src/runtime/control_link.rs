@@ -238,5 +238,6 @@ impl FollowerMessage {
     }
 }
 
-/// A snapshot part contains the prepared output of a sink, so it may be long.
+/// Maximum length of a control message. It is large because a snapshot part includes the prepared
+/// output of a sink.
 const MESSAGE_MAX: usize = 1 << 30;

@@ -94,7 +94,7 @@ impl Processes {
         mut storage: AnyStorage<'_>,
     ) -> Result<Report, TaskError> {
         let Rendezvous { job, stopper, .. } = *rendezvous;
-        // The first process holds the lock for all processes.
+        // The first process takes the storage lock on behalf of all processes.
         let _lock = storage.lock_for_job().map_err(recovery::storage_error)?;
         let mut found = self.continuous.recover(job, &storage)?;
         let mut controls = rendezvous.accept_followers()?;
@@ -412,7 +412,8 @@ fn forward_to_follower(mut control: ControlLink, commands: &Receiver<Command>) {
             Err(RecvTimeoutError::Disconnected) => return,
         };
         if control.send(&message).is_err() {
-            // The thread that reads from the connection detects the error as well.
+            // Stop without reporting the error, because the thread that reads this connection
+            // detects it too.
             return;
         }
     }

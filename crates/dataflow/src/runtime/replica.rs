@@ -141,7 +141,7 @@ impl<'a> Replica<'a> {
         let alive = peers.filter(|peer| !peer.has_failed.load(Ordering::Acquire));
         let slowest = alive.map(reads).min().unwrap_or(local);
         if local > slowest.saturating_add(self.options.ahead_max) {
-            // Replicas advance at the speed of the slowest.
+            // Pause reading until the slowest replica has caught up.
             return Ok(false);
         }
         // Poisoning can be ignored, because a replica that panicked under this lock had not yet

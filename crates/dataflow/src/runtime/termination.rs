@@ -19,9 +19,9 @@ pub(super) struct Termination {
     round: u64,
     /// The number of processes that have not replied in this round.
     missing: usize,
-    /// The sum of the answers; `None` if a process was busy.
+    /// The sum of the message counts reported in this round; `None` if a process was busy.
     sum: Option<MessageCounts>,
-    /// The sum of the previous round, if as many messages were received as sent.
+    /// The sum from the previous round, if its sent and received counts were equal.
     before: Option<MessageCounts>,
     reached: bool,
 }
@@ -114,7 +114,7 @@ mod tests {
             for (from, to, more) in first {
                 network.send(from, to, more);
             }
-            // The processes to ask next.
+            // The processes that have not replied in the current round yet.
             let mut asked: Vec<usize> = Vec::new();
             let mut ask = |network: &Network, termination: &mut Termination, which: usize| {
                 if termination.begin(PROCESSES).is_some() {

@@ -166,14 +166,15 @@ impl ThreadPool {
             others
         };
         for receiver in self.commands.iter().chain(others) {
-            // Sending fails only if the receiver has exited, and it reports its own error.
+            // Ignore send errors. They occur only if the receiver has exited, in which case it
+            // reports its own error.
             _ = receiver.send(command);
         }
         self.statuses.iter().for_each(WorkerStatus::wake);
     }
 
     pub(super) fn send_to_writer(&self, command: WriterCommand) {
-        // The snapshot writer runs as long as this channel exists.
+        // Sending cannot fail, because the snapshot writer runs as long as this channel exists.
         _ = self.writer_commands.send(command);
     }
 

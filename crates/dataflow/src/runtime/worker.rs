@@ -134,7 +134,7 @@ pub(super) struct Worker {
 
 impl Worker {
     pub(super) fn run(mut self) {
-        // Only this thread sets the thread handle.
+        // Setting the thread handle cannot fail, because no other thread sets it.
         _ = self.statuses[self.worker_index]
             .thread
             .set(thread::current());
@@ -214,7 +214,8 @@ impl Worker {
             self.pauses.swap_remove(slot);
             self.stopped.swap_remove(slot);
             self.placement.worker_of[task].store(to, Ordering::Release);
-            // Sending fails only if the receiver has exited, and it reports its own error.
+            // Ignore send errors. They occur only if the receiver has exited, in which case it
+            // reports its own error.
             _ = self.placement.task_senders[to].send(migrating);
             self.statuses[to].wake();
         }

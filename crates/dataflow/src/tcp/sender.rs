@@ -46,7 +46,7 @@ impl Sender {
                 Ok(read) => self.bytes.extend_from_slice(&buffer[..read]),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                // If a connection fails, the sender must connect again.
+                // Close the connection on any other error. The sender has to reconnect.
                 Err(_) => self.open = false,
             }
         }

@@ -11,7 +11,8 @@ pub(crate) fn report(line: &str) -> Option<(Time, (String, String))> {
     let (time, rest) = time(line)?;
     let (junction, rest) = field(rest)?;
     let (car, rest) = field(rest)?;
-    // A further word could belong to the junction, to the car, or to another column.
+    // Reject a line with extra words, because they could belong to the junction, the car or another
+    // column.
     rest.is_empty()
         .then(|| (time, (junction.to_owned(), car.to_owned())))
 }

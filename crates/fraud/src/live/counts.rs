@@ -114,7 +114,7 @@ impl Watch {
     /// Prints the remaining messages.
     pub(crate) fn end(self) {
         drop(self.end);
-        // If the thread panicked, this has already been printed.
+        // Ignore the join result, because a panic has already been printed.
         _ = self.thread.join();
     }
 }

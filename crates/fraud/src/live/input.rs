@@ -234,7 +234,8 @@ impl Input {
             timing = timing.advance_when_recent(SECOND, RECENT);
         }
         if is_live && matches!(self.origin, Origin::Topic(_)) {
-            // Partitions without new messages must not delay the answers for all others.
+            // Set an idle timeout, so that a partition without new messages does not delay the
+            // answers for the others.
             timing = timing.idle_after(lines.idle * SECOND);
         }
         Ok(timing)
@@ -277,7 +278,8 @@ fn is_ahead<T>(path: &Path, parse: Parse<'_, T>, allowed: Time) -> Result<bool> 
 
 const SAMPLE: usize = 256;
 const SECOND: Time = 1_000;
-/// If all lines of this period are ahead of the host's clock, they are from another time zone.
+/// If all lines are ahead of the host's clock for this long, they are assumed to come from another
+/// time zone.
 const OTHER_ZONE_SPAN: Time = 300 * SECOND;
 /// The maximum age of a live log's last line. An older log is being replayed, so its end does not
 /// mean that machines are silent.

@@ -9,8 +9,8 @@ use chandy_lamport::{Directory, Storage};
 use crate::arguments::Lines;
 
 /// A marker file which records that runs in this directory leave unfinished windows open at the end
-/// of input. Earlier releases closed all windows. A run that resumes from their snapshot still does
-/// so, but later runs need not.
+/// of input. Earlier releases closed all windows. The first run that resumes from an earlier
+/// release's snapshot still closes them, but later runs need not.
 pub(crate) struct Pauses(Option<PathBuf>);
 
 impl Pauses {
@@ -53,7 +53,7 @@ pub(crate) fn open_snapshots(folder: &Path) -> Result<Directory> {
 
 fn has_snapshots(folder: &Path) -> bool {
     let path = folder.join("snapshots");
-    // Unlike the file system, the storage does not list its lock file.
+    // List the files through the storage, which omits its own lock file.
     let names = || Directory::open(&path)?.names();
     path.is_dir() && names().is_ok_and(|names| !names.is_empty())
 }

@@ -78,7 +78,8 @@ fn run(mut question: Question) -> Result<()> {
             above,
             silent,
         } => {
-            // All machines may be silent at the same time.
+            // Advance event time without input, because all machines may be silent at the same
+            // time.
             let input = Input::new(&lines)?.advances_alone();
             let limited: Vec<_> = above.iter().map(|(name, _)| name.clone()).collect();
             let parse = move |line: &str| report::parse(line, &limited);

@@ -56,7 +56,8 @@ pub(crate) fn answers(
         let average = sum / f64::from(count);
         if let Some(limit) = limit(&name).filter(|limit| average > *limit) {
             alerts.push(Alert {
-                // Date the alert before the end of the window, or it would be late.
+                // Give the alert a timestamp just before the end of the window, or it would count
+                // as a late record.
                 time: start + MINUTE - 1,
                 machine,
                 text: format!("{name} is {average:.1}, more than {limit}"),
@@ -64,7 +65,7 @@ pub(crate) fn answers(
         }
     });
     let alerts = high.union(silences(for_silence, silent, clock));
-    // Adds the changes to the machine within the ten minutes before the alert.
+    // Join each alert with the changes that were made to its machine in the preceding ten minutes.
     let explained = alerts.key_by(|alert| alert.machine.clone()).outer_join(
         "explain",
         1,
@@ -102,15 +103,16 @@ fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stre
             move |machine, (latest, gone), (time, _), context| {
                 let last = clock.latest(context.watermark());
                 if time > last && (1..=last).contains(latest) {
-                    // Otherwise, one report with a future timestamp would suspend monitoring of the
-                    // machine until that time.
+                    // Ignore a report with a future timestamp, which would suspend monitoring of
+                    // the machine until that time.
                     return;
                 }
                 if *latest > last && time <= last {
                     context.delete_timer(*latest + silent);
                     (*latest, *gone) = (0, false);
                 }
-                // When a file is read, the next report may arrive before this time has passed.
+                // Detect a silence here too. When a file is read, the next report may arrive before
+                // the silence timer has fired.
                 if *latest > 0 && time >= *latest + silent && !std::mem::replace(gone, true) {
                     context.emit(alert(machine, *latest + silent, silence_message(*latest)));
                 }
@@ -123,7 +125,8 @@ fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stre
                 context.set_timer(*latest + silent);
             },
             move |machine, (latest, gone), time, context| {
-                // The end of a file does not mean that a machine has gone silent.
+                // Ignore timers that fire at the end of input, which does not mean that a machine
+                // has gone silent.
                 if context.watermark() < Time::MAX {
                     *gone = true;
                     context.emit(alert(machine, time, silence_message(*latest)));

@@ -23,8 +23,9 @@ fn is_invisible(c: char) -> bool {
     ) || matches!(c, '\u{2066}'..='\u{2069}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}')
 }
 
-/// The first field, which is a word or in double quotes, and the rest. `None` for a separator such
-/// as `|`, and for a name with invalid bytes, which cannot be told from other such names.
+/// Splits off the first field, which is a word or a double-quoted string, and returns it with the
+/// remaining text. Returns `None` for a separator such as `|`. Also returns `None` for a name with
+/// invalid bytes, because different invalid names would look equal.
 pub(crate) fn field(text: &str) -> Option<(&str, &str)> {
     let (field, rest) = match text.strip_prefix('"') {
         Some(quoted) => quoted.split_once('"')?,

@@ -20,7 +20,8 @@ pub(crate) fn now() -> Time {
 pub(crate) fn time(line: &str) -> Option<(Time, &str)> {
     let (first, rest) = word(line)?;
     if let Some(time) = parse_unix_time(first) {
-        // A short number before a time is a line number or an identifier.
+        // Reject a short number that precedes a timestamp, because it is a line number or an
+        // identifier.
         let next = word(rest).map_or("", |(next, _)| next);
         let is_prefix = first.len() < 9 && next.len() >= 8 && next.starts_with(char::is_numeric);
         return (!is_prefix && !is_compact_date(first)).then_some((time, rest));
@@ -35,7 +36,7 @@ pub(crate) fn time(line: &str) -> Option<(Time, &str)> {
     if let Some(zone) = zone_of(next)
         && let Some(time) = date_time(&format!("{text}{zone}"))
     {
-        // Go prints the name of the zone after its offset.
+        // Skip the name of the time zone, which Go prints after the offset.
         let name = word(after).filter(|(name, _)| zone != "Z" && changes_time(name));
         return Some((time, name.map_or(after, |(_, rest)| rest)));
     }
@@ -89,7 +90,7 @@ fn zone_of(word: &str) -> Option<&str> {
 }
 
 fn date_time(text: &str) -> Option<Time> {
-    // Some programs write a comma before the fractions of a second.
+    // Accept a comma before the fractional seconds, which some programs write.
     let text = text.replace(',', ".");
     let time = DateTime::parse_from_rfc3339(&text).map(|time| time.to_utc());
     let time = time.ok().or_else(|| {

@@ -45,10 +45,11 @@ fn fold(topic: &str) -> String {
     let mut folded = String::new();
     for c in topic.chars() {
         match c {
-            // Normalize only this range: the compatibility forms would also split Thai and Lao
+            // Apply NFKC only to this range, because elsewhere it would also split Thai and Lao
             // vowels.
             '\u{fb00}'..='\u{ffef}' => folded.extend(c.nfkc()),
-            // The lowercase form of the Turkish dotted I would get a second dot.
+            // Map the Turkish dotted I directly to `i`, because lowercasing it would add a second
+            // dot.
             '\u{130}' => folded.push('i'),
             _ => folded.push(c),
         }
@@ -89,8 +90,8 @@ pub(crate) fn answers(
         || 0u64,
         |count, _| *count += 1,
     );
-    // Counts that cannot reach the top would only fill the queue of the next task. Snapshots need
-    // not contain this ranking: without it, more counts pass.
+    // Drop counts that cannot reach the top, because they would only fill the next task's queue.
+    // This ranking is not saved in snapshots, since losing it only lets more counts through.
     let current = Arc::new(Mutex::new((0, Ranking::new())));
     let counts = counts.filter(move |(topic, start, count)| {
         let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
@@ -99,7 +100,7 @@ pub(crate) fn answers(
         }
         rank(&mut current.1, topic, *count, top)
     });
-    // All windows that end at the same time are combined in that minute.
+    // Rank together all topic windows that end in the same minute.
     let ranks = counts.key_by(|_| ()).window(
         "rank",
         1,

@@ -20,7 +20,7 @@ enum Seen {
 /// Parses a request in the access log of a web server: the visitor and the time.
 /// `192.0.2.1 - - [21/Dec/2026:10:00:00 +0000] "GET / HTTP/1.1" 200 512`
 pub(crate) fn hit(line: &str) -> Option<(Time, String)> {
-    // An IPv6 address or a process ID may also be in brackets.
+    // Try each opening bracket, because an IPv6 address or a process ID may also be in brackets.
     let (before, time) = line.match_indices('[').find_map(|(start, _)| {
         let parsed = DateTime::parse_and_remainder(&line[start..], "[%d/%b/%Y:%H:%M:%S %z]");
         Some((&line[..start], parsed.ok()?.0))
@@ -94,7 +94,8 @@ pub(crate) fn answers(hits: Stream<(Time, String)>) -> Stream<String> {
         |pages, _| *pages += 1,
         |pages, later| *pages += later,
     );
-    // A visitor has left only when the pause is over.
+    // Count a departure at the end of the inactivity period, which is when the visitor is known to
+    // have left.
     let left = visits.map(|(_, first, last, pages)| {
         let stay = last - first;
         (last + PAUSE, Seen::Left { pages, stay })

@@ -26,7 +26,8 @@ pub enum Body<P> {
         write: bool,
         /// The requesting node. It differs from the sender if the request was forwarded.
         origin: NodeId,
-        /// The version at which the receiver became manager, as known to the sender.
+        /// The page version at which the receiver became the page's manager, as far as the sender
+        /// knows.
         since: u64,
     },
     /// Sent by the manager to tell the owner to send the page to the requester.

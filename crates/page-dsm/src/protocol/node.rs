@@ -105,7 +105,8 @@ pub struct Node<P> {
 pub struct PageStatus {
     /// The node's access right to the page.
     pub access: Access,
-    /// The page's version (its number of writers so far) when it arrived.
+    /// The page's version at the time when this node received it. The version counts the page's
+    /// writers so far.
     pub version: u64,
     /// Whether this node is the owner, from which others get the page.
     pub owns: bool,
@@ -126,8 +127,8 @@ pub(super) struct PageState {
     pub(super) hold_until: Time,
     /// A leaving node has offered the page.
     pub(super) is_offered: bool,
-    /// The version that a snapshot has already saved, provided that it cannot have been modified
-    /// since.
+    /// The version of the page that a snapshot has already saved. `None` if the page may have been
+    /// modified since.
     pub(super) saved: Option<u64>,
     /// Whether the page may have been written since it was last replicated. Always `false` without
     /// replication.
@@ -139,7 +140,7 @@ pub(super) struct PageState {
 pub(super) struct PendingRequest {
     pub(super) write: bool,
     pub(super) grant: Option<super::Grant>,
-    /// The manager does not expect a confirmation.
+    /// Whether this node may omit the `Confirm` message to the manager.
     pub(super) has_implicit_confirm: bool,
     /// The nodes that have acknowledged the invalidation of their copies.
     pub(super) invalidated: NodeSet,

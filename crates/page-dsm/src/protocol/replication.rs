@@ -172,8 +172,9 @@ impl<P> Node<P> {
         }
         for saved in pages {
             let known = self.copies.replicas.get(&saved.page);
-            // An equal version also replaces the replica. Equal versions come from the same owner,
-            // whose batches arrive in order. A later owner always has a higher version.
+            // Replace the stored replica unless it has a higher version. Equal versions come from
+            // the same owner, whose batches arrive in order. A later owner always has a higher
+            // version.
             if known.is_none_or(|(_, known)| known.version <= saved.version) {
                 self.copies.replicas.insert(saved.page, (batch, saved));
             }

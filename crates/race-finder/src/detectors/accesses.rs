@@ -33,7 +33,8 @@ impl Detectors {
         let cpu = &*engine.all_processors().nth(vcpu)?;
         let kernel = &self.kernel;
         let registers = cpu.registers();
-        // RIP may be outside any function if the vCPU jumped through a pointer in freed memory.
+        // Find the function that made the access. There may be none if the vCPU jumped through a
+        // pointer in freed memory.
         let function = kernel.symbols.function_start(registers.rip.wrapping_sub(1));
         match function.and_then(|start| kernel.roles.get(&start)) {
             Some(Role::Allocator) => {
@@ -41,8 +42,8 @@ impl Detectors {
                 return None;
             }
             Some(Role::Zeroing) if self.is_init_on_alloc(cpu) => {
-                // Only the first few accesses of an instruction are reported. The memory cleared by
-                // REP STOS ends at RDI.
+                // Derive the cleared range from RDI, where REP STOS ends, because the emulator
+                // reports only the first few accesses of an instruction.
                 let cleared = registers.gpr[RDI].wrapping_sub(linear);
                 let length = match cleared {
                     ..=CLEARED_MAX => length.max(cleared),

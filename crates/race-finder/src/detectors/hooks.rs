@@ -36,7 +36,7 @@ impl Detectors {
             })
         };
         let current_stack = || caller_stack(cpu, &registers, FULL_STACK_WORDS);
-        // The stack at the time of the exception.
+        // Captures the stack as it was at the time of the exception, from the saved `pt_regs`.
         let exception_stack = |frame: u64| {
             let [rip, rsp] =
                 [PT_REGS_RIP, PT_REGS_RSP].map(|at| read_u64(cpu, frame.wrapping_add(at)));

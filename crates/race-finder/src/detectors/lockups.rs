@@ -74,7 +74,7 @@ impl Detectors {
         if waiting.is_empty() || !self.is_deadlocked(machine, &waiting)? {
             return Ok(None);
         }
-        // The vCPU may be waiting for a device.
+        // Run for longer and check again, because the vCPU may only be waiting for a device.
         self.resume(machine, DEVICE_WAIT_INSTRUCTIONS)?;
         let is_deadlocked = self.is_deadlocked(machine, &waiting)?;
         Ok(is_deadlocked.then(|| self.report_lockup(machine, &waiting)))

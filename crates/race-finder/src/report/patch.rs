@@ -59,7 +59,7 @@ fn add(insertion: &Insertion, gaps: &mut BTreeMap<usize, InsertedLines>) -> Opti
     let statement = statements::at(text, insertion.line)?;
     let line = text.lines().nth(statement.first - 1)?;
     let indentation = &line[..line.len() - line.trim_start().len()];
-    // A delay after a jump would never run.
+    // Insert the delay before a jump statement, because a delay after it would never run.
     let after = statement.last;
     let after = after.filter(|_| insertion.is_after && statement.kind != Kind::Jump);
     let mut change = |at: usize, change: &dyn Fn(&mut InsertedLines)| {

@@ -32,7 +32,7 @@ impl Search {
         let Schedule::Until(preemption_points) = &shrunk.found.turns else {
             return Ok(delays);
         };
-        // The last two preemption points of each vCPU only end the run.
+        // Ignore the last two preemption points of each vCPU, which serve only to end the run.
         let ending = 2 * machine.parts_mut().0.all_processors().len();
         let preemption_points =
             &preemption_points[..preemption_points.len().saturating_sub(ending)];
@@ -57,8 +57,8 @@ impl Search {
     ) -> Result<Option<Delay>, MachineStateError> {
         self.roll_back(machine, &found.turns, WatchMode::FreedOnly)?;
         let (kernel, victim) = (&self.kernel, &found.finding);
-        // Unlike `schedule`, `__schedule` is also called when a task yields to the task that it is
-        // waiting for.
+        // Set the breakpoint on `__schedule`. Unlike `schedule`, it is also called when a task
+        // yields to the task that it is waiting for.
         let scheduler = kernel.symbols.address("__schedule");
         let engine = machine.parts_mut().0;
         self.detectors
@@ -109,7 +109,7 @@ impl Search {
         let distance_max = next.map_or(POSTPONE_MAX, |next| next.1.saturating_sub(ticks));
         let (mut good, mut bad) = (0, distance_max.min(POSTPONE_MAX));
         while good + 1 < bad {
-            // Small steps first, to stay in the same iteration of the program's loop.
+            // Try small distances first, to stay in the same iteration of the program's loop.
             let distance = (2 * good + 1).min(u64::midpoint(good, bad));
             let (turns, limit) = (
                 Schedule::Until(later(distance)),

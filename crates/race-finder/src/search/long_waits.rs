@@ -238,8 +238,8 @@ impl Search {
                 });
             let now = machine.engine().ticks();
             if outcome != RunOutcome::Paused || program.failure().is_some() {
-                // No checkpoint includes a sleep injected in this round, so such a sleep cannot be
-                // replayed.
+                // Discard the result if a sleep was injected in this round. No checkpoint includes
+                // that sleep, so it cannot be replayed.
                 break Ok(trial.injected_sleeps.is_empty().then_some(now - since + 1));
             }
             if !trial.injected_sleeps.is_empty() {

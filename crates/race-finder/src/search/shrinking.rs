@@ -59,8 +59,8 @@ impl Search {
                 }
             }
         }
-        // Try to remove only the last few switches. The earlier switches are what brings the vCPUs
-        // to the racing code.
+        // Try to remove only the last few switches. The earlier switches are needed to bring the
+        // vCPUs to the racing code.
         let begin = end.saturating_sub(SWITCHES_TESTED);
         let with = |subset: &[(u8, u64)]| [&preemption_points[..begin], subset].concat();
         let mut remaining = preemption_points[begin..end].to_vec();

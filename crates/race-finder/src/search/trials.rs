@@ -38,8 +38,9 @@ impl Trials {
         }
     }
 
-    /// Returns whether a trial is due, given that the search has run `instructions` so far. Trials
-    /// run in series, because the search would otherwise leave rarely executed code too soon.
+    /// Returns whether a trial is due, given that the search has run `instructions` so far. Several
+    /// trials run back to back, because the search would otherwise move past rarely executed code
+    /// too soon.
     pub(super) fn is_due(&mut self, instructions: u64) -> bool {
         let credit = (instructions / BUDGET_DIVISOR).saturating_sub(self.total_cost);
         let series = self
@@ -66,8 +67,8 @@ impl Trials {
         let is_complete = self.passes.is_multiple_of(FULL_PASS_INTERVAL);
         self.untried = focus.filter(|_| !is_complete).collect();
         if self.untried.is_empty() {
-            // If no module writes shared memory, the other side of the race is in the kernel's
-            // core.
+            // Try all instructions if no module writes shared memory, because the other side of the
+            // race must then be in the core kernel.
             let is_complete = is_complete || !self.is_shared.values().any(|is_shared| *is_shared);
             let is_wanted = |at: &u64| is_complete || self.is_shared.get(at) != Some(&false);
             self.untried = all.filter(is_wanted).collect();

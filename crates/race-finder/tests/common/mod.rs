@@ -34,7 +34,7 @@ pub(crate) fn assemble_at(ram: &Ram, at: u64, make: impl FnOnce(&mut CodeAssembl
 pub(crate) fn kernel(symbols: &str) -> (Ram, Arc<Kernel>) {
     let ram = allocate_ram(2 << 20).unwrap();
     write_boot_tables(&ram).unwrap();
-    // The allocator keeps its list in free memory.
+    // Like a real allocator, this `kfree` writes its free-list link into the freed object.
     assemble_at(&ram, KFREE, |a| {
         a.mov(qword_ptr(rdi + 32), 1).unwrap();
         a.ret().unwrap();
@@ -45,7 +45,7 @@ pub(crate) fn kernel(symbols: &str) -> (Ram, Arc<Kernel>) {
         a.rep().stosb().unwrap();
         a.ret().unwrap();
     });
-    // Allocates the same object again.
+    // This allocator always returns the same object, after zeroing it.
     assemble_at(&ram, ALLOCATOR, |a| {
         a.mov(rdi, OBJECT).unwrap();
         a.mov(edx, SIZE).unwrap();

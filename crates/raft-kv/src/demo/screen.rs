@@ -43,7 +43,7 @@ impl Screen {
 
     fn clear_table(&mut self) {
         if self.lines > 0 {
-            // A screen that cannot be written to shows nothing anyway.
+            // Ignore write errors, because there is nowhere else to report them.
             let _ = queue!(
                 stdout(),
                 MoveUp(self.lines),

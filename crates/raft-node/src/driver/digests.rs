@@ -32,7 +32,8 @@ impl Digest {
 #[derive(Debug, Default)]
 pub(crate) struct Digests {
     by_index: BTreeMap<Index, BTreeMap<NodeId, Digest>>,
-    /// The index of the latest result, which late reports must not overturn.
+    /// The latest log index at which a digest comparison was decided. Late reports for earlier
+    /// indexes must not overturn that decision.
     decided: Index,
 }
 
@@ -51,8 +52,8 @@ impl Digests {
         self.by_index.get(&index).cloned().unwrap_or_default()
     }
 
-    /// Whether a quorum has reported the same hashes as `own`. Digests that cannot be compared with
-    /// it do not count.
+    /// Whether a quorum has reported the same hashes as `own`. Digests that are not comparable with
+    /// `own` are not counted.
     pub(crate) fn confirm(&self, own: &Digest, members: &Membership) -> bool {
         let all = self.at(own.index);
         members.has_quorum(|id| {
@@ -61,9 +62,10 @@ impl Digests {
         })
     }
 
-    /// Whether the state of `node` has diverged at `index`, if that can be decided. A quorum's
-    /// digest decides. Without a quorum, the digest of `leader` does, so that two different states
-    /// are not served side by side.
+    /// Returns whether the state of `node` has diverged at `index`, or `None` if that cannot be
+    /// decided yet. The digest that a quorum shares counts as correct. If there is no such digest,
+    /// the digest of `leader` counts as correct, so that clients are never served two different
+    /// states.
     pub(crate) fn differs(
         &mut self,
         node: NodeId,
@@ -76,8 +78,8 @@ impl Digests {
             .get(&index)
             .filter(|_| index >= self.decided)?;
         let own = all.get(&node)?;
-        // A digest from another application version may contradict neither of the two. It then
-        // counts for neither.
+        // A digest supports `winner` only if it also contradicts `loser`. A digest from another
+        // application version may contradict neither, and is then not counted.
         let outvotes = |winner: &Digest, loser: &Digest| {
             members.has_quorum(|id| {
                 all.get(&id)

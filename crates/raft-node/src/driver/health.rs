@@ -49,7 +49,7 @@ pub(super) struct Health {
     /// The term in which the leader acknowledged this replica's current report.
     answered_in: Option<Term>,
     report_after: Time,
-    /// Followers whose latest report named a nearly full disk.
+    /// The followers whose latest health report says that their disk is nearly full.
     low_disks: BTreeSet<NodeId>,
     transfer_after: Time,
     last_successor: Option<NodeId>,
@@ -82,9 +82,9 @@ impl<P, R> Driver<P, R> {
         !self.health.has_diverged && !self.health.has_failed
     }
 
-    /// Whether a quorum matched the most recent of this replica's digests that could be judged.
-    /// Unlike [`is_verified`](Self::is_verified), this does not count differing digests from other
-    /// versions.
+    /// Whether the latest decided digest comparison found that a quorum has the same digest as this
+    /// replica. Unlike [`is_verified`](Self::is_verified), this does not count differing digests
+    /// from other application versions.
     pub fn is_confirmed(&self) -> bool {
         self.health.is_confirmed
     }
@@ -105,7 +105,7 @@ impl<P, R> Driver<P, R> {
         self.health.latest
     }
 
-    /// On the leader, whether some replica can be judged only after a new digest.
+    /// On the leader, whether a new digest is needed to decide if some replica has diverged.
     pub fn needs_digest(&self) -> bool {
         self.health.is_digest_requested || !self.is_verified()
     }

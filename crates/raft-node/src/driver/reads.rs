@@ -91,8 +91,8 @@ impl<P, R> Driver<P, R> {
         !self.reads.unconfirmed.is_empty() || !self.reads.confirmed.is_empty()
     }
 
-    /// Requests a read index for the queued reads, and fails the expired ones. A follower fails
-    /// them at once, unless it `may_ask_leader`.
+    /// Fails the expired reads, and requests a read index for the queued reads. If `may_ask_leader`
+    /// is `false`, a follower fails the queued reads immediately instead.
     pub fn begin_reads(&mut self, now: Time, may_ask_leader: bool) {
         while let Some((round, deadline)) = self.reads.next_deadline()
             && deadline <= now

@@ -54,8 +54,8 @@ pub(super) struct Group {
     unstored: usize,
     /// The size of the entries since the snapshot.
     log_bytes: u64,
-    /// Whether Raft has discarded its log because the state is lost. The log stays on disk until a
-    /// leader sends a snapshot.
+    /// Whether Raft has discarded its in-memory log because the replica's state is lost. The log
+    /// stays on disk until a leader sends a snapshot.
     is_repairing: bool,
     /// A node that hosts a different group with the same ID, if one is known.
     conflict: Option<NodeId>,
@@ -196,7 +196,8 @@ impl Group {
     pub(super) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: GroupMessage) {
         match message {
             GroupMessage::Raft(message) => self.receive_raft(shared, from, message),
-            // A follower may not know of the conflict. Its query times out, and is then forwarded.
+            // Ignore read requests while another group has the same ID. The follower may not know
+            // of the conflict, so its query times out and is then forwarded.
             GroupMessage::Read(_) if self.is_contested() => {}
             GroupMessage::Read(message) => self.driver.receive_read(shared.now, from, message),
             GroupMessage::File(message) => self.receive_file(shared, from, message),
@@ -224,8 +225,8 @@ impl Group {
         self.conflict.take_if(|node| *node == from);
         let is_from_leader = match &message.body {
             _ if self.applier.is_draining => return,
-            // Drop entries with commands while space is short; the leader resends them. Its initial
-            // empty entry must be accepted, so that it can commit.
+            // Drop entries with commands while space is short; the leader resends them. A new
+            // leader's initial empty entry must still be accepted, so that the leader can commit.
             Body::Append { entries, .. }
                 if self.lacks_space_for_entries(shared)
                     && entries
@@ -390,8 +391,8 @@ impl Group {
             .or_else(|| self.is_contested().then_some(CONFLICT))
     }
 
-    /// Whether a voter hosts a different group with the same ID, while this group has had no
-    /// command since it was created or restored. The other group is then probably the intended one.
+    /// Whether this group was probably created by mistake: a voter hosts a different group with the
+    /// same ID, and this group has applied no command since it was created or restored.
     fn is_contested(&self) -> bool {
         let state = &self.applier.state;
         self.conflict

@@ -170,8 +170,9 @@ impl Host {
             .send(from, &Message::Group(id, origin, reply));
     }
 
-    /// Creates the replica that a leader or candidate expects. It inherits the vote and log
-    /// position of a previously removed replica, because some member may not know of the removal.
+    /// Creates a local replica when a leader or candidate contacts this node about an unknown
+    /// group. The replica inherits the vote and log position of a previously removed replica,
+    /// because some member may not know of the removal.
     fn join(&mut self, from: NodeId, id: GroupId, origin: u32, message: GroupMessage) {
         let tombstone = self.tombstones.get(&id).map(|(_, hard_state)| *hard_state);
         let hard_state = tombstone.unwrap_or_default();

@@ -19,7 +19,8 @@ pub(super) struct LogWriter {
     /// The log, or `None` while a job is committing it.
     log: Option<Box<SharedLog>>,
     changes: Vec<Change>,
-    /// The waiters for durability. The first `committing` of them wait for the commit in progress.
+    /// The waiters that are notified when their changes are durable. The first `committing` of them
+    /// wait for the commit in progress.
     waiters: Vec<Waiter>,
     committing: usize,
     /// Whether the last commit did not fit on the disk.

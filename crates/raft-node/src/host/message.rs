@@ -35,7 +35,7 @@ pub(super) enum GroupMessage {
     Health(HealthMessage),
     Forward(ForwardId, Box<Operation>),
     Answer(ForwardId, Box<Result<Response, Error>>),
-    /// Precedes the first request for a vote, and names the initial members.
+    /// Tells the receiver the group's initial members. It is sent before the first vote request.
     Create(Box<Membership>),
     /// The sender has no leader, and asks the leader to contact it.
     Wake,

@@ -23,22 +23,24 @@ use crate::{Config, NodeError, NodeId, codec, frame};
 
 const PROTOCOL: u8 = 1;
 const FRAGMENT_BYTES: usize = 32 << 10;
-/// A batch of messages ends with the first message beyond this size.
+/// The size limit for a batch of messages. The last message of a batch may exceed it.
 const BATCH_BYTES: usize = 256 << 10;
 const PEERS_MAX: usize = 4_096;
 const ADDRESSES_MAX: usize = 4;
 const WARNINGS_MAX: usize = 64;
 const WARNING_INTERVAL: Time = 60_000_000;
-/// How far the time of commands may be ahead of the peers' clocks.
+/// The maximum amount by which a command's timestamp may be ahead of the peers' clocks, in
+/// microseconds.
 const CLOCK_SKEW_MAX: u64 = 5_000_000;
 
 #[derive(Serialize, Deserialize)]
 struct Packet<'a> {
     protocol: u8,
     from: NodeId,
-    /// Random at each start of the sender, and never 0.
+    /// A nonzero random ID that the sender chooses each time it starts.
     incarnation: u64,
-    /// The receiver's incarnation if the sender is receiving its packets, otherwise 0.
+    /// Echoes the receiver's incarnation ID if the sender is receiving packets from it. Otherwise
+    /// 0.
     echo: u64,
     sequence: u64,
     received: u64,
@@ -84,7 +86,7 @@ struct Peer {
     rotate_at: Time,
     /// The peer's release, or `None` until its first heartbeat.
     release: Option<Release>,
-    /// The peer's wall clock when this node started.
+    /// The peer's wall-clock time at the moment when this node started.
     clock: u64,
     heard_until: Time,
     /// Whether packets arrive in both directions.
@@ -93,7 +95,7 @@ struct Peer {
     needs_heartbeat: bool,
     sent: u64,
     acknowledged: u64,
-    /// The last packet of the latest batch that had to be split.
+    /// The number of the last packet of the most recent batch that was split into several packets.
     last_split: u64,
     received: u64,
     inbound: Vec<u8>,
@@ -116,8 +118,8 @@ pub(super) struct Peers {
     /// The durable value of `Contents::progress`.
     pub(super) progress: u64,
     peers: BTreeMap<NodeId, Peer>,
-    /// Whether an identity or address has changed since `take_meta`. `has_progressed` is set if
-    /// only a peer's progress has.
+    /// Whether a peer's identity or address has changed since the last call of `take_meta`. A
+    /// change of only a peer's progress sets `has_progressed` instead.
     pub(super) has_changed: bool,
     pub(super) has_progressed: bool,
     pub(super) events: VecDeque<LinkEvent>,
@@ -204,8 +206,8 @@ impl Peers {
             .is_some_and(|peer| peer.is_up && peer.heard_until > time + self.timeout)
     }
 
-    /// Returns a peer's release, or `None` while it is down, because it may come back with any
-    /// release.
+    /// Returns a peer's release. Returns `None` while the peer is down, because it may restart with
+    /// a different release.
     pub(super) fn release(&self, id: NodeId) -> Option<Release> {
         self.peers.get(&id).filter(|peer| peer.is_up)?.release
     }
@@ -217,7 +219,8 @@ impl Peers {
             .is_some_and(|peer| peer.is_up && peer.acknowledged < peer.last_split)
     }
 
-    /// Tries an address that the application has supplied, also before the node is a member.
+    /// Starts trying to reach a peer at an address that the application has supplied, even if the
+    /// peer is not a member yet.
     pub(super) fn suggest(&mut self, now: Time, id: NodeId, address: &str) {
         self.learn_address(id, (0, address.to_owned()));
         if let Some(peer) = self.peers.get_mut(&id) {
@@ -235,7 +238,8 @@ impl Peers {
         let peer = self.peers.entry(id).or_default();
         let (known_start, known) = &peer.meta.address;
         if address.0 > *known_start || known.is_empty() {
-            // The application's address stays first, because it may be that of a proxy.
+            // Keep the address that the application supplied at the front of the list, because it
+            // may be the address of a proxy.
             peer.add_address(&address.1, *known_start > 0 && *known != address.1);
             (peer.meta.address, self.has_changed) = (address.clone(), true);
             let message = Message::Address(id, address);
@@ -387,9 +391,9 @@ impl Peers {
         Ok(())
     }
 
-    /// Checks a peer's new incarnation. Raft requires that a node never forgets a vote or an entry
-    /// (Raft paper, figure 2). So a new incarnation must have the same directory, with all the
-    /// writes that the last one reported.
+    /// Decides whether to accept a peer that has restarted. Raft requires that a node never forgets
+    /// a vote or an entry (Raft paper, figure 2). The new incarnation must therefore have the same
+    /// data directory, with all the writes that the previous incarnation reported.
     fn admit(&mut self, from: NodeId, incarnation: u64, hello: &Hello) -> bool {
         let known = self
             .peers
@@ -414,7 +418,8 @@ impl Peers {
         self.learn_address(from, (hello.starts, hello.address.clone()));
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.release = Some(hello.release);
-            // Other addresses may have displaced this one.
+            // Add the peer's advertised address again, because other addresses may have displaced
+            // it from the list.
             if hello.address.len() <= ADDRESS_MAX {
                 peer.add_address(&hello.address, false);
             }
@@ -488,7 +493,8 @@ impl Peers {
         }
     }
 
-    /// Logs a message once a minute, because peers repeat their mistakes with each heartbeat.
+    /// Logs each distinct warning at most once a minute, because a misconfigured peer triggers it
+    /// with every heartbeat.
     pub(super) fn warn(&mut self, message: String) {
         if self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&message) {
             log::warn!("node {}: {message}", self.node.id);

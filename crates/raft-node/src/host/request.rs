@@ -63,8 +63,8 @@ pub(crate) struct Proposal {
 impl Proposal {
     /// Creates the proposal for `command`, whose encoding is `bytes`.
     pub(crate) fn new<M: StateMachine>(command: &M::Command, bytes: Vec<u8>) -> Self {
-        // postcard starts an enum with the index of its variant. The node ignores this number for
-        // other types.
+        // Read the command's variant index, which postcard encodes at the start of an enum. If the
+        // command type is not an enum, the node ignores the result.
         let mut start = [0; 3];
         let _too_long = postcard::to_slice(command, &mut start);
         let variants =

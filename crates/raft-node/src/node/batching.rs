@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The number of concurrent commands below which none is delayed.
+/// The minimum number of concurrent commands at which commands are delayed for batching.
 const CONCURRENCY_MIN: usize = 8;
-/// How long clients may take to follow a reply with their next command.
+/// How long to wait for a client to send its next command after it has received a reply.
 const THINK_TIME: Duration = Duration::from_millis(1);
 
 pub(super) struct Batcher<T> {
@@ -18,10 +18,11 @@ pub(super) struct Batcher<T> {
     held: Vec<T>,
     /// The sequence number of the batch that is being collected.
     number: u64,
-    /// The number of unanswered commands in the previous batch. Older batches are too slow to wait
-    /// for.
+    /// The number of unanswered commands in the previous batch. Commands of older batches are not
+    /// counted, because they are too slow to be worth waiting for.
     unanswered: usize,
-    /// The most commands that were held or unanswered at once since that batch started.
+    /// The peak number of commands that were held or unanswered at the same time, since the
+    /// previous batch started.
     concurrency: usize,
     answered_at: Instant,
     first_held_at: Instant,

@@ -20,7 +20,7 @@ use crate::{Config, Error, GroupId, Leadership, NodeError};
 
 /// The run time after which a job counts as slow, so that other jobs no longer queue behind it.
 const SLOW_JOB: Duration = Duration::from_millis(2);
-/// Maximum number of inputs before a poll.
+/// Maximum number of inputs that are handled between two polls of the host.
 const INPUTS_MAX: usize = 16_384;
 
 pub(super) enum Input {
@@ -169,8 +169,9 @@ impl EventLoop {
         runtime: Executor,
         mut inputs: mpsc::UnboundedReceiver<Input>,
     ) -> Result<(), NodeError> {
-        // As a task, the loop runs after the readers that became ready with it. So a node that was
-        // paused sees its peers' heartbeats before its own timers.
+        // Run the loop as a spawned task, so that it is scheduled after the socket readers that
+        // became ready at the same time. A node that was paused then handles its peers' heartbeats
+        // before its own expired timers.
         let task = async move {
             let result = self.serve(&mut inputs).await;
             if let Err(error) = &result {
@@ -180,16 +181,18 @@ impl EventLoop {
             self.watchers
                 .values()
                 .for_each(|watcher| watcher.send_modify(|it| it.leader = None));
-            // A job may be waiting for the response to a request.
+            // Drop the pending requests, because a job may be blocked while it waits for a
+            // response.
             drop(inputs);
             self.responders.clear();
             tokio::task::yield_now().await;
-            // A state machine may own a runtime, which cannot be dropped inside this one.
+            // Return `self`, so that it is dropped outside this runtime. A state machine may own
+            // another runtime, which cannot be dropped in an async context.
             (result, self)
         };
         let ended = runtime.block_on(async { tokio::spawn(task).await });
         if let Executor::Own(runtime) = runtime {
-            // This does not wait for DNS lookups.
+            // Shut the runtime down without waiting for pending DNS lookups.
             runtime.shutdown_background();
         }
         ended.map_err(io::Error::from)?.0
@@ -239,7 +242,8 @@ impl EventLoop {
                     deadline = deadline.min(now + SLOW_JOB);
                 }
             }
-            // An early wakeup is cheaper than moving the timer each time.
+            // Reset the timer only if it has expired or the deadline has moved earlier. An
+            // occasional early wakeup is cheaper than a reset in every iteration.
             if deadline < timer.deadline() || timer.deadline() <= now {
                 timer.as_mut().reset(deadline);
             }

@@ -55,7 +55,8 @@ impl Inbox {
         }
     }
 
-    /// Checks that a command can be decoded. An invalid one would stop every replica.
+    /// Checks that a command can be decoded, because an undecodable command in the log would stop
+    /// every replica.
     fn validate(&self, operation: Operation) -> Result<Operation, String> {
         match operation {
             Operation::Propose(Proposal {

@@ -1,7 +1,8 @@
 //! Threads for jobs.
 //!
-//! Most jobs take less time than waking a thread. So one thread runs the queue, and reports when it
-//! is empty. The event loop wakes more only if the queue stays occupied.
+//! Most jobs take less time than waking a thread. A single thread therefore runs the queued jobs,
+//! and reports when the queue is empty. The event loop wakes more threads only if jobs keep
+//! waiting.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -41,7 +42,8 @@ impl Queue {
         let this = thread::current();
         loop {
             let mut state = self.lock();
-            // A wakeup can be spurious.
+            // Remove this thread from the idle list, where it is still listed after a spurious
+            // wakeup.
             state.idle.retain(|thread| thread.id() != this.id());
             while let Some(job) = state.jobs.pop_front() {
                 drop(state);
@@ -70,7 +72,7 @@ pub(super) struct Workers {
     queue: Arc<Queue>,
     threads: Vec<JoinHandle<()>>,
     new_jobs: Vec<Job>,
-    /// The jobs whose results were not taken yet.
+    /// The number of jobs whose results have not been collected yet.
     unfinished: usize,
     woken_at: Instant,
 }
@@ -106,8 +108,8 @@ impl Workers {
         done
     }
 
-    /// Queues the new jobs. Returns whether a job or a result could wait behind a slow job, so that
-    /// this must be called again after `patience`.
+    /// Queues the new jobs. Returns whether a job or a result could be stuck behind a slow job, in
+    /// which case the caller must call this again after `patience`.
     pub(super) fn dispatch(&mut self, now: Instant, patience: Duration) -> bool {
         let mut state = self.queue.lock();
         let was_empty = state.jobs.is_empty();

@@ -34,8 +34,8 @@ impl Checkpoint {
         frame::decode(bytes.strip_prefix(MAGIC).filter(|_| is_intact)?).ok()
     }
 
-    /// Whether the state of `machine` has the checkpoint's digest. This is assumed for a checkpoint
-    /// of another version, whose digest cannot be compared.
+    /// Whether the state of `machine` matches the checkpoint's digest. Returns `true` for a
+    /// checkpoint from another version, whose digest cannot be compared.
     fn matches<M: StateMachine>(&self, machine: &M) -> io::Result<bool> {
         Ok(self.version != M::VERSION || digest_of(machine)?.0 == self.digest)
     }
@@ -114,7 +114,8 @@ impl<M: StateMachine> Replica<M> {
             ));
         }
         self.adopt(&checkpoint);
-        // A group that was restored from a backup starts at a later position.
+        // Take the applied position from the snapshot rather than the checkpoint, because a group
+        // that was restored from a backup starts at a later position.
         self.state.applied = snapshot.last();
         Ok(())
     }

@@ -37,7 +37,7 @@ struct Session<R> {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Sessions<R> {
     sessions: BTreeMap<u64, Session<R>>,
-    /// The latest index at which an evicted session was used.
+    /// The highest log index at which any evicted session was last used.
     evicted: Index,
 }
 
@@ -83,7 +83,8 @@ impl<R> Sessions<R> {
         };
         let at = match found {
             Ok(at) => at,
-            // A newer command may have started the session again after its eviction.
+            // Do not apply a command whose reply may have been discarded. Its session may have been
+            // evicted, and then restarted by a newer command.
             Err(_) if id.sequence < session.first_pending || id.committed_before < self.evicted => {
                 return Ok(None);
             }

@@ -11,8 +11,8 @@ use crate::{GroupId, NodeId};
 
 pub(super) const MAGIC: &[u8] = b"RAFTMUX\x01";
 
-/// The header of a commit. In the first of its two copies, the entries of each `Record::Append`
-/// follow.
+/// The header of a commit, which is written twice. The first copy is followed by the entries of
+/// each `Record::Append`.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Commit {
     /// The number of the commit with the oldest image, at which replay starts.
@@ -52,8 +52,8 @@ pub(crate) struct PeerMeta {
     pub(crate) incarnation: u64,
     pub(crate) starts: u64,
     pub(crate) progress: u64,
-    /// The peer's address, with the number of the peer's start at which it was advertised, or 0 if
-    /// the application supplied it.
+    /// The peer's startup count at the time when it advertised its address, and that address. The
+    /// count is 0 if the application supplied the address.
     pub(crate) address: (u64, String),
 }
 
@@ -64,7 +64,8 @@ pub(crate) struct GroupMeta {
     /// A random ID that distinguishes this replica's checkpoints from those of an earlier replica.
     pub(crate) replica_id: u64,
     pub(crate) has_diverged: bool,
-    /// The latest digest that a quorum shared. Replaying the log must yield it again.
+    /// The latest state digest that a quorum agreed on. Replaying the log must reproduce this
+    /// digest.
     pub(crate) verified: Option<Digest>,
     /// Set if the replica was removed. It then leaves a tombstone, which keeps its vote and the end
     /// of its log.
@@ -88,7 +89,8 @@ pub(super) struct Image {
 pub(crate) struct GroupLog {
     pub(crate) meta: GroupMeta,
     pub(crate) boot: PersistentState,
-    /// The acknowledged end of the log. It lies beyond the entries if some are lost.
+    /// The last log position that this replica has acknowledged. It is beyond the stored entries if
+    /// some entries were lost.
     pub(super) end: Position,
     entry_bytes: u64,
     image_bytes: u64,
@@ -165,8 +167,8 @@ impl GroupLog {
         self.end = self.last();
     }
 
-    /// Replays an append. `entries` is empty if they are corrupt. Entries after such a gap are
-    /// dropped.
+    /// Replays an append record. `entries` is empty if the stored entries are corrupt; this leaves
+    /// a gap, and all later entries are dropped.
     pub(super) fn append(
         &mut self,
         first: Index,

@@ -63,7 +63,8 @@ pub(super) fn replay(Recovery { boot, segments, .. }: Recovery) -> Result<Conten
         contents.next.1 += COMMIT_BYTES_MIN.max(bytes.sum());
         contents.is_damaged |= copies_of(number).contains(&None);
     }
-    // Each start begins a segment, whose unused rest must count as garbage.
+    // Count the full size of the segments. Each startup begins a new segment, and the unused space
+    // in the previous segment must count as garbage.
     contents.next = (
         last + 1,
         contents
@@ -82,8 +83,8 @@ pub(super) fn replay(Recovery { boot, segments, .. }: Recovery) -> Result<Conten
 }
 
 impl Contents {
-    /// Replays one record. Records of a group that is not known yet are superseded by its image,
-    /// which comes later.
+    /// Replays one record. A record for an unknown group is skipped, because the group's image
+    /// comes later and supersedes it.
     fn apply(&mut self, record: Record, rest: &mut &[u8]) -> Result<(), NodeError> {
         match record {
             Record::Node(node) => {

@@ -18,7 +18,8 @@ use crate::replica::CommandId;
 use crate::tls::{Tls, random};
 use crate::{Error, GroupId, StateMachine};
 
-/// The maximum age of a cached commit index. An older one could predate the eviction of a session.
+/// The maximum age of a cached commit index. An older index could predate the eviction of a
+/// session.
 const INDEX_AGE_MAX: Duration = Duration::from_secs(10);
 /// The pause after all nodes have been tried.
 const BACKOFF: Duration = Duration::from_millis(100);
@@ -213,7 +214,8 @@ impl Inner {
                     }
                     Err(error) => error,
                 };
-                // If this request gives up, the next one does not start at the same node.
+                // After a transient error, move on to the next node, so that a later request does
+                // not start at the node that failed.
                 known.node = Some((node + usize::from(error.is_transient())) % count);
                 errors.insert(node, error);
             }

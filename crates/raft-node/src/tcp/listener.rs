@@ -24,7 +24,8 @@ const PERMIT_BYTES: usize = 16 << 10;
 pub(super) type Answer = Option<(u64, Result<Response, Error>)>;
 
 pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox) {
-    // The log needs descriptors too, and clients must not lock the peers out.
+    // Limit connections to half of the file descriptors, because the log needs some too. Clients
+    // get half of the connections, so that they cannot lock out peers.
     let descriptors = getrlimit(Resource::Nofile)
         .current
         .and_then(|limit| usize::try_from(limit).ok());

@@ -58,7 +58,8 @@ impl Connection {
         handshake(open).await.map_err(concerning(address))
     }
 
-    /// Receives the other side's handshake. That side then waits to be accepted or refused.
+    /// Receives the handshake of an incoming connection. The remote side then waits to be accepted
+    /// or refused.
     pub(super) async fn accept(
         socket: TcpStream,
         tls: Option<&Tls>,
@@ -180,7 +181,8 @@ pub(super) fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
         .map_err(invalid)
 }
 
-/// Writes `buffer` and then each frame, several at a time. A frame's `T` is dropped with it.
+/// Writes `buffer` and then the queued frames, in batches. The `T` that accompanies a frame is
+/// dropped when the frame is dequeued.
 pub(super) async fn write_frames<T>(
     mut writer: Writer,
     mut buffer: Vec<u8>,

@@ -28,7 +28,7 @@ impl Sim {
         jobs
     }
 
-    /// The power fails in the middle of the running jobs, or of a start.
+    /// Simulates a power failure while the node is running jobs or starting up.
     pub(crate) fn lose_power(&mut self, id: NodeId) {
         let (disk, failure) = (self.nodes[&id].disk.clone(), self.node(id).failure.take());
         let bound = self.pick(&[3, 20]);
@@ -75,7 +75,7 @@ impl Sim {
         let name = self.pick(&files.list().unwrap());
         let mut bytes = vec![0; usize::try_from(files.len(&name).unwrap()).unwrap()];
         files.read(&name, 0, &mut bytes).unwrap();
-        // The zeros at the end of a segment hold nothing.
+        // Choose an offset before the trailing zeros of the file, which hold no data.
         let offset = self.random(bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64 + 1);
         match truncates {
             true => files.put(&name, &bytes[..usize::try_from(offset).unwrap()]),

@@ -31,9 +31,9 @@ pub(crate) struct State {
 pub(crate) struct Engine {
     pub(crate) is_durable: bool,
     pub(crate) persisted: BTreeMap<GroupId, (State, Vec<u8>)>,
-    /// Makes `apply` behave differently without a new version.
+    /// An extra fee that changes the behaviour of `apply` without a version change.
     pub(crate) extra_fee: u64,
-    /// Corrupts the value whenever it is read.
+    /// The bits to flip in the value whenever it is read, to simulate corruption.
     pub(crate) flipped_bits: u64,
     pub(crate) is_broken: bool,
     pub(crate) swapped: BTreeMap<u64, Account>,
@@ -176,7 +176,8 @@ impl<const VERSION: u32> StateMachine for Machine<VERSION> {
     }
 }
 
-/// An input is a group, and a value to swap or `None` to read. The fee may rise once.
+/// The sequential specification. An input is a group ID and either a value to swap in or `None` for
+/// a read. The fee may increase once.
 pub(crate) struct Specification;
 
 impl Model for Specification {

@@ -40,9 +40,10 @@ pub(crate) struct SimNode {
 
 #[derive(Default)]
 pub(crate) struct Network {
-    /// Sender and receiver.
+    /// The `(sender, receiver)` pairs between which packets are dropped.
     pub(crate) cuts: BTreeSet<(NodeId, NodeId)>,
-    /// The packets in 1,000 that are lost; as many are repeated late, and as many are corrupted.
+    /// The number of packets per 1,000 that are lost. The same rate applies to late duplicates and
+    /// to corrupted packets.
     pub(crate) fault_rate: u64,
     pub(crate) bytes_per_second: Option<u64>,
     pub(crate) packets: u64,
@@ -118,7 +119,8 @@ impl Sim {
         self.nodes[&id].engine.lock().unwrap()
     }
 
-    /// Starts a node, unless it runs. If it refuses, its `failure` is set.
+    /// Starts a node unless it is already running. If startup fails, the error is stored in the
+    /// node's `failure`.
     pub(crate) fn start(&mut self, id: NodeId) {
         let engine = self.nodes[&id].engine.clone();
         match self.nodes[&id].version {
@@ -324,7 +326,8 @@ impl Sim {
                     self.responses.insert(token, result);
                 }
                 Output::Leadership(group, notice) => {
-                    // Tests of conflicts create group 0 twice.
+                    // Check that each term has only one leader. Group 0 is exempt, because the
+                    // tests of ID conflicts create it twice.
                     if let Some(leader) = notice.leader.filter(|_| group > 0) {
                         assert_eq!(
                             *self.leaders.entry((group, notice.term)).or_insert(leader),

@@ -27,7 +27,8 @@ pub(super) struct BatchResults {
     pub(super) applied: Entries,
     /// The first entry that this release cannot apply.
     pub(super) unsupported: Option<Index>,
-    /// Set if the registry has changed. The value tells whether it had a cluster ID before.
+    /// Set if the member registry has changed. The value is whether the registry had a cluster ID
+    /// before the change.
     pub(super) registry_change: Option<bool>,
     /// The number of applied commands.
     pub(super) commands: usize,
@@ -100,7 +101,8 @@ impl Batch {
         Ok(results)
     }
 
-    /// The number of entries up to the last one that starts a period, or 0.
+    /// Returns the number of entries up to and including the last entry that starts a new digest
+    /// period, or 0 if no entry does.
     fn digest_point(&self, mut clock: u64) -> usize {
         let mut point = 0;
         for (count, entry) in (1..).zip(&self.work.entries) {

@@ -55,7 +55,8 @@ pub(super) struct Connection {
     pub(super) has_extensions: bool,
     /// The release that an inbound peer has announced.
     pub(super) release: Option<Release>,
-    /// The earliest time to confirm the progress of an incomplete message again.
+    /// The earliest time at which to send the next keepalive while a message is only partly
+    /// received.
     pub(super) keepalive_after: Duration,
     pub(super) closing: bool,
 }

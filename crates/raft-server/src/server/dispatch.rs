@@ -142,7 +142,8 @@ impl<P: Program> Server<P> {
         remote: &mut Remote,
         payload: &[u8],
     ) -> Result<(), ReceiveError> {
-        // Announcements start with term 0, so other messages are not decoded twice.
+        // Check for a release announcement. Its first byte is term 0, so testing that byte avoids
+        // decoding other messages twice.
         if matches!(remote, Remote::InboundPeer(_) | Remote::Refused)
             && payload.starts_with(&[0])
             && let Ok(Envelope(message)) = frame::decode(payload)

@@ -78,7 +78,8 @@ impl<P: Program> Server<P> {
                 Some(ticket) => {
                     let now = self.log.now();
                     self.log.raft_mut().stored(now, ticket);
-                    // Under load, the WAL is idle only here.
+                    // Compact the log now. Under load, this is the only point at which the WAL is
+                    // idle.
                     self.compact_log()?;
                     self.process_events()?;
                 }
@@ -126,7 +127,8 @@ impl<P: Program> Server<P> {
                 self.finish_batch(results);
                 continue;
             }
-            // Fetch at most once per call; the follower's reply triggers the next.
+            // Fetch entries from the WAL at most once per call. The follower's reply triggers the
+            // next fetch.
             if has_fetched || !self.fetch_entries() {
                 return Ok(());
             }
@@ -175,7 +177,7 @@ impl<P: Program> Server<P> {
             && self.log.committed_bytes() > limit
     }
 
-    /// Whether a snapshot is replacing the state, or waits for the store to do so.
+    /// Whether a snapshot is being installed, or is waiting to be installed once the store is free.
     pub(super) fn is_restoring(&self) -> bool {
         self.log.driver.must_restore() || self.state.is_installing()
     }
@@ -258,7 +260,8 @@ impl<P: Program> Server<P> {
         };
         self.finish_work(work, results)?;
         if work == Work::Batch {
-            // Under load, the store is free only here.
+            // Start a database commit if one is due. Under load, this is the only point at which
+            // the store is free.
             self.maybe_start_commit()?;
         }
         self.process_events()

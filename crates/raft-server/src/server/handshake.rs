@@ -137,16 +137,18 @@ impl<P: Program> Server<P> {
         all.find(|peer| peer.reply_to.slot == slot && self.is_connected(peer.reply_to))
     }
 
-    /// Sends the only frame that every release accepts in this direction, as a keepalive.
+    /// Sends the handshake reply again as a keepalive. It is the only frame that all releases
+    /// accept from the accepting side of a connection.
     pub(super) fn repeat_handshake_reply(&mut self, slot: usize) {
         if let Some(peer) = self.inbound_peer(slot) {
             self.send_handshake_reply(slot, self.handshake_reply(peer));
         }
     }
 
-    /// Accepts a peer with an unregistered data directory if its message proves the local registry
-    /// outdated: it leads, or has a later log. A wiped directory gets there only by being added
-    /// again, and a replaced one lacks the entries that removed it.
+    /// Accepts a peer whose data directory differs from the registered one, if its message proves
+    /// that the local registry is outdated. The proof is that the peer is the leader or has a later
+    /// log. A wiped server can achieve that only by being added again, and a replaced server lacks
+    /// the entries that removed it.
     pub(super) fn accept_replacement(&mut self, slot: usize, payload: &[u8]) -> Option<NodeId> {
         let (greeting, identity) = (
             &self.inbound_peer(slot)?.greeting,
@@ -321,7 +323,8 @@ impl<P: Program> Server<P> {
             Decision::Join => self.join(None)?,
             Decision::Rejoin(at, term) => {
                 self.report("readmitted to the cluster; resynchronizing from the leader");
-                // The local state may include entries that the cluster has since overwritten.
+                // Discard the local state, because it may include entries that the cluster has
+                // since overwritten.
                 self.wait_for_state()?;
                 self.state.store.restore(Position::default(), &[])?;
                 self.log.applied_index.reset();

@@ -35,7 +35,8 @@ const ENDPOINTS_MAX: usize = 2;
 #[derive(Debug, Default)]
 struct Endpoint {
     is_configured: bool,
-    /// Whether a server of this cluster has replied there since it last caused a redial.
+    /// Whether a server of this cluster has replied at this address. Cleared when the address
+    /// triggers a reconnect.
     has_replied: bool,
     address: String,
     /// The resolved addresses, tried round-robin.
@@ -61,7 +62,8 @@ struct Link {
     last_received: Duration,
     /// Whether the peer has replied to the handshake.
     handshake_done: bool,
-    /// The peer has announced another address than that of the connection.
+    /// Whether to reconnect, because the peer has announced an address that differs from the
+    /// connected one.
     must_redial: bool,
 }
 
@@ -151,8 +153,9 @@ impl Links {
     pub(super) fn set_address(&mut self, node: NodeId, address: &str) {
         let link = self.by_node.entry(node).or_default();
         link.insert(address, 0);
-        // A replaced server may answer at the old address. An address that has never worked, as
-        // behind NAT, is no reason to redial: both peers would do so forever.
+        // Reconnect to the announced address, because a replaced server may be answering at the old
+        // one. Do so only if the announced address has worked before. Otherwise, for example behind
+        // NAT, both peers would reconnect forever.
         link.must_redial = link.current > 0 && std::mem::take(&mut link.endpoints[0].has_replied);
     }
 
@@ -193,7 +196,8 @@ impl Links {
         }
     }
 
-    /// Records a reply to the handshake. Returns whether the connection had one before.
+    /// Records a reply to the handshake. Returns whether the peer had already replied on this
+    /// connection.
     pub(super) fn record_handshake_reply(
         &mut self,
         node: NodeId,
@@ -204,7 +208,8 @@ impl Links {
             return false;
         };
         link.last_received = now;
-        // Without attempts, another address was learned after this connection was opened.
+        // Move the working address to the front. Skip this if `attempts` is 0, which means that
+        // another address was learned after this connection was opened.
         if !is_foreign && link.attempts > 0 {
             link.endpoints[..=link.current].rotate_right(1);
             link.endpoints[0].has_replied = true;

@@ -26,8 +26,8 @@ use crate::tls::random;
 /// Maximum size of the entries kept in memory after compaction, for slow followers. They are also
 /// limited to half of `Settings::snapshot_bytes`.
 const CATCH_UP_BYTES: u64 = 8 << 20;
-/// The first index that the WAL retains for lagging followers. Without entry 1, a new member gets a
-/// snapshot, and does not replay the commands of earlier releases.
+/// The first index that the WAL retains for lagging followers. Entry 1 is not retained, so that a
+/// new member installs a snapshot instead of replaying the commands of earlier releases.
 const ARCHIVE_START: Index = 2;
 
 #[derive(Debug)]
@@ -40,7 +40,8 @@ pub(super) struct Log {
     pub(super) disk: Disk,
     /// Acknowledged entries that were corrupt or missing at startup.
     pub(super) lost: Option<Lost>,
-    /// The snapshot index, commit index and result of the last call of `committed_bytes`.
+    /// A cache for `committed_bytes`: the snapshot index, the commit index and the result of its
+    /// last call.
     counted: (Index, Index, u64),
 }
 

@@ -37,7 +37,8 @@ impl<P: Program> Server<P> {
             Some(false) => self.report_once(&format!(
                 "server {to} needs snapshot files, which its release cannot receive: upgrade it"
             )),
-            // The offer is repeated once the peer has answered a heartbeat.
+            // The peer's capabilities are not known yet. The snapshot is offered again once the
+            // peer has answered a heartbeat.
             None => {}
         }
         Ok(())
@@ -55,8 +56,8 @@ impl<P: Program> Server<P> {
         let Some(slot) = self.peers.links.connect(to, now, local, &mut self.sockets) else {
             return;
         };
-        // Do not send this with the handshake: earlier releases take any Raft message as a sign of
-        // admission.
+        // Announce extensions and the release before the first Raft message. They cannot accompany
+        // the handshake, because earlier releases treat any Raft message as proof of admission.
         if let Some(connection) = self.sockets.get_mut(slot)
             && !mem::replace(&mut connection.has_extensions, true)
         {
@@ -191,7 +192,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Whether a follower with a nearly full disk still takes this message.
+    /// Whether a follower with a nearly full disk should still accept this message.
     fn fits_reserve(&self, body: &Body) -> bool {
         let Body::Append { entries, .. } = body else {
             return false;

@@ -19,7 +19,7 @@ pub(super) struct Peers {
     pub(super) links: Links,
     /// Servers from which a test has isolated this one.
     pub(super) partitioned: BTreeSet<NodeId>,
-    /// Whether the release of each server has follower reads and snapshot files.
+    /// For each server, whether its release supports follower reads and snapshot files.
     pub(super) has_extensions: BTreeMap<NodeId, bool>,
     /// The release of each server that was heard; `None` if it predates announcements.
     pub(super) releases: BTreeMap<NodeId, Option<Release>>,

@@ -148,7 +148,8 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Whether a write deletes, or opens the session that a deletion needs, and still fits.
+    /// Whether a request may use the reserved disk space. Deletions and the session requests that
+    /// they need may do so, as long as the cleanup reserve is free.
     fn may_use_reserve(&self, request: &Request<'_, P::Operation<'_>>) -> bool {
         let grows = match request {
             Request::Write { operation, .. } => !P::frees_space(operation),

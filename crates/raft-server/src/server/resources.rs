@@ -39,10 +39,12 @@ pub(super) fn connections_max() -> usize {
 /// The free space that each kind of work must leave, in MiB.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Reserve {
-    /// New writes leave room for the next WAL segment and the next database commit.
+    /// The reserve for new writes, which leaves room for the next WAL segment and the next database
+    /// commit.
     Writes = 32,
-    /// The reserve for replicated entries. A follower must accept those that the leader appended
-    /// before it learned of the full disk, because deletions cannot overtake them.
+    /// The reserve for replicated entries. A follower must accept the entries that the leader
+    /// appended before it learned of the full disk, because later deletions can only be applied
+    /// after them.
     Replication = 12,
     /// The reserve for deletions, and for the snapshots that free their space.
     Cleanup = 2,

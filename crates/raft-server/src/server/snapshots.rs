@@ -46,7 +46,8 @@ pub(super) enum Plan {
     Regular,
     /// Shrinks the database, and drops deleted values from the snapshot.
     Reclaim,
-    /// A base without schemas, for a follower that announces no release.
+    /// Writes a base snapshot without schemas, for an older follower that does not announce its
+    /// release.
     Legacy,
 }
 
@@ -69,7 +70,8 @@ pub(super) struct Snapshots {
     /// Bytes of entries applied since the last snapshot.
     applied_bytes: u64,
     is_requested: bool,
-    /// Whether followers cannot get the current snapshot, so that the next must not build on it.
+    /// Whether the current snapshot cannot be sent to followers. If so, the next snapshot must not
+    /// be a delta on top of it.
     is_unusable: bool,
     /// The index of the last inspected snapshot, and whether its deltas hold commands.
     inspected: (Index, bool),
@@ -87,10 +89,11 @@ pub(super) struct Snapshots {
     /// A new base, which a later compaction adopts.
     rewrite: Option<Job>,
     last_transfer: Option<Instant>,
-    /// The snapshot and download at the last cleanup. `None` forces a cleanup.
+    /// The indexes of the snapshot and of the download at the time of the last cleanup. `None`
+    /// forces a cleanup.
     cleaned: Option<(Index, Option<Index>)>,
-    /// Whether entries were applied since startup. Before that, unused files may belong to a
-    /// download that will resume.
+    /// Whether any entry has been applied since startup. Until then, unused files are kept, because
+    /// they may belong to a download that will resume.
     has_applied: bool,
     removal: Option<Task<()>>,
 }
@@ -104,7 +107,8 @@ impl Snapshots {
     ) -> Result<Self> {
         let dir = settings.folder.join(data_dir::SNAPSHOTS);
         let (storage, snapshot) = (Files::new(&dir), raft.log().snapshot());
-        // Earlier releases stored any state inline, even beyond the size that followers accept.
+        // The snapshot is unusable if a file is missing, or if it is inline and larger than
+        // followers accept. Earlier releases stored states of any size inline.
         let is_unusable = snapshot.id().size > SnapshotWriter::INLINE_MAX
             || !files_of(snapshot.data())?
                 .iter()
@@ -186,8 +190,9 @@ impl Snapshots {
         self.next.is_some()
     }
 
-    /// A leader replaces an unusable snapshot at the same index, because the quorum for a new
-    /// entry may need the follower that waits for this snapshot.
+    /// Whether a snapshot may be taken at `index`, which must normally be later than the current
+    /// snapshot. A leader may also replace an unusable snapshot at the same index, because
+    /// committing a new entry may need the follower that waits for it.
     fn may_start_at(&self, raft: &Raft, index: Index) -> bool {
         let current = raft.log().snapshot().last().index;
         index > current || index == current && self.is_unusable && raft.leader() == Some(raft.id())
@@ -213,7 +218,8 @@ impl Snapshots {
         if self.wants_legacy {
             return Some(Plan::Legacy);
         }
-        // A request that arrives from now on needs a later snapshot.
+        // Clear the request flag now, so that a request that arrives later triggers another
+        // snapshot.
         let is_due =
             std::mem::take(&mut self.is_requested) || self.applied_bytes >= self.interval_bytes;
         // Reclaiming rewrites the state, and redb truncates its file only if half of it is free.
@@ -224,7 +230,8 @@ impl Snapshots {
         if may_reclaim && deleted >= value_bytes.max(RECLAIM_BYTES_MIN)
             || frees_segment && value_bytes < self.applied_bytes / 4
         {
-            // The rewrite's view would keep the database from shrinking.
+            // Cancel any rewrite of the base, because its read view would keep the database from
+            // shrinking.
             (self.rewrite, self.peak_bytes) = (None, value_bytes);
             return Some(Plan::Reclaim);
         }
@@ -264,7 +271,8 @@ impl Snapshots {
         let is_small = previous
             .first()
             .is_none_or(|base| base.size() <= self.interval_bytes);
-        // A base that does not fit would only take the space that deletions need.
+        // Drop deleted values only if the new base snapshot fits on the disk. A failed attempt
+        // would use up the space that deletions need.
         let drops_deleted = plan == Plan::Reclaim
             && Disk::new(&self.dir).has_space_for(self.value_bytes, Reserve::Cleanup);
         let reserve = if drops_deleted {
@@ -356,8 +364,8 @@ impl Snapshots {
         Ok(Some((job.last, Manifest { files }.encode())))
     }
 
-    /// Removes unused files, if the snapshot or the download has changed. No snapshot may be being
-    /// installed.
+    /// Removes unused files, if the snapshot or the download has changed. Must not be called while
+    /// a snapshot is being installed.
     pub(super) fn clean_up(&mut self, raft: &Raft) -> Result<()> {
         if let Some(removed) = self.removal.as_ref().and_then(Task::poll) {
             self.removal = None;
@@ -378,13 +386,14 @@ impl Snapshots {
         for name in self.files.unused(raft)? {
             let mut jobs = self.next.iter().chain(&self.rewrite);
             if name.ends_with(".part") {
-                // The storage still has this file open.
+                // Remove a partial download through the storage, which still has the file open.
                 self.files
                     .storage_mut()
                     .remove(&name)
                     .map_err(WalError::from)?;
             } else if jobs.all(|job| SnapshotFile::name_of(job.file_id) != name) {
-                // Removing a large file is slow. The new name keeps a download from relying on it.
+                // Removing a large file is slow, so rename it now and remove it in the background.
+                // The rename keeps a download from reusing the file.
                 let path = self.dir.join(format!("unused-{:016x}.snap", random()?));
                 fs::rename(self.dir.join(name), &path)?;
                 paths.push(path);

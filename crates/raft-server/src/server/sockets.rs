@@ -95,7 +95,8 @@ impl Sockets {
                     self.accept_pending = true;
                     return;
                 }
-                // The other end has closed this connection.
+                // Ignore other errors, which mean that the remote end has already closed the
+                // connection.
                 Err(_) => {}
             }
         }

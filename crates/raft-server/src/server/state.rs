@@ -100,8 +100,9 @@ impl<P: Program> State<P> {
         }
     }
 
-    /// Runs a batch. A `Program`'s reads are single lookups, so its batches are not worth a switch
-    /// of threads, unless they install a snapshot or commit. Other results come from `poll`.
+    /// Runs a batch. A `Program`'s batch runs on the calling thread unless it installs a snapshot
+    /// or commits, because its reads are single lookups. Other batches run in the background, and
+    /// `poll` returns their results.
     pub(super) fn run(
         &mut self,
         batch: Batch,

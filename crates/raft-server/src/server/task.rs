@@ -11,7 +11,8 @@ use mio::Waker;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A thread for tasks that are too frequent to get one each. Dropping it waits for them.
+/// A reusable thread for tasks that are too frequent to spawn a thread for each. Dropping the
+/// worker waits for its tasks.
 #[derive(Debug)]
 pub(super) struct Worker {
     jobs: Option<Sender<Job>>,
@@ -110,7 +111,7 @@ impl<T: Send + 'static> Task<T> {
 impl<T> Drop for Task<T> {
     fn drop(&mut self) {
         self.cancelled.store(true, Ordering::Relaxed);
-        // A panic has already become the result.
+        // Ignore the join result, because a panic has already been reported as the task's result.
         let _joined = self.thread.take().map(JoinHandle::join);
     }
 }

@@ -13,7 +13,8 @@ use crate::protocol::{Command, Numbered, Reply, Request};
 use crate::release::{self, RECORD_NODE};
 
 impl<P: Program> Server<P> {
-    /// On the leader, records what all members support, if that has grown.
+    /// On the leader, proposes a new release record if all members support more than the current
+    /// record.
     pub(super) fn propose_release(&mut self) {
         let (agreed, now) = (self.state.store.agreed, self.started.elapsed());
         if !self.log.driver.is_leader() || now < self.peers.propose_release_after {
@@ -69,8 +70,9 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Whether `to` can restore the snapshot that ends at `last`, of which `chunk` is a part. If it
-    /// could restore another one, requests that. Raft repeats the chunk after each heartbeat.
+    /// Whether the follower `to` can restore the snapshot that ends at `last` and contains `chunk`.
+    /// If the follower needs another snapshot format, requests a snapshot in that format. Raft
+    /// resends the chunk after each heartbeat.
     pub(super) fn may_send_snapshot(
         &mut self,
         to: NodeId,
@@ -85,7 +87,8 @@ impl<P: Program> Server<P> {
         else {
             return Ok(false);
         };
-        // The in-memory state is saved in this server's types, even before they are agreed.
+        // A state machine's snapshot requires this server's version, because the in-memory state is
+        // saved with this version's types even before the cluster has agreed on it.
         let required = match P::STATE_MACHINE {
             Some(_) => P::VERSION,
             None => self.state.store.cluster_version(),
@@ -115,8 +118,9 @@ impl<P: Program> Server<P> {
     }
 }
 
-/// The first number of the command in an encoded write, which for an enum is the variant's index.
-/// A state machine's command is preceded by its length.
+/// Returns the first number in the command of an encoded write request. If the command is an enum,
+/// that is its variant index. Set `has_length` for a state machine's command, which has a length
+/// prefix.
 fn variant_of(request: &[u8], has_length: bool) -> Option<u16> {
     let (_, mut command) = postcard::take_from_bytes::<Numbered<Request<'_, ()>>>(request).ok()?;
     if has_length {

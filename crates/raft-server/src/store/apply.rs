@@ -125,7 +125,9 @@ impl<P: Program> Store<P> {
                     Command::Address { node, address } => {
                         let mut table = transaction.open_table(ADDRESSES)?;
                         if let Some(release) = release::from_record(node, address) {
-                            // A new leader may not have applied the previous record yet.
+                            // Merge with the agreed release instead of replacing it, because a new
+                            // leader may have proposed this record before applying the previous
+                            // one.
                             let release = release.union(self.agreed.unwrap_or_default());
                             if release.version > P::VERSION {
                                 return Err(NEWER_VERSION);

@@ -24,7 +24,8 @@ const PAGE_BYTES: usize = 4096;
 /// The checksum of a page that has been neither read nor written.
 const UNKNOWN: u32 = 0;
 
-// The flags in the header of redb's file format. After a two-phase commit, redb skips the check.
+// The offset and bits of the flags in redb's file header. redb skips its checksum verification if
+// the two-phase commit flag is set.
 const FLAGS_OFFSET: usize = 9;
 const RECOVERY_REQUIRED: u8 = 2;
 const TWO_PHASE_COMMIT: u8 = 4;
@@ -69,7 +70,7 @@ pub(super) fn open(path: &Path) -> Result<(Database, CorruptionFlag), StoreError
         checksums: Mutex::default(),
         corruption: corruption.clone(),
     };
-    // redb asserts that its header matches the file.
+    // Catch panics while opening, because redb panics if its header does not match the file.
     let open = || {
         Database::builder()
             .set_cache_size(CACHE_BYTES)
@@ -96,8 +97,8 @@ impl CheckedFile {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Calls `visit` with the stored and the actual checksum of each page. redb's accesses start at
-    /// a page, and only those to its headers end within one.
+    /// Calls `visit` with the stored and the actual checksum of each page. redb's accesses always
+    /// start at a page boundary, and only header accesses end in the middle of a page.
     fn for_each_page(
         &self,
         offset: u64,

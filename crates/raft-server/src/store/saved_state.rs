@@ -8,7 +8,8 @@ use redb::{Range, ReadableTable, ReadableTableMetadata, Table, WriteTransaction}
 use super::{SAVED_STATE, StoreError};
 use crate::state_machine::Instance;
 
-/// Leaves room for the key in a page of 64 KiB. redb rounds page sizes up to a power of two.
+/// The size of a chunk, which leaves room for the key in a 64 KiB page. redb rounds page sizes up
+/// to a power of two.
 const CHUNK_BYTES: usize = 63 << 10;
 
 pub(super) fn save(
@@ -39,9 +40,11 @@ pub(super) fn load(
         rows: table.iter()?,
         chunk: Cursor::default(),
     };
-    // Not a database error, which would make the server delete and rebuild the database.
+    // Report a load failure as a format error. A database error would make the server delete and
+    // rebuild the database.
     machine.load(&mut input).map_err(|error| {
-        // The released variant holds a static string. The leak is bounded, as the server stops.
+        // Leak the message, because the public `Format` variant holds a `&'static str`. The leak is
+        // bounded, because this error stops the server.
         let text = format!("`StateMachine::load` failed ({error}), so the saved state");
         StoreError::Format(text.leak())
     })

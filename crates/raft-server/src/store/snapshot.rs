@@ -24,7 +24,8 @@ use crate::program::{Program, Values};
 use crate::release::{self, RECORD_NODE};
 
 pub(super) const MALFORMED: StoreError = StoreError::Format("a snapshot");
-/// Version 1 has no header. It holds commands, and starts with the nonzero length of an entry.
+/// The header of a version 2 delta. Version 1 deltas hold commands and have no header; they start
+/// with the nonzero length of an entry.
 pub(super) const DELTA_HEADER: &[u8] = b"\0DELTA\x02";
 
 /// Whether a stream has all values, or only the changed ones.
@@ -50,7 +51,8 @@ impl StateView {
         self.write_tail(output)
     }
 
-    /// The argument of `write_delta`, if the changes after the entry `index` are known.
+    /// Returns the encoded keys that changed after entry `index`, for `write_delta`. Returns `None`
+    /// if the changes are not known.
     pub(crate) fn keys_changed_after(&self, index: Index) -> Result<Option<Vec<u8>>, StoreError> {
         changed_keys(&self.transaction, index, self.apply_state.index)
     }
@@ -254,7 +256,8 @@ fn read_table(
     Ok(())
 }
 
-/// Encodes in memory first, because postcard would hide the cause of an I/O error.
+/// Writes a value in postcard's encoding. The value is encoded in memory first, because postcard
+/// would hide the cause of an I/O error.
 fn write_value(value: &impl Serialize, output: &mut dyn Write) -> Result<(), StoreError> {
     Ok(output.write_all(&postcard::to_allocvec(value).map_err(|_| MALFORMED)?)?)
 }
@@ -283,7 +286,8 @@ fn read_or_default<T: Default + DeserializeOwned>(
     }
 }
 
-/// Replaces `bytes`. Memory grows with the data that arrives, not with the stated length.
+/// Reads a length-prefixed byte string into `bytes`. The buffer grows only as data arrives, so a
+/// corrupt length cannot cause a huge allocation.
 pub(super) fn read_bytes(input: &mut dyn BufRead, bytes: &mut Vec<u8>) -> Result<(), StoreError> {
     let length = read_value(input)?;
     bytes.clear();

@@ -80,8 +80,9 @@ fn os_error(error: StorageError) -> io::Error {
     }
 }
 
-/// Whether the deltas hold commands, whose results depend on the release that restores them, or
-/// cannot be read. The two kinds of deltas are never mixed.
+/// Whether the snapshot's deltas are unreadable, or hold commands instead of changed rows. The
+/// results of commands depend on the release that replays them. Only the first delta is checked,
+/// because the two kinds are never mixed.
 pub(crate) fn has_command_deltas(files: &[SnapshotFile], storage: &Files) -> bool {
     files.get(1).is_some_and(|delta| {
         !delta
@@ -142,7 +143,8 @@ impl<P: Program> Store<P> {
         while !input.fill_buf()?.is_empty() {
             read_bytes(input, &mut bytes)?;
             let entry: Entry = frame::decode(&bytes).map_err(|_| MALFORMED)?;
-            // A rewritten base may already include the start of the delta.
+            // Skip entries that are already applied, because a rewritten base may include the start
+            // of the delta.
             match entry.at.index.saturating_sub(self.applied().index) {
                 0 => {}
                 1 => self.apply(&[entry], &mut |_, _| {})?,

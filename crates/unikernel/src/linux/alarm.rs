@@ -67,7 +67,7 @@ static TIMER_THREAD: Shared<Option<Waker>> = Shared::new(None);
 pub(super) fn alarm(process: &Process, seconds: usize) -> Result {
     let seconds = u64::from(seconds as u32);
     let [_, left] = set_real_timer(process, Duration::ZERO, Duration::from_secs(seconds))?;
-    // Less than a second is rounded up.
+    // Round the remaining time up to whole seconds.
     Ok(left.as_millis().div_ceil(1000) as usize)
 }
 

@@ -9,7 +9,8 @@ use crate::time::Instant;
 
 /// The Unix time in nanoseconds at which the TSC was zero.
 ///
-/// Do not rename or move this: a VMM that restores a snapshot finds it by its symbol name.
+/// Do not rename or move this static, because a VMM that restores a snapshot finds it by its symbol
+/// name.
 #[used]
 static DAY: AtomicU64 = AtomicU64::new(0);
 

@@ -43,7 +43,7 @@ pub(super) fn start(task: &Arc<Task>, registers: &Registers) -> ! {
     // Restart CPU time accounting, to exclude the time spent loading the program.
     task.resume();
     run(task, registers);
-    // The last thread to end also ends the machine.
+    // Park this thread forever. The VM shuts down when the program's last thread exits.
     loop {
         scheduler::park();
     }
@@ -94,7 +94,8 @@ fn start_process(
         process.remove();
         return Err(Errno::EAGAIN);
     }
-    // The child may be using the parent's stack, so the parent must not run yet.
+    // For `vfork`, block the parent until the child calls `execve` or exits, because the child may
+    // be using the parent's stack.
     if flags & CLONE_VFORK != 0 {
         while !process.is_vfork_done(&waker()) {
             scheduler::park();

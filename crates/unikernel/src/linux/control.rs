@@ -100,7 +100,7 @@ pub(super) fn ioctl(process: &Process, fd: usize, request: usize, argument: usiz
             }
             Ok(0)
         }
-        // Accepted, but `SIGIO` is never sent.
+        // `FIOASYNC` is accepted, but `SIGIO` is never sent.
         FIOASYNC => Ok(0),
         FIOCLEX => process.files.set_closes_on_exec(fd, true),
         FIONCLEX => process.files.set_closes_on_exec(fd, false),

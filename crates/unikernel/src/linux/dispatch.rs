@@ -165,7 +165,7 @@ fn dispatch(task: &Arc<Task>, number: Option<Sysno>, arguments: [usize; 6]) -> R
         S::getxattr | S::lgetxattr | S::fgetxattr => Err(Errno::ENODATA),
         S::listxattr | S::llistxattr | S::flistxattr => Ok(0),
 
-        // A mapping must be declared as private or shared.
+        // Reject a mapping that has neither `MAP_SHARED` nor `MAP_PRIVATE`.
         S::mmap if d as u32 & (MAP_SHARED | MAP_PRIVATE) == 0 => Err(Errno::EINVAL),
         S::mmap => {
             let file = if d as u32 & MAP_ANONYMOUS == 0 {
@@ -270,7 +270,8 @@ fn dispatch(task: &Arc<Task>, number: Option<Sysno>, arguments: [usize; 6]) -> R
         S::futex => futex::futex(task, arguments),
         // Robust futex lists are accepted but not processed at thread exit.
         S::set_robust_list => Ok(0),
-        // Programs have fallbacks for these.
+        // Fail these system calls with `ENOSYS` and no warning, because programs have fallbacks for
+        // them.
         S::clone3 | S::rseq | S::membarrier | S::copy_file_range => Err(Errno::ENOSYS),
 
         S::rt_sigaction => signal::rt_sigaction(process, a, b, c),

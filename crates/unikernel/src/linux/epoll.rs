@@ -151,7 +151,7 @@ pub(super) fn wait(
     let epoll = open.downcast::<Epoll>().ok_or(Errno::EINVAL)?;
     let found = epoll.collect_events(process, events, count)?;
     if found > 0 || timeout == Some(Duration::ZERO) {
-        // Gives the network a chance to run, even if the program never waits.
+        // Yield, so that the network stack runs even if the program never blocks.
         task.yield_now();
         return if found > 0 {
             Ok(found)

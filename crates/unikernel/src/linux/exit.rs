@@ -31,7 +31,7 @@ pub(super) fn exit_thread(task: &Task, code: usize) {
 /// Terminates the current process with a wait status. The VM shuts down if no other process
 /// remains. The calling thread must not return to the program.
 pub(super) fn exit_process(process: &Process, status: u32) {
-    // The exit code as a shell reports it.
+    // Convert the wait status to the exit code that a shell would report.
     let code = match status & 0x7f {
         0 => (status >> 8) as u8,
         signal => 128 + signal as u8,
@@ -48,7 +48,7 @@ pub(super) fn exit_process(process: &Process, status: u32) {
     }
     task::kill_threads(process.id, None);
     process.set_space(AddressSpace::none());
-    // Closing files may wake other threads.
+    // Close all files, which may wake threads that are blocked on them.
     process.files.clear();
     if let Some(parent) = process::find(process.parent) {
         if !parent.actions.get(SIGCHLD).auto_reaps() {

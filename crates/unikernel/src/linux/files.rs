@@ -72,7 +72,7 @@ pub(super) fn openat(
     flags: usize,
     mode: usize,
 ) -> Result {
-    // Linux sets this flag for every file of a 64-bit program.
+    // Always set `O_LARGEFILE`, as Linux does for 64-bit programs.
     let flags = flags as u32 | O_LARGEFILE;
     let mode = cwd::apply_umask(process, mode as u32);
     let path = process.read_c_string(path)?;

@@ -52,7 +52,7 @@ pub(super) fn futex(
                 .transpose()?;
             wait(task, address, value, time::deadline(span), !0)
         }
-        // This timeout is absolute, whereas the timeout of `FUTEX_WAIT` is relative.
+        // The timeout of `FUTEX_WAIT_BITSET` is absolute, whereas that of `FUTEX_WAIT` is relative.
         FUTEX_WAIT_BITSET => {
             let deadline = match timeout {
                 0 => None,

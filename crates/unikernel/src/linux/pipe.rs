@@ -95,7 +95,7 @@ impl FileOps for PipeEnd {
     }
 
     fn peek(&self, offset: usize, into: &mut [u8]) -> Result {
-        // Only the ends of a socket pair have both channels.
+        // Peeking works only on a socket pair, whose ends have both a read and a write channel.
         let (Some(channel), Some(_)) = (&self.from, &self.to) else {
             return Err(Errno::ENOTSOCK);
         };
@@ -118,7 +118,8 @@ impl FileOps for PipeEnd {
             if state.is_closed[0] {
                 return Err(Errno::EPIPE);
             }
-            // Short messages are written atomically.
+            // Writes of up to `PIPE_BUF` bytes are atomic, so they must wait until all the bytes
+            // fit.
             if capacity == 0 || from.len() <= PIPE_BUF && capacity < from.len() {
                 return Err(Errno::EAGAIN);
             }

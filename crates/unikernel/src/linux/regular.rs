@@ -147,7 +147,7 @@ impl FileOps for RegularFile {
             SEEK_CUR => self.position.load(Ordering::Relaxed).cast_signed() as i64,
             SEEK_END => size,
             SEEK_DATA | SEEK_HOLE if !(0..size).contains(&offset) => return Err(Errno::ENXIO),
-            // Holes are not reported.
+            // Treat the whole file as data, without holes.
             SEEK_DATA => 0,
             SEEK_HOLE => size - offset,
             _ => return Err(Errno::EINVAL),

@@ -115,7 +115,7 @@ pub(super) fn tgkill(thread: usize, signal: usize) -> Result {
 pub(super) fn send(task: &Task, signal: usize) -> Result {
     match signal {
         0 => Ok(0),
-        // An ignored signal does not wake its thread.
+        // Discard an ignored signal without waking the thread.
         1..=64 if is_ignored(task, signal as u32) => Ok(0),
         1..=64 => {
             task.pending.fetch_or(1 << (signal - 1), Ordering::Relaxed);
@@ -182,7 +182,8 @@ pub(super) fn rt_sigsuspend(task: &Arc<Task>, blocked: usize) -> Result {
     with_mask_restarting(task, blocked, || pause(task))
 }
 
-/// Means that no mask is saved. No real mask has this value, because SIGKILL cannot be blocked.
+/// The value of `saved_mask` when no signal mask is saved. No real mask has this value, because
+/// SIGKILL cannot be blocked.
 pub(super) const NO_SAVED_MASK: u64 = u64::MAX;
 
 /// Runs `wait` with a temporary signal mask, which is read from the address `mask`. A null address
@@ -209,7 +210,8 @@ pub(super) fn with_mask(task: &Task, mask: usize, wait: impl FnOnce() -> Result)
 /// Linux does so (`ERESTARTNOHAND`) for all such calls except `epoll_pwait`.
 pub(super) fn with_mask_restarting(task: &Task, mask: usize, wait: impl Fn() -> Result) -> Result {
     with_mask(task, mask, || {
-        // Such a signal interrupts the wait before it sleeps, so the whole timeout remains.
+        // Restart the wait if a pending, ignored signal interrupted it. The interruption happens
+        // before the wait sleeps, so the full timeout can be used again.
         match wait() {
             Err(Errno::EINTR) if discard_ignored(task) => wait(),
             result => result,

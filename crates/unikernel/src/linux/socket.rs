@@ -153,7 +153,7 @@ pub(super) fn shutdown(process: &Process, fd: usize, how: usize) -> Result {
         if how as u32 != SHUT_WR {
             socket.shutdown_read();
         }
-        // Records the connection's new state.
+        // Access the TCP socket once more, to record the connection's new state.
         socket.tcp(|_| Ok(0))
     })
 }
@@ -197,7 +197,7 @@ pub(super) fn setsockopt(
                 })?;
             }
         }
-        // The other options are hints, which this stack ignores.
+        // Accept and ignore all other socket options, which are only hints.
         Ok(0)
     })
 }

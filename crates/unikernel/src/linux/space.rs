@@ -93,8 +93,8 @@ impl AddressSpace {
         if length == 0 || !hint.is_multiple_of(PAGE) && flags & MAP_FIXED != 0 {
             return Err(Errno::EINVAL);
         }
-        // Reservations and stacks may overcommit; other anonymous mappings must fit into free
-        // memory.
+        // Only `MAP_NORESERVE`, `MAP_STACK` and `PROT_NONE` mappings may overcommit. Other
+        // anonymous mappings must fit into free memory.
         let may_overcommit = flags & (MAP_NORESERVE | MAP_STACK) != 0 || protection == PROT_NONE;
         if flags & MAP_ANONYMOUS != 0 && !may_overcommit && length > frames::free_bytes() {
             return Err(Errno::ENOMEM);

@@ -56,7 +56,7 @@ pub(super) fn prlimit(process: &Process, limit: usize, new: usize, old: usize) -
         0..16 => [u64::MAX; 2],
         _ => return Err(Errno::EINVAL),
     };
-    // Lower limits are not enforced, and higher ones are impossible.
+    // Reject a limit above the hard limit. A lower limit is accepted, but not enforced.
     if new != 0 && process.read::<[u64; 2]>(new)?[0] > current[1] {
         return Err(Errno::EPERM);
     }
@@ -70,7 +70,7 @@ pub(super) fn getrusage(task: &Task, who: usize, to: usize) -> Result {
     let ns = match who as u32 {
         0 => process,
         THREAD => thread,
-        // The CPU time of children is not included.
+        // Report zero for `RUSAGE_CHILDREN`, because the CPU time of children is not tracked.
         u32::MAX => 0,
         _ => return Err(Errno::EINVAL),
     };

@@ -73,7 +73,7 @@ impl Socket {
 
     pub(super) fn set(&self, new: SocketState) {
         self.state.with(|state| *state = new);
-        // Waiting threads must register with the new state.
+        // Wake the waiting threads, so that they register their wakers with the new socket state.
         self.wait_queue.wake_all();
     }
 
@@ -118,7 +118,7 @@ impl Socket {
                 is_connecting: true,
                 ..
             } => Errno::ECONNREFUSED,
-            // The reset followed the peer's FIN.
+            // Report `EPIPE` if the peer sent a FIN before the reset.
             _ if tcp.peek(0) == Err(RecvError::Finished) => Errno::EPIPE,
             _ => Errno::ECONNRESET,
         })
@@ -168,7 +168,8 @@ impl Socket {
                 Ok(0) if wanted > 0 && !is_shut_down && can_receive_more(tcp) => Err(Errno::EAGAIN),
                 Ok(count) => Ok(count),
                 Err(RecvError::Finished) => Ok(0),
-                // Every read fails, because callers drop the error after a partial read.
+                // Return the reset error from every read, not just the first, because callers drop
+                // the error after a partial read.
                 Err(RecvError::InvalidState) => Err(self.report(Errno::ECONNRESET)),
             }
         })
@@ -190,7 +191,8 @@ impl FileOps for Socket {
 
     fn peek(&self, offset: usize, into: &mut [u8]) -> Result {
         self.receive(into.len(), |tcp| {
-            // `peek_slice` reports neither the end of the stream nor a reset.
+            // Call `peek` first to detect the end of the stream or a reset, because `peek_slice`
+            // reports neither.
             tcp.peek(0)?;
             let mut queued = vec![0_u8; tcp.recv_queue().min(offset + into.len())];
             let count = tcp.peek_slice(&mut queued)?;
@@ -253,7 +255,8 @@ impl FileOps for Socket {
         match self.state() {
             SocketState::New(_) => {}
             SocketState::Listener(at) => {
-                // This fails only without a network stack, and then no connection can arrive.
+                // Ignore errors. They occur only without a network stack, in which case no
+                // connection can arrive.
                 let _ = stack::with(|stack| {
                     stack.register_accept_waker(at.port(), all);
                     Ok(())

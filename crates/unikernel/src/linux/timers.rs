@@ -78,7 +78,8 @@ pub(super) fn timer_gettime(process: &Process, timer_id: usize, to: usize) -> Re
     write(process, to, alarm::remaining(process, timer_id))
 }
 
-/// Overruns are not counted.
+/// Implements `timer_getoverrun`. It returns 0 for any valid timer, because overruns are not
+/// counted.
 pub(super) fn timer_getoverrun(process: &Process, timer_id: usize) -> Result {
     find(process, timer_id).map(|_| 0)
 }

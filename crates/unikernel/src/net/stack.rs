@@ -198,7 +198,7 @@ impl Stack {
         for (handle, detached) in &mut self.half_closed {
             let socket = self.sockets.get_mut::<tcp::Socket<'_>>(*handle);
             if socket.state() == State::TimeWait {
-                // A closed socket without buffers keeps the handle valid.
+                // Leave a closed socket without buffers in the set, so that the handle stays valid.
                 let empty = || tcp::SocketBuffer::new(Vec::new());
                 let closed = tcp::Socket::new(empty(), empty());
                 *detached = Some(core::mem::replace(socket, closed));
@@ -213,13 +213,13 @@ impl Stack {
         self.closing.retain(|&(handle, until)| {
             let socket = sockets.get_mut::<tcp::Socket<'_>>(handle);
             if socket.can_recv() {
-                // The socket is readable, so this does not fail.
+                // Discard the received data. This cannot fail, because the socket is readable.
                 let _ = socket.recv(|bytes| (bytes.len(), ()));
                 if now > until {
                     socket.abort();
                 }
             }
-            // In TIME-WAIT, the peer has closed its end, too.
+            // Treat TIME-WAIT as closed, because the peer has closed its end too.
             let is_closed = matches!(socket.state(), State::Closed | State::TimeWait);
             if is_closed {
                 sockets.remove(handle);
@@ -234,7 +234,7 @@ impl Stack {
         self.interface.update_ip_addrs(|addresses| {
             addresses.clear();
             let loopback = Ipv4Cidr::new(Ipv4Addr::LOCALHOST, 8);
-            // The interface has capacity for two addresses.
+            // Both addresses fit, because the interface has capacity for two.
             addresses.extend(own.into_iter().chain([loopback]).map(IpCidr::Ipv4));
         });
         if let Some(own) = own {
@@ -268,7 +268,8 @@ impl Stack {
         loop {
             let port = self.next_port;
             self.next_port = port.checked_add(1).unwrap_or(FIRST_EPHEMERAL_PORT);
-            // The loop ends, because there are more ports than sockets.
+            // Skip ports that have a listener. The loop terminates because there are more ports
+            // than sockets.
             if !self.is_listening(port) {
                 return port;
             }
@@ -362,7 +363,7 @@ impl Stack {
                     let handle = listener.backlog.remove(index)?;
                     return Some((handle, SocketAddr::new(IpAddr::from(from.addr), from.port)));
                 }
-                // The connection was closed before it was accepted.
+                // Drop a connection that was closed before it was accepted.
                 _ => {
                     let gone = listener.backlog.remove(index);
                     self.closing
@@ -407,7 +408,7 @@ impl Stack {
         self.half_closed.retain(|it| it.0 != handle);
         let socket = self.socket(handle);
         socket.close();
-        // The peer may have disappeared without closing the connection.
+        // Set a timeout, in case the peer has disappeared without closing the connection.
         socket.set_timeout(Some(smoltcp::time::Duration::from_secs(60)));
         self.closing.push((handle, Instant::now() + LINGER_TIME));
     }

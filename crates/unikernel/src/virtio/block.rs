@@ -127,7 +127,8 @@ impl Disk {
     ///
     /// Fails if the disk reports an error.
     pub fn flush(&mut self) -> Result<(), VirtioError> {
-        // Without the flush feature, each completed write is durable.
+        // Skip the request if the device lacks the flush feature, because each completed write is
+        // then already durable.
         match self.has_flush {
             true => self.submit_and_wait(FLUSH_REQUEST, 0, None),
             false => Ok(()),

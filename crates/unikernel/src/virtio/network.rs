@@ -179,7 +179,7 @@ impl Drop for TxBuffer<'_> {
 }
 
 const NETWORK: u16 = 1;
-/// The device has a MAC address.
+/// The feature bit with which the device indicates that it has a MAC address.
 const MAC: u64 = 1 << 5;
 const HEADER_SIZE: usize = 12;
 /// Maximum size of an Ethernet frame, excluding its checksum.

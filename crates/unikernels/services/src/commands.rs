@@ -110,7 +110,8 @@ impl Client {
                 let mut size = SHORT;
                 while let Ok(Parsed::Whole(request, length)) = Request::parse(rest) {
                     let name = request.arguments().next().and_then(find);
-                    // A GET may return a value that this transaction stores.
+                    // Allow for the size of the queued requests, because a GET may return a value
+                    // that this transaction stores.
                     let stored = transaction.requests.len();
                     size += size_of_answer(name.map_or(b"", |(name, ..)| *name), store, &request);
                     size += if name.is_some_and(|(name, ..)| name.starts_with(b"get")) {

@@ -27,7 +27,7 @@ pub fn passes(vertices: usize, neighbours: &dyn Fn(usize) -> Neighbours) -> u64 
 pub fn random_walk(vertices: usize, neighbours: &dyn Fn(usize) -> Neighbours) -> u64 {
     let (mut random, mut vertex, mut sum) = (1_u64, 0, 0);
     for _ in 0..20_000 {
-        // Knuth's constants.
+        // A linear congruential generator with Knuth's constants.
         random = random
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);

@@ -70,7 +70,8 @@ impl Request {
             found.filter_map(|header| str::from_utf8(header.value).ok())
         };
         let header = |name| all(name).next();
-        // Neither method needs a body, and one would be mistaken for the next request.
+        // Reject requests with a body. GET and HEAD need none, and the body would be mistaken for
+        // the next request.
         if header("content-length").is_some_and(|length| length != "0")
             || header("transfer-encoding").is_some()
         {

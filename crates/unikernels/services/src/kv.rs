@@ -147,7 +147,8 @@ impl Session {
         let (request, length) = match Request::parse(input) {
             Ok(Parsed::Part(length)) => return Ok(Step::Needs(length)),
             Ok(Parsed::Whole(request, length)) => (request, length),
-            // An oversized request may still be well-formed.
+            // Skip an oversized request instead of closing the connection, because it may still be
+            // well-formed.
             Err(ProtocolError::Length) if input.first() == Some(&b'*') => {
                 self.skip = Some(Skip::new(SkipReason::TooLong));
                 return Ok(Step::Done);

@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(parsed(b"*0\r\n"), Ok(Some((Vec::new(), 4))));
     }
 
-    /// As typed by hand, and sent by `redis-cli` from a file.
+    /// Inline commands are typed by hand, or sent by `redis-cli` from a file.
     #[test]
     fn inline_arguments_are_unquoted() {
         for (line, array) in [

@@ -24,7 +24,8 @@ pub fn table(front: &Front, request: &str, guests: usize) -> Result<Table> {
         let client = answered(connected(server, request)?)?;
         times.push(began.elapsed());
         drop(client);
-        // Keeps this guest's shutdown out of the next measurement.
+        // Wait until the guest has shut down, so that its shutdown does not affect the next
+        // measurement.
         while front.counts()[0] > 0 {
             std::thread::yield_now();
         }
@@ -67,7 +68,7 @@ pub fn table(front: &Front, request: &str, guests: usize) -> Result<Table> {
 fn connected(server: SocketAddr, request: &str) -> Result<TcpStream> {
     let mut client = TcpStream::connect(server)?;
     client.set_read_timeout(Some(TIMEOUT))?;
-    // The empty line ends an HTTP request, and Redis ignores it.
+    // Append an empty line, which ends an HTTP request and which Redis ignores.
     client.write_all(format!("{request}\r\n\r\n").as_bytes())?;
     Ok(client)
 }

@@ -30,7 +30,7 @@ fn complete_copy_replaces_file_and_mirrors_writes() {
     let directory = tempfile::tempdir().unwrap();
     let [primary_path, backup_path] = ["here", "there"].map(|name| directory.path().join(name));
     std::fs::write(&backup_path, "before").unwrap();
-    // The disk ends inside a block.
+    // Use a disk size that is not a multiple of the block size.
     let mut disk = disk(&primary_path, 1003);
     let incoming = send(&mut disk, &backup_path);
     assert_eq!(std::fs::read(&backup_path).unwrap(), b"before");
@@ -69,7 +69,8 @@ fn host_errors_are_hidden_from_guest() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("disk");
     let mut disk = disk(&file, 80);
-    // The image itself rejects this write, on every host.
+    // The disk image rejects this write deterministically on every host, so the guest sees the
+    // error.
     assert!(disk.write(0, b"QFI\xfb".repeat(128).as_slice()).is_err());
     disk.check().unwrap();
     let shorter = File::options().write(true).open(&file).unwrap();
@@ -84,7 +85,7 @@ fn busy_files_and_directories_are_not_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("file");
     assert!(IncomingDisk::new(directory.path(), 8).is_err());
-    // Another host uses the file.
+    // Open the file as a disk, as another host would, so that it cannot be replaced.
     let _disk = disk(&file, 80);
     assert!(IncomingDisk::new(&file, 80).is_err());
 }

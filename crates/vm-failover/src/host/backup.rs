@@ -188,7 +188,7 @@ impl BackupHost {
                         disk.check()?;
                     }
                     let outputs = checkpoint.take_outputs();
-                    // vCPU and device state is restored only at a failover.
+                    // Only store the vCPU and device state. It is not restored until a failover.
                     self.state = Some(checkpoint.state);
                     self.record_progress(checkpoint.log, checkpoint.released_up_to, outputs);
                 }
@@ -203,8 +203,8 @@ impl BackupHost {
                     self.flip_at = self.flip.map(|after| Instant::now() + after);
                 }
                 ReplayJob::End if self.epoch.is_none() => {
-                    // Before pairing, the primary may have released output that this host cannot
-                    // reproduce.
+                    // Do not take over before pairing, because the primary may have released output
+                    // that this host cannot reproduce.
                     bail!("the other host was lost before this one could take over")
                 }
                 ReplayJob::End => {
@@ -227,7 +227,8 @@ impl BackupHost {
         if self.flip_at.take_if(|at| *at <= Instant::now()).is_some() {
             let processor = self.guest.machine.processor();
             let mut state = processor.state();
-            // Linux ignores DR0 without a debugger, so only a state comparison detects the change.
+            // Flip a bit of DR0. Linux ignores that register without a debugger, so only a state
+            // comparison detects the change.
             state.debug[0] ^= 1;
             processor.set_state(&state);
             self.host.report(Event::Flipped);
@@ -330,7 +331,7 @@ impl Link {
     fn send_ack(&self, ack: Ack) {
         let ack_stream = self.ack_stream.lock();
         let ack_stream = ack_stream.unwrap_or_else(PoisonError::into_inner);
-        // A broken connection is noticed by its reader.
+        // Ignore send errors, because the reading thread detects a broken connection.
         let _ = link::send(&Message::Ack(ack), &*ack_stream);
     }
 

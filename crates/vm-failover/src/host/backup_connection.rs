@@ -92,7 +92,7 @@ impl BackupConnection {
         };
         let ack_stream = stream.try_clone()?;
         thread::spawn(move || {
-            // The reading thread notices if the connection ends.
+            // Ignore send errors, because the reading thread detects a broken connection.
             let _ = send(stream, &begin, &source, &queue, &done, &sent);
         });
         let gate = Arc::clone(gate);
@@ -133,7 +133,8 @@ impl BackupConnection {
         released_up_to: u64,
         applied: Pos,
     ) -> Result<u64> {
-        // The state sent at the end of pre-copy will include this segment's effects.
+        // Send nothing during pre-copy. The state that is sent at its end will include this
+        // segment's effects.
         if self.pre_copy.is_some() {
             return Ok(0);
         }
@@ -178,7 +179,7 @@ impl BackupConnection {
             return Ok(true);
         }
         let changed = pre_copy.take()?;
-        // A small dirty set is sent quickly, so one more round is enough.
+        // Make this the last round if the dirty set is small, because it will be sent quickly.
         let is_last = changed.len() <= FINAL_PAGES_MAX;
         pre_copy.rounds = if is_last {
             PRE_COPY_ROUNDS_MAX

@@ -306,7 +306,7 @@ impl Consensus {
                     self.ack.events = segment.log.events;
                     self.commands.push(Command::Acknowledge(self.ack));
                 }
-                // An entry from a newer leader: `step` halts the local VM.
+                // Ignore an entry from a newer leader. `step` will halt the local VM.
                 Some(_) => {}
             }
         }

@@ -39,8 +39,8 @@ struct State {
     traffic: Traffic,
 }
 
-/// Throttles the primary so that a new backup can catch up. Holds the guest time of both hosts at
-/// the first pairing attempt that failed.
+/// Throttles the primary so that a new backup can catch up. The fields hold the guest time of each
+/// host when pairing first failed.
 #[derive(Clone, Copy, Debug)]
 struct CatchUp {
     primary_ns: u64,
@@ -48,8 +48,8 @@ struct CatchUp {
 }
 
 impl CatchUp {
-    /// The guest time before throttling can start. Most backups catch up sooner, so the guest never
-    /// waits.
+    /// The grace period, in guest time, before the primary is throttled. Most backups catch up
+    /// within it, so the guest never has to wait.
     const GRACE_NS: u64 = 2_000_000_000;
 
     /// Returns the guest time that the primary may reach. The limit advances at half the backup's
@@ -185,7 +185,8 @@ impl OutputGate {
     /// primary so that the backup can catch up.
     pub(super) fn pair(&self, lag: Duration) -> bool {
         let mut state = self.lock();
-        // The first acknowledgement comes once the backup has received the guest's memory.
+        // Do not pair before the first acknowledgement, which the backup sends once it has received
+        // the guest's memory.
         let ack = state.ack;
         if ack.events == 0 {
             return false;

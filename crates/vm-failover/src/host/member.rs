@@ -194,7 +194,8 @@ impl Member {
         let at = restored.context("the other hosts' guest")?;
         self.backup = Backup::joining(at);
         self.backup.paired();
-        // All earlier output has been released.
+        // Clear the buffered output, because all output before the snapshot has already been
+        // released.
         self.outbox = Outbox::default();
         self.host.report(Event::Restored);
         Ok(())
@@ -240,7 +241,7 @@ impl Member {
                 }));
                 self.snapshot_if_due(log, length)?;
             }
-            // The only command that a primary receives is to halt.
+            // Treat any command as `Halt`, which is the only command that a primary receives.
             if self.commands.try_recv().is_ok() {
                 gate.with_primary(|primary| {
                     let _ = primary.silence();
@@ -294,7 +295,7 @@ impl RaftThread {
 /// Creates the machine that all hosts start with.
 fn boot_as_backup(host: &Host, disk: Option<ReplicatedDisk>) -> Result<Guest> {
     let mut guest = host.boot(disk)?;
-    // Drops the log of the VM's construction, which is the same on each host.
+    // Discard the log that creating the VM produced, because it is identical on all hosts.
     guest.take_segment()?;
     guest.replication.stand_by();
     Ok(guest)

@@ -94,7 +94,8 @@ impl Mesh {
                 };
                 let (on_message, known) = (on_message.clone(), known.clone());
                 let observer = Arc::clone(&observer);
-                // If a connection breaks, the other host opens a new one.
+                // Let the thread end if the connection breaks. The other host then opens a new
+                // connection.
                 thread::spawn(move || listen(stream, &known, &*observer, &on_message));
             }
         });
@@ -152,7 +153,8 @@ fn send_queued(local: Hello, address: &str, queue: &mpsc::Receiver<PeerMessage>)
         return false;
     }
     thread::sleep(RETRY_DELAY);
-    // Drops outdated messages.
+    // Discard the messages that were queued while the peer was unreachable, because they are
+    // outdated.
     loop {
         match queue.try_recv() {
             Ok(_) => {}

@@ -106,7 +106,8 @@ impl PrimaryHost {
         let lag = self.checkpoints.map_or(self.host.lag, |_| Duration::MAX);
         let Some(backup) = &mut self.backup else {
             if let Ok(stream) = self.join_requests.try_recv() {
-                // A failed join does not affect the primary.
+                // Ignore errors from connecting the new backup, because a failed join must not
+                // affect the primary.
                 let interval = self.checkpoints;
                 self.backup =
                     BackupConnection::new(&self.host, stream, &self.guest, &self.gate, interval)
@@ -122,7 +123,8 @@ impl PrimaryHost {
             return Ok(ControlFlow::Continue(()));
         }
         if !backup.is_paired {
-            // The backup must receive all of the guest's memory first.
+            // Use the longer join timeout until pairing, because the backup must first receive all
+            // of the guest's memory.
             if self.gate.has_timed_out(JOIN_TIMEOUT) {
                 self.backup = None;
             } else if backup.copy()? {
@@ -138,8 +140,8 @@ impl PrimaryHost {
                 self.epoch = epoch;
                 // Ignore errors. If the marker file is missing, the backup reports that and stops.
                 let _ = self.arbiter.mark(epoch);
-                // Output was released unacknowledged so far, so the backup needs the log up to here
-                // before it may take over.
+                // Send the log up to this point before the backup may take over, because output has
+                // so far been released without acknowledgements.
                 backup.force_checkpoint();
                 self.flush_log()?;
                 if let Some(backup) = &self.backup {
@@ -164,7 +166,7 @@ impl PrimaryHost {
     }
 
     fn query_arbiter(&mut self) -> ControlFlow<()> {
-        // Output stays blocked until the arbiter is reachable again.
+        // If the arbiter is unreachable, retry later. Output stays blocked in the meantime.
         let Ok(won) = self.arbiter.test_and_set(self.epoch) else {
             self.arbiter_failed_at = Some(Instant::now());
             return ControlFlow::Continue(());

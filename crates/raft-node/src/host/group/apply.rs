@@ -14,7 +14,8 @@ use crate::shared_log::Removal;
 
 /// The minimum interval between digests, as a multiple of the time that one digest takes.
 const INTERVAL_PER_DIGEST: Time = 20;
-/// After a batch of this size, a follower is catching up, and does not wait for more entries.
+/// The batch size that indicates that a follower is catching up. After a batch this large, the
+/// follower applies the next entries without delay.
 const LARGE_BATCH_BYTES: u64 = 256 << 10;
 /// The maximum number of times that the delay between rebuilds doubles.
 const BACKOFF_STEPS: u32 = 6;
@@ -24,7 +25,8 @@ pub(super) struct Applier {
     /// The replica, or `None` while a job uses it to apply a batch.
     pub(super) replica: Option<Box<dyn Execute>>,
     pub(super) state: Replicated,
-    /// The applied index that Raft knows. An engine that has resumed can be ahead of it.
+    /// The applied index as known to Raft. The storage engine can be ahead of this index if it has
+    /// resumed from its own checkpoint.
     pub(super) index: Index,
     started_at: Time,
     /// The time until which a follower batches entries before applying them, unless a read waits
@@ -38,9 +40,9 @@ pub(super) struct Applier {
     /// The durations of the last two batches that took a digest. Two are kept, because one may have
     /// included a slow command.
     digest_times: [Time; 2],
-    /// Whether the running batch has kept requests waiting for the request timeout.
+    /// Whether the current batch has been running for longer than the request timeout.
     pub(super) is_stuck: bool,
-    /// Whether the state was rebuilt since another replica contradicted it.
+    /// Whether the state has been rebuilt since another replica reported a conflicting digest.
     has_rebuilt: bool,
     /// The index up to which the log was searched for the entry that deletes the group.
     pub(super) scanned: Index,
@@ -86,9 +88,9 @@ impl Group {
             self.applier.retry_at = None;
             self.driver.replay();
         }
-        // If the storage engine caused the divergence, the snapshot and the log still hold the
-        // correct state. The first batch after a start does not count as a rebuild, because it may
-        // resume from that engine.
+        // Rebuild a disputed or diverged state once from the snapshot and the log, which are still
+        // correct if the storage engine caused the divergence. The first batch after startup does
+        // not count as a rebuild, because it may resume from the engine's state.
         let is_in_doubt = (self.driver.is_disputed() || self.driver.has_diverged())
             && self.applier.state.applied.index > 0;
         if is_in_doubt && !self.applier.has_rebuilt && self.can_rebuild() {
@@ -201,7 +203,8 @@ impl Group {
             self.applier.failures = 0;
             self.driver.set_failed(false);
         }
-        // A replica that was cut off learns only from its log that it was removed and added again.
+        // Check the log for a removal of this replica. A replica that was partitioned has no other
+        // way to learn that it was removed and added again.
         let log = self.driver.raft().log();
         let was_removed = |index| {
             !log.membership_at(index)
@@ -309,7 +312,8 @@ impl Group {
             .raft()
             .progress()
             .map(|(node, _)| shared.peers.release(node));
-        // A new group must not wait for a member that has never started.
+        // Until a release has been agreed, ignore followers whose release is unknown. A new group
+        // must not wait for a member that has never started.
         let followers = followers.filter(|release| release.is_some() || state.agreed.is_some());
         if let Some(release) = shared.release.next_record(state.agreed, followers) {
             self.submit(shared, Origin::Internal, Operation::Release(release));

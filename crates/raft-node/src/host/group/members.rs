@@ -118,8 +118,8 @@ impl Group {
         }
     }
 
-    /// Returns the reason, if any, that keeps a node from becoming a learner, or from being
-    /// promoted.
+    /// Checks whether a node can be added as a learner or promoted to voter. Returns `None` if it
+    /// can, and otherwise the outcome of this attempt.
     fn prepare_member(
         &mut self,
         shared: &mut Shared,
@@ -187,7 +187,8 @@ impl Group {
         if self.driver.is_disk_low_at(to) {
             return Attempt::Wait(format!("node {to} cannot lead: its disk is nearly full"));
         }
-        // Writes pause during a transfer, so it must be likely to succeed.
+        // Transfer leadership only to a reachable node that has caught up, because writes are
+        // paused during the transfer.
         if !shared.peers.is_up(to) || !self.driver.has_caught_up(to) {
             return Attempt::Wait(format!(
                 "node {to} cannot take over the leadership: it is unreachable or lags"
@@ -231,17 +232,18 @@ impl Group {
         }
     }
 
-    /// Removes this replica on notice of its removal at `at`, unless it has a later entry or a
-    /// leader. The sender may lag and not know that this node was added. A replica with neither
-    /// holds nothing that a quorum lacks, so removing it is safe.
+    /// Handles a notice that this replica was removed at log position `at`. The notice is ignored
+    /// if the replica has a later entry or a leader, because the sender may lag and not know that
+    /// this node was added. Otherwise a quorum has all of the replica's entries, so the replica is
+    /// safely removed.
     pub(super) fn receive_removal(&mut self, shared: &mut Shared, at: Position) {
         if at >= self.driver.raft().log().last() && self.trusted_leader().is_none() {
             self.remove(shared, Removal::Member);
         }
     }
 
-    /// Deletes a failed replica if its log has the entry that deletes the group, which its state
-    /// machine would never reach.
+    /// Deletes a failed replica if its log contains the entry that deletes the group. The failed
+    /// state machine would never apply that entry.
     pub(super) fn delete_if_failed(&mut self, shared: &mut Shared) {
         if self.applier.failure.is_none() || self.meta.removal.is_some() {
             return;
@@ -260,7 +262,8 @@ impl Group {
         }
     }
 
-    /// Replaces the log by a tombstone. The data is destroyed once that is durable.
+    /// Replaces the log with a tombstone. The replica's data is destroyed once the tombstone is
+    /// durable.
     pub(super) fn remove(&mut self, shared: &mut Shared, removal: Removal) {
         self.handle_events(shared);
         let is_fulfilled = |operation: &Operation| match (operation, removal) {
@@ -285,7 +288,8 @@ impl Group {
                 .for_each(|node| self.send(shared, node, GroupMessage::Deleted));
         }
         self.resign(shared);
-        // If this node was added again meanwhile, the leader now repeats its invitation.
+        // Wake the leader, so that it invites this node again if the node has been re-added in the
+        // meantime.
         self.wake_leader(shared);
         (self.meta.removal, self.applier.retry_at) = (Some(removal), None);
         self.replace_log(

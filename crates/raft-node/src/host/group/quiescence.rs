@@ -19,12 +19,14 @@ use crate::host::message::GroupMessage;
 pub(super) struct Quiescence {
     trusted: Option<(NodeId, Term)>,
 
-    /// All nodes that may trust this leader, removed members included.
+    /// All nodes that may still consider this node their leader, including removed members.
     pub(super) followers: Vec<NodeId>,
-    /// Raft's deadline passes during quiescence, so the first tick is postponed to this time.
+    /// The earliest time of Raft's first tick after quiescence. The tick is postponed because
+    /// Raft's own deadline expires while the group is quiescent.
     tick_after: Time,
     is_quiescent: bool,
-    /// The time until which Raft is ticked regardless, so that a leadership transfer can time out.
+    /// Raft keeps being ticked until this time even if the group is idle, so that a leadership
+    /// transfer can time out.
     pub(super) awake_until: Time,
     wants_campaign: bool,
     /// Messages that announce a new commit index. They are delayed, because the next append may
@@ -123,15 +125,15 @@ impl Group {
             }
         } else {
             self.wake_leader(shared);
-            // Otherwise a learner, which never campaigns, would keep following an unresponsive
-            // leader.
+            // Forget the leader explicitly. A learner never campaigns, so it would otherwise keep
+            // following an unresponsive leader.
             self.driver.raft_mut().forget_leader();
         }
         self.driver.raft_mut().tick(now);
     }
 
-    /// Tells the members that this replica has no leader. Sometimes tells all peers, because the
-    /// members that it knows may all have left.
+    /// Tells the members that this replica has no leader. Occasionally sends the message to all
+    /// peers, because all the members that this replica knows may have left the group.
     pub(super) fn wake_leader(&self, shared: &mut Shared) {
         let mut nodes = self.members();
         if nodes.is_empty() || shared.random().is_multiple_of(8) {
@@ -142,8 +144,8 @@ impl Group {
             .for_each(|node| self.send(shared, node, GroupMessage::Wake));
     }
 
-    /// Handles a link to `peer` that is down, or is up but may have lost messages. Returns whether
-    /// that affects this group.
+    /// Handles a change of the link to `peer`: it has gone down, or it is up but may have lost
+    /// messages. Returns whether the change affects this group.
     pub(in crate::host) fn link_changed(
         &mut self,
         shared: &mut Shared,
@@ -162,7 +164,8 @@ impl Group {
         has_requests || is_leader || self.driver.is_member(peer)
     }
 
-    /// On the leader, asks where a follower's log ends. The follower then trusts it again.
+    /// On the leader, probes where a follower's log ends. The probe also makes the follower trust
+    /// this leader again.
     pub(super) fn probe(&mut self, follower: NodeId) {
         if self.driver.is_leader() {
             self.driver.raft_mut().unreachable(follower);
@@ -170,8 +173,8 @@ impl Group {
         }
     }
 
-    /// If `node` was the leader, schedules an election. All followers notice that at the same
-    /// time, so the delay is random (Raft paper, section 5.2).
+    /// If `node` was the leader, schedules an election. The delay is randomized, because all
+    /// followers notice the loss at the same time (Raft paper, section 5.2).
     pub(super) fn lose_leader(&mut self, shared: &mut Shared, node: NodeId, delay: Time) {
         if self.driver.raft().leader() == Some(node) {
             self.driver.raft_mut().forget_leader();

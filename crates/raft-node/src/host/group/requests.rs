@@ -36,7 +36,8 @@ enum State {
     Waiting(String),
     /// The driver or a job is processing the request.
     Running,
-    /// The request was forwarded to this node, which answers unless the link to it is reset.
+    /// The request was forwarded to the given node, which will answer unless the link to that node
+    /// is reset.
     Forwarded(NodeId),
 }
 
@@ -51,7 +52,8 @@ pub(super) struct Pending {
     /// The time and the applied index when the request arrived.
     pub(super) arrived_at: Time,
     pub(super) index: Index,
-    /// The new member's progress at the last attempt, or the number of the awaited snapshot.
+    /// For a membership change, the new member's progress at the last attempt. For a request that
+    /// waits for a snapshot, the number of that snapshot.
     pub(super) progress: u64,
 }
 
@@ -74,7 +76,7 @@ impl RequestPool {
 
     fn free(&mut self, mut request: Box<Pending>) {
         if self.0.len() < Self::SIZE {
-            // This drops the command, which may be large.
+            // Overwrite the operation to free its command, which may be large.
             request.operation = Operation::ReadIndex;
             self.0.push(request);
         }
@@ -101,12 +103,14 @@ struct Conditions {
 }
 
 pub(super) struct Requests {
-    /// The client session of local commands. Their request keys serve as sequence numbers.
+    /// The ID of the client session for commands that are submitted on this node. Their request
+    /// keys serve as sequence numbers.
     session: u64,
     last_key: u64,
     pub(super) pending: BTreeMap<u64, Box<Pending>>,
     queued: Vec<u64>,
-    /// Set while a request waits or is forwarded.
+    /// The conditions that blocked requests depend on. Set while any request is waiting or has been
+    /// forwarded.
     conditions: Option<Conditions>,
     pub(super) has_internal: bool,
     pub(super) sweep_at: Option<Time>,
@@ -151,7 +155,7 @@ impl Requests {
         self.retry_all(|state| *state == State::Running);
     }
 
-    /// Whether `node` waits for the answer to a membership change.
+    /// Whether a membership change that `node` has forwarded is still pending.
     pub(super) fn has_change_from(&self, node: NodeId) -> bool {
         self.pending.values().any(|it| {
             matches!(it.origin, Origin::Peer(from, _) if from == node)
@@ -159,7 +163,8 @@ impl Requests {
         })
     }
 
-    /// Returns whether any request is queued.
+    /// Requeues the requests that are waiting or were forwarded to `peer`. Returns whether any
+    /// request is queued.
     pub(super) fn retry_forwarded(&mut self, peer: NodeId) -> bool {
         self.retry_all(|state| {
             matches!(state, State::Waiting(_)) || *state == State::Forwarded(peer)
@@ -393,7 +398,8 @@ impl Group {
             }
             (Attempt::Confirm, _) => State::Waiting(self.describe_wait(shared)),
             (Attempt::Wait(cause), _) => State::Waiting(cause),
-            // Forwarding twice could make a cycle.
+            // Do not forward a request that a peer has already forwarded, because that could create
+            // a forwarding loop.
             (Attempt::Forward, _) if matches!(request.origin, Origin::Peer(..)) => {
                 return Some(Err(Error::Unavailable("the leader has changed".to_owned())));
             }
@@ -486,13 +492,14 @@ impl Group {
             | Operation::Snapshot => {
                 return self.wait(shared, request);
             }
-            // Only the leader that received the members' release announcements may propose this.
+            // Do not forward a release record. Only the leader that received the members' release
+            // announcements may propose it.
             Operation::Release(_) if !self.driver.is_leader() => {
                 return Attempt::Done(Ok(Response::default()));
             }
             _ if !self.driver.is_leader() => return Attempt::Forward,
-            // Membership changes are the remedy for a failed state machine, so they do not wait for
-            // it.
+            // Run membership changes without waiting for the state machine, because they are how a
+            // failed replica is replaced.
             Operation::Change(change) => {
                 return self.attempt_change(shared, &change.clone(), request);
             }
@@ -512,13 +519,15 @@ impl Group {
         self.requests.conditions = Some(self.conditions());
     }
 
-    /// Whether the commit index is from the current term, and so is recent.
+    /// Whether the entry at the commit index is from the current term, which means that the commit
+    /// index is recent.
     pub(super) fn knows_commit(&self) -> bool {
         let raft = self.driver.raft();
         raft.leader().is_some() && raft.log().term(raft.commit()) == Some(raft.term())
     }
 
-    /// Waits for the leader or the state machine. A slow state machine counts as progress.
+    /// Makes the request wait for the leader or the state machine. Its deadline is extended while
+    /// the state machine is busy with earlier entries.
     fn wait(&self, shared: &Shared, request: &mut Pending) -> Attempt {
         if self.applier.replica.is_none()
             && self.applier.index <= request.index

@@ -17,22 +17,23 @@ use crate::host::request::Operation;
 use crate::host::{Response, Shared};
 use crate::replica::{Save, Saved, SnapshotStore, file_of};
 
-/// A transfer counts as active for this many election timeouts after a block.
+/// A snapshot transfer counts as active for this many election timeouts after its latest block.
 const TRANSFER_TIMEOUTS: Time = 10;
 /// The minimum amount of garbage that justifies a snapshot to reclaim it.
 const RECLAIM_BYTES_MIN: u64 = 1 << 20;
 
-/// A snapshot that replaces the log only once a quorum has verified its state. If a wrong state
-/// replaced the log, it could no longer be rebuilt, and its copies on other members would outvote
-/// the right one.
+/// A new snapshot that does not replace the log until a quorum has verified its state. If an
+/// incorrect snapshot replaced the log, the correct state could no longer be rebuilt, and copies of
+/// the snapshot on other members would outvote it.
 struct Candidate {
     last: Position,
     data: Arc<[u8]>,
-    /// The lowest index at which a verified digest confirms the snapshot's state.
+    /// The minimum log index that a verified digest must have in order to confirm the snapshot's
+    /// state.
     needed: Index,
     has_requested: bool,
-    /// When the snapshot is adopted even without verification, because the quorum may need a member
-    /// that waits for it.
+    /// The time at which the snapshot is adopted even if it is unverified. Verification may need
+    /// the digest of a member that is itself waiting for the snapshot.
     adopt_at: Time,
 }
 
@@ -53,7 +54,8 @@ pub(super) struct Snapshots {
     started_at: Time,
     /// The time until which an unverified snapshot is not offered to followers.
     withheld_until: Option<Time>,
-    /// The time until which new snapshots are postponed, because they would restart a transfer.
+    /// New snapshots are postponed until this time, because a new snapshot would restart the
+    /// transfer that is in progress.
     transfer_until: Time,
     pub(super) blocks_sent: u64,
     damaged: Option<SnapshotFile>,
@@ -101,19 +103,22 @@ impl Snapshots {
 }
 
 impl Group {
-    /// Whether all logs exceed `factor` times their budget, and this one is among the longer ones.
+    /// Whether the total size of all logs exceeds `factor` times the budget, and this group's log
+    /// is at least of average size.
     pub(in crate::host) fn exceeds_budget(&self, shared: &Shared, factor: u64) -> bool {
         shared.log_bytes / factor > shared.config.log_bytes
             && self.log_bytes >= shared.log_bytes / shared.group_count
     }
 
-    /// Whether commands must wait for a compaction. Uncommitted entries cannot be compacted.
+    /// Whether the log is so large that commands must wait for a compaction. Returns `false` if
+    /// there are no committed entries to compact.
     pub(super) fn is_log_full(&self, shared: &Shared) -> bool {
         self.exceeds_budget(shared, 2) && self.driver.raft().commit() > self.snapshot_index()
     }
 
-    /// Whether a follower must drop entries with commands for lack of space. It keeps them while a
-    /// candidate snapshot needs a digest from later entries.
+    /// Whether a follower must drop entries with commands for lack of space. A full log still
+    /// accepts entries while a candidate snapshot is waiting for a digest, which needs later
+    /// entries.
     pub(super) fn lacks_space_for_entries(&self, shared: &Shared) -> bool {
         shared.is_disk_full() || self.is_log_full(shared) && self.snapshots.candidate.is_none()
     }
@@ -151,7 +156,8 @@ impl Group {
         let (snapshots, applier) = (&self.snapshots, &self.applier);
         let is_urgent = self.exceeds_budget(shared, 1);
         let is_wanted = match shared.is_stopping {
-            // Until the new version is agreed, it must remain possible to downgrade the node.
+            // At shutdown, take a snapshot only if this node's version has been agreed. Until then,
+            // it must remain possible to downgrade the node.
             true => {
                 applier.state.last_command > self.snapshot_index()
                     && applier
@@ -215,7 +221,8 @@ impl Group {
         if let Ok((last, data)) = saved
             && !snapshots.is_outdated
         {
-            // A digest can take as long as a snapshot, and may have to wait for another batch.
+            // Allow twice the snapshot's duration for verification. A digest can take as long as a
+            // snapshot, and may first have to wait for another batch.
             let digest_time = 2 * (shared.now - snapshots.started_at);
             let (needed, adopt_at) = (
                 last.index.min(self.applier.state.last_command),
@@ -280,7 +287,8 @@ impl Group {
     }
 
     pub(super) fn attempt_snapshot(&mut self, shared: &Shared, request: &mut Pending) -> Attempt {
-        // An earlier file is not reused, because it may have become corrupt.
+        // Wait for a newly written snapshot. An existing file is not reused, because it may have
+        // become corrupt.
         if request.progress == 0 {
             request.progress = self.snapshots.written + 1;
         }
@@ -330,8 +338,9 @@ impl Group {
         self.snapshots.error.as_deref().or(disputed)
     }
 
-    /// Whether the snapshot is withheld from followers: it was adopted unverified, as at a
-    /// shutdown, and the members that need no snapshot can still supply a quorum's digest.
+    /// Whether to withhold the snapshot from followers. This is the case if it was adopted without
+    /// verification, for example at shutdown, and the members that do not need it can still form a
+    /// quorum to verify it.
     fn withholds_snapshot(&mut self, shared: &Shared) -> bool {
         let (raft, index) = (self.driver.raft(), self.snapshot_index());
         let needed = match self.applier.index >= index {
@@ -349,14 +358,15 @@ impl Group {
                     .any(|(node, it)| node == id && matches!(it.mode, Mode::Snapshot { .. }))
         });
         let limit = shared.now + shared.request_timeout / 2;
-        // The state machine may still load or hash the state.
+        // Restart the timeout while the state machine is still loading or hashing the state.
         if self.driver.latest_digest().is_none() && self.applier.replica.is_none() {
             self.snapshots.withheld_until = Some(limit);
         }
         can_verify && shared.now < *self.snapshots.withheld_until.get_or_insert(limit)
     }
 
-    /// Sends Raft's snapshot message as an offer. Raft repeats it after each heartbeat.
+    /// Offers the snapshot to a follower, based on Raft's snapshot message. Raft repeats that
+    /// message after each heartbeat.
     pub(super) fn offer_snapshot(&mut self, shared: &mut Shared, to: NodeId, message: &Message) {
         let Some(release) = shared.peers.release(to).filter(|_| !self.meta.has_diverged) else {
             return;
@@ -381,7 +391,8 @@ impl Group {
             if snapshots.is_busy || shared.is_disk_full() || self.applier.is_draining {
                 return;
             }
-            // The leader may offer the same file, which would then not be fetched.
+            // Remove the damaged file first. Otherwise, if the leader offers the same file, it
+            // would not be downloaded.
             if let Some(damaged) = snapshots.damaged.take_if(|_| self.is_repairing) {
                 let _missing = snapshots.files.storage_mut().remove(&damaged.name());
             }
@@ -419,7 +430,8 @@ impl Group {
     /// try again.
     pub(super) fn clean_up(&mut self, shared: &mut Shared) -> Option<Time> {
         let (index, raft) = (self.snapshot_index(), self.driver.raft());
-        // Until it has caught up, a replica may resume a download from before its start.
+        // Postpone the cleanup until the replica has caught up, because it may resume a download
+        // that began before the restart.
         if !self.snapshots.needs_cleanup
             || self.snapshots.is_busy
             || self.snapshots.candidate.is_some()
@@ -438,7 +450,7 @@ impl Group {
             shared.snapshot_store(self.id),
             file_of(raft.log().snapshot().data()),
         );
-        // This closes the files of abandoned downloads.
+        // Replace the storage handle to close the files of abandoned downloads.
         *self.snapshots.files.storage_mut() = store.files();
         (self.snapshots.needs_cleanup, self.snapshots.is_busy) = (false, true);
         shared.spawn_for(self.id, move || {

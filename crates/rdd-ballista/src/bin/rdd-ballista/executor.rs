@@ -119,7 +119,8 @@ fn new_executor(address: SocketAddr, directory: &Path, slots: usize) -> Result<E
         id: uuid::Uuid::new_v4().to_string(),
         host: Some(url_host(address.ip())),
         port: address.port().into(),
-        // The scheduler sends only cancellations there, and ignores their failure.
+        // Reuse the Flight port as the gRPC port. The scheduler sends only cancellations to it, and
+        // ignores their failure.
         grpc_port: address.port().into(),
         specification: Some(
             ExecutorSpecification::default()
@@ -129,7 +130,8 @@ fn new_executor(address: SocketAddr, directory: &Path, slots: usize) -> Result<E
         os_info: Some(ExecutorOperatingSystemSpecification::default().into()),
         ballista_protocol_version: BALLISTA_PROTOCOL_VERSION,
     };
-    // Ballista copies the registry for each task, and no plan calls a function.
+    // Use an empty function registry, because Ballista copies it for each task and no plan calls a
+    // function.
     let mut functions = BallistaFunctionRegistry::default();
     functions.scalar_functions.clear();
     functions.aggregate_functions.clear();

@@ -23,7 +23,7 @@ use tonic::transport::Channel;
 use crate::scheduler::EXECUTOR_TIMEOUT;
 use crate::{grpc, locked};
 
-/// Ballista sends messages of up to 8 MiB.
+/// The maximum message size to accept. Ballista sends messages of up to 8 MiB.
 const MESSAGE_BYTES: u32 = 16 << 20;
 
 #[derive(Debug)]
@@ -125,7 +125,8 @@ impl BlockFiles {
     }
 }
 
-/// No job of Ballista has this name, so Ballista does not delete the files.
+/// Returns the job name under which a session's files are stored. No Ballista job has this name, so
+/// Ballista does not delete the files.
 fn job_name(session: u64) -> String {
     format!("session-{session:016x}")
 }

@@ -125,7 +125,8 @@ impl Client {
             ),
             Request::Put(blob, bytes) => {
                 let session = self.session()?;
-                // Two attempts of a task may report at once.
+                // Write to a temporary file and rename it, because two attempts of a task may
+                // report at the same time.
                 let mut file = NamedTempFile::new_in(&session.directory)?;
                 file.write_all(&bytes)?;
                 file.persist(session.path(blob))?;
@@ -166,7 +167,8 @@ impl Client {
             Request::AwaitEnd => {
                 match &self.session {
                     Some(session) if !self.is_owner => *session.ended.wait(),
-                    // An executor waits for the end of this process, unless it disconnects first.
+                    // For an executor, block until it disconnects. It stays connected to detect the
+                    // exit of this process.
                     _ => _ = self.stream.socket().peek(&mut [0])?,
                 }
                 self.reply(())
@@ -197,7 +199,8 @@ impl Client {
         let unreported = &session.unreported;
         unreported.send_modify(|all| _ = all.insert(number, partitions.iter().copied().collect()));
         let mut changes = unreported.subscribe();
-        // Ballista only learns of the last task's end at its executor's next poll.
+        // Finish as soon as all partitions have reported, because Ballista learns that the last
+        // task has ended only at its executor's next poll.
         let reported = changes.wait_for(|all| all.get(&number).is_none_or(HashSet::is_empty));
         let result = self.gateway.runtime.block_on(async {
             tokio::select! {

@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint, Error, Uri};
 use tower::util::{BoxService, service_fn};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
-/// gRPC requires that HTTP/2 is negotiated in the handshake.
+/// The ALPN identifier of HTTP/2, which gRPC requires to be negotiated in the TLS handshake.
 const ALPN_H2: &[u8] = b"h2";
 
 /// Serves `router`. With credentials, it refuses clients without a certificate of their CA.
@@ -34,7 +34,8 @@ pub(crate) async fn serve(
         return router.serve_with_incoming(sockets).await;
     };
     let handshakes = sockets.map(move |socket| accept(socket, credentials.clone()));
-    // A slow client must not delay others, and a refused one must not end the server.
+    // Run the handshakes concurrently and drop failed ones, so that a slow client does not delay
+    // others and a refused client does not stop the server.
     let accepted = handshakes.buffer_unordered(usize::MAX).filter_map(ready);
     router.serve_with_incoming(accepted).await
 }
@@ -74,7 +75,7 @@ pub(crate) async fn connect(
     }
 }
 
-/// Like [`connect`], but at the first request.
+/// Creates a channel like [`connect`], but does not connect until the first request.
 pub(crate) fn connect_lazy(endpoint: &Endpoint, credentials: Option<Credentials>) -> Channel {
     match credentials {
         Some(own) => endpoint.connect_with_connector_lazy(connector(own)),

@@ -108,7 +108,8 @@ fn run(args: Args) -> Result<ExitCode> {
             _ = terminate.recv() => Ok(ExitCode::from(143)),
         }
     });
-    // Threads that wait for workers and connections use the runtime until the process exits.
+    // Leak the runtime, because the threads that wait for workers and connections use it until the
+    // process exits.
     std::mem::forget(runtime);
     result
 }
@@ -179,7 +180,8 @@ async fn cluster(
     Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Connections inherit the options. tonic does not set them on a listener that it is given.
+/// Binds a listener and sets the socket options that accepted connections inherit. tonic does not
+/// set these options on a listener that is passed to it.
 fn listen(address: SocketAddr) -> Result<TcpListener> {
     let socket = if address.is_ipv4() {
         TcpSocket::new_v4()
@@ -193,7 +195,8 @@ fn listen(address: SocketAddr) -> Result<TcpListener> {
     listener.with_context(|| format!("cannot listen on {address}"))
 }
 
-/// The second port of a server; any free one if the first is.
+/// Returns a server's second port, which is `port + 1`. Returns 0, meaning any free port, if `port`
+/// is 0.
 fn next_port(port: u16) -> Result<u16> {
     let next = port.checked_add(u16::from(port > 0));
     next.context("the next port is needed too: choose one below 65535")

@@ -63,7 +63,8 @@ impl Scheduler {
         let service = create_grpc_server(&GrpcServerConfig::default())
             .add_service(SchedulerGrpcServer::new(server.clone()));
         tokio::spawn(grpc::serve(service, listener, credentials.cloned()));
-        // With several partitions per task, slots would idle until the slowest is done.
+        // Give each task a single partition. With several partitions per task, slots would idle
+        // until the slowest task is done.
         let session = SessionConfig::new_with_ballista()
             .with_ballista_adaptive_query_planner(false)
             .set_u64(BALLISTA_SCHEDULER_MAX_PARTITIONS_PER_TASK, 1);
@@ -96,10 +97,11 @@ impl Scheduler {
         status
     }
 
-    /// Waits until the number of wakeups is not `seen`, or for a timeout; returns it.
+    /// Waits until the wakeup count differs from `seen`, or until a timeout. Returns the current
+    /// count.
     pub(crate) async fn await_tasks(&self, seen: u64) -> u64 {
         let mut wakeups = self.wakeups.subscribe();
-        // The timeout ends the connection's thread if its executor is gone.
+        // Time out, so that the connection's thread can exit if its executor is gone.
         let _ =
             tokio::time::timeout(EXECUTOR_TIMEOUT, wakeups.wait_for(|count| *count != seen)).await;
         *wakeups.borrow()
@@ -107,7 +109,8 @@ impl Scheduler {
 
     /// Removes an executor without waiting for its heartbeats to time out.
     pub(crate) async fn remove_executor(&self, executor_id: String) {
-        // A poll that is still in transit would register the executor again.
+        // Wait briefly first, because a poll that is still in transit would register the executor
+        // again.
         const SETTLE: Duration = Duration::from_millis(50);
         tokio::time::sleep(SETTLE).await;
         let reason = "its connection to the gateway closed".to_owned();
@@ -115,7 +118,8 @@ impl Scheduler {
             executor_id,
             reason,
         });
-        // If this fails or comes too early, the timeout and the regular polls do the same.
+        // Ignore errors. If this call fails or comes too early, the heartbeat timeout and the
+        // regular polls have the same effect.
         let _ = self.server.executor_stopped(request).await;
         tokio::time::sleep(SETTLE).await;
         self.wakeups.send_modify(|count| *count += 1);

@@ -12,9 +12,9 @@ use rdd::cluster_protocol::{Credentials, CredentialsDirectory, NO_TLS_WARNING};
 
 use crate::private_directory;
 
-/// Only the scheduler's host has this file.
+/// The file name of the CA's private key, which exists only on the scheduler's host.
 const AUTHORITY_KEY: &str = "ca.key";
-/// Stored certificates name their issuer, so this must not change.
+/// The CA's name. It must not change, because stored certificates name their issuer.
 const AUTHORITY_NAME: &str = "rdd-ballista CA";
 
 /// The credentials of a scheduler on `address`, which are created if necessary.
@@ -23,7 +23,8 @@ pub(crate) fn scheduler_credentials(
     address: SocketAddr,
     temporary: &Path,
 ) -> Result<Option<Credentials>> {
-    // No other host has credentials yet, so TLS would lock all of them out.
+    // Run without TLS on a non-loopback address if no credentials have been issued yet, because TLS
+    // would lock out all other hosts.
     if !directory.requires_tls && !address.ip().to_canonical().is_loopback() {
         eprintln!("rdd-ballista: warning: {NO_TLS_WARNING}");
         return Ok(None);
@@ -82,7 +83,8 @@ fn create_authority(directory: &CredentialsDirectory) -> Result<()> {
     let (certificate, key) = (authority.certificate_pem()?, authority.key_pem());
     let extra = (AUTHORITY_KEY, key.as_bytes());
     let result = write_credentials(path, certificate.as_bytes(), &authority, extra);
-    // Of two clusters that start at once, one loses the rename, and uses the other's CA.
+    // Succeed if the files exist. When two clusters start at once, the rename fails for one of
+    // them, which then uses the other's CA.
     if has_files(path) { Ok(()) } else { result }
 }
 

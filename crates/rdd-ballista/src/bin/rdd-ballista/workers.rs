@@ -30,8 +30,8 @@ pub(crate) struct Workers {
     gateway: String,
     credentials: CredentialsDirectory,
     files: BlockFiles,
-    /// Also held while a program is written or started: a child that inherited the open file would
-    /// make its start fail with `ETXTBSY`.
+    /// The sessions by ID. The lock is also held while a program is written or started, because
+    /// starting it fails with `ETXTBSY` if another child has inherited the open file.
     sessions: Mutex<HashMap<u64, Arc<Session>>>,
 }
 
@@ -49,7 +49,7 @@ struct Session {
 impl Drop for Session {
     fn drop(&mut self) {
         locked(&self.idle).clear();
-        // Remaining files go with the executor's directory.
+        // Ignore errors, because leftover files are deleted together with the executor's directory.
         let _ = fs::remove_dir_all(&self.directory);
     }
 }
@@ -95,7 +95,8 @@ impl Workers {
 
     fn try_run(self: &Arc<Self>, submission: Submission, partition: u64) -> Result<()> {
         let session = self.session(submission.session)?;
-        // Ballista also repeats the finished tasks of a lost executor. The driver decides that.
+        // Skip a task that the driver is not waiting for. Ballista reruns the finished tasks of a
+        // lost executor, but only the driver may decide to recompute them.
         if !locked(&session.gateway)
             .call::<bool>(&Request::IsPending(submission.number, partition))?
         {
@@ -166,7 +167,8 @@ impl Workers {
         fs::set_permissions(program, PermissionsExt::from_mode(0o700))?;
         let (workers, watched) = (self.clone(), session.clone());
         thread::Builder::new().spawn(move || {
-            // An error means that the gateway is gone, and the session with it.
+            // Wait for the session to end. An error means that the gateway is gone, which also ends
+            // the session.
             let _ = gateway.call::<()>(&Request::AwaitEnd);
             locked(&workers.sessions).remove(&number);
             for stream in locked(&watched.streams).iter().filter_map(Weak::upgrade) {
@@ -178,7 +180,8 @@ impl Workers {
     }
 
     fn start_worker(&self, session: &Session) -> Result<Worker> {
-        // The session's directory may be too long for a socket address.
+        // Create the socket in a temporary directory, because the session directory's path may be
+        // too long for a socket address.
         let directory = private_directory(&std::env::temp_dir())?;
         let socket = directory.path().join("socket");
         let listener = UnixListener::bind(&socket)?;

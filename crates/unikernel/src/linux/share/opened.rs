@@ -86,7 +86,7 @@ impl FileOps for HostFile {
                 let size = signed(self.size()?);
                 match (0..size).contains(&offset) {
                     false => return Err(Errno::ENXIO),
-                    // Holes are not reported.
+                    // Treat the whole file as data, without holes.
                     true if from == SEEK_DATA => 0,
                     true => size - offset,
                 }

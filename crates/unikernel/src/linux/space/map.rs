@@ -160,7 +160,7 @@ fn fault_in(
     let old = entry.load(Ordering::Relaxed);
     let frame = old as usize & !(PAGE - 1);
     let (frame, anonymous) = match &area.backing {
-        // Copy-on-write after `fork`.
+        // Copy the page on the first write if it is still shared after `fork`.
         _ if old & PTE_ANONYMOUS != 0 && is_write && frames::is_shared(frame) => {
             let copy = frames::allocate()?;
             frames::copy(frame, copy);

@@ -35,7 +35,7 @@ impl Edges {
         if start == libc::MAP_FAILED {
             return Err(Error::last_os_error());
         }
-        // One page for each fault, as in the unikernel.
+        // Disable read-ahead, so that each fault loads one page, as in the unikernel.
         // SAFETY: the mapping above.
         if unsafe { libc::madvise(start, size, libc::MADV_RANDOM) } != 0 {
             return Err(Error::last_os_error());

@@ -43,7 +43,7 @@ fn main() -> Result<(), net::Error> {
             let _ = stream.write_all(b"-ERR max number of clients reached\r\n");
             continue;
         }
-        // Without memory for a thread the connection ends.
+        // If there is no memory for a thread, drop the connection.
         let _ = Builder::new().try_spawn(move || {
             // An I/O error only ends this connection.
             let _ = serve(stream, &store);

@@ -29,7 +29,8 @@ fn main() {
     }
 }
 
-/// The thread is woken while it is preempted, after it has decided to park.
+/// Tests that a wake-up is not lost if it arrives while the thread is preempted, just before it
+/// parks.
 fn wake_before_park() {
     let waker = thread::waker();
     let other = thread::spawn(move || waker.wake());
@@ -40,7 +41,8 @@ fn wake_before_park() {
     println!("woken");
 }
 
-/// The first of two threads that wait for a mutex is woken while the mutex is still locked.
+/// Tests a spurious wake-up: the first of two threads that wait for a mutex is woken while the
+/// mutex is still locked.
 fn spurious_wake() {
     static COUNT: Mutex<u32> = Mutex::new(0);
     let guard = COUNT.lock().unwrap();

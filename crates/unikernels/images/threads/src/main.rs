@@ -67,7 +67,7 @@ fn main() {
     let slept = began.elapsed().as_millis();
     println!("woken: {:?} after {slept} ms", order.lock().unwrap());
 
-    // In total, these allocations far exceed memory.
+    // Allocate far more than the available memory in total, to check that freed blocks are reused.
     let mut largest = 0;
     for size in (1..2_000_000).step_by(40_000) {
         let block = alloc::vec![7_u8; size];

@@ -46,7 +46,7 @@ fn serve(files: &Arc<Mutex<Files>>) -> Result<(), net::Error> {
     let clients = Arc::new(Mutex::new(Clients::default()));
     for stream in listener.incoming() {
         let mut stream = stream?;
-        // The file cache's unused capacity counts as reserved.
+        // Keep enough memory free for the reserve and for the file cache's unused capacity.
         let has_room = || HEAP.free() >= RESERVE + files.lock().unwrap().room();
         if !Clients::make_room(&clients, has_room) {
             let mut output = Vec::new();
@@ -57,7 +57,7 @@ fn serve(files: &Arc<Mutex<Files>>) -> Result<(), net::Error> {
         let client = Arc::new(Client::new(stream));
         clients.lock().unwrap().add(&client);
         let (ours, files) = (Arc::clone(&clients), Arc::clone(files));
-        // Without memory for a thread the connection ends.
+        // If there is no memory for a thread, drop the connection.
         let _ = Builder::new().try_spawn(move || {
             // An I/O error only ends this connection.
             let _ = answer(&client, &files);
@@ -174,7 +174,8 @@ fn send_file(
         let read = files.lock().unwrap().read(file, at, &mut piece);
         if let Err(error) = read {
             println!("{}: {error}", request.name);
-            // Content-Length was already sent, so the client detects the truncation.
+            // Abort the connection. Content-Length was already sent, so the client detects the
+            // truncation.
             return client.stream.abort();
         }
         stream.write_all(&piece)?;

@@ -47,7 +47,7 @@ fn command_replies_match_redis() {
     ] {
         assert_eq!(ask(store, request), answer, "{request}");
     }
-    // Without a clock nothing could expire.
+    // Setting an expiry time is refused while the store has no clock.
     assert!(ask(store, "set k v ex 5\r\n").starts_with("-ERR nothing can expire"));
 }
 

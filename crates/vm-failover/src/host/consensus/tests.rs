@@ -208,7 +208,7 @@ impl Simulation {
                         self.network.insert(at, (id, to, message));
                     }
                 }
-                // The output gate gets acknowledgements at once, even if the machine is busy.
+                // Deliver acknowledgements to the output gate immediately, even if the VM is busy.
                 Command::Acknowledge(ack) => {
                     if let Some(primary) = &mut host.primary {
                         primary.acknowledged(ack);
@@ -247,7 +247,8 @@ impl Simulation {
             let incarnation = host.incarnation;
             if let MachineReport::Promoted(ack) = report {
                 self.promotions += 1;
-                // Release the output buffered as backup; later output needs an acknowledgement.
+                // Release the output that the host buffered while it was a backup. Later output
+                // needs an acknowledgement.
                 self.release(id);
                 let primary = self.hosts.get_mut(&id).unwrap().primary.as_mut();
                 assert!(primary.unwrap().pair(ack, u64::MAX));
